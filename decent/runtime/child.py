@@ -139,6 +139,7 @@ def _run_script(here: World) -> None:
 
 def _run_rank(index: int, assignment: Assignment) -> None:
     """Run the script in a further process of a worker."""
+    _print_whole_lines()
     here = World(**assignment, rank=index + 1)
     torch.set_num_threads(here.config.runtime.threads)
     world.set_current(here)
@@ -241,10 +242,18 @@ def _redirect_output(log: Path) -> int:
     os.dup2(fd, 1)
     os.dup2(fd, 2)
     os.close(fd)
-    sys.stdout = streams.open_text(1)
-    sys.stderr = streams.open_text(2)
+    _print_whole_lines()
     _close_in_forks(lock)
     return lock
+
+
+def _print_whole_lines() -> None:
+    """Write output line by line, so that lines of processes with the same log are not mixed.
+
+    Python would write blocks of any length to a file, and with PYTHONUNBUFFERED single words.
+    """
+    sys.stdout = streams.open_text(1)
+    sys.stderr = streams.open_text(2)
 
 
 def _close_in_forks(fd: int) -> None:

@@ -79,6 +79,29 @@ def test_worker_groups_train_restart_and_merge(job: Job, monkeypatch: pytest.Mon
     assert merged["0.bias"].unique().tolist() == [0.5]
 
 
+TALKATIVE = """
+import torch, decent
+from torch import distributed
+
+distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+with decent.Gossip(model, torch.optim.SGD(model.parameters(), lr=0.1)):
+    distributed.barrier()
+    for line in range(3000):
+        print("rank", distributed.get_rank(), "says", line)
+"""
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_lines_of_the_ranks_are_not_mixed(
+    job: Job, monkeypatch: pytest.MonkeyPatch, unbuffered: str
+) -> None:
+    monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
+    job.run(config(1, runtime__gpus_per_worker=2), TALKATIVE)
+    expected = [f"rank {rank} says {line}" for rank in (0, 1) for line in range(3000)]
+    assert sorted(line for line in job.said(0) if "says" in line) == sorted(expected)
+
+
 def test_models_that_a_worker_group_cannot_train_are_refused(job: Job) -> None:
     with pytest.raises(ConfigError, match="needs a script"):
         config(2, runtime__gpus_per_worker=2).check()
