@@ -31,13 +31,12 @@ class Instrument:
         `change` is [S, S]. The slots' `systems[chunk]` is still the previous system.
         """
 
-    def before_mix(
-        self, chunk: int, difference: Array, scale: float, size: float, mix: Array
+    def on_mix(
+        self, chunk: int, difference: Array, size: float, mix: Array, sign: float = 1.0
     ) -> None:
-        """Handle a mix before it happens: slot s of `chunk` will change by
-        `mix[s]·difference/scale`.
+        """Handle a mix: slot s of `chunk` changes by `mix[s]·sign·difference`.
 
-        `size` is the norm of difference/scale, and `mix` refers to the slots of the paper.
+        `size` is the norm of the difference, and `mix` refers to the slots of the paper.
         """
 
     def on_exchange(

@@ -12,7 +12,7 @@ cache.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -25,8 +25,8 @@ Array = np.ndarray[Any, Any]
 
 SAFE_SCALE = 1e-3
 """coefficients from this to its inverse may scale a difference without overflow in float32"""
-BLOCK = 1 << 14
-"""values of all slots that are combined at once, so that they stay in the cache"""
+BLOCK = 1 << 16
+"""values that go through several operations at once, so that they stay in the processor's cache"""
 SLICE = 1 << 20
 """values of a long vector that are processed at once"""
 
@@ -43,8 +43,9 @@ def copy_in_slices(array: Array, between: Callable[[], None], out: Array | None 
     return out
 
 
-class Overwritten(Exception):
-    """A payload in shared memory was overwritten before it was read. It has to be sent again."""
+def _blocks(size: int) -> Iterator[slice]:
+    """Yield the consecutive blocks of a vector with so many values."""
+    return (slice(start, start + BLOCK) for start in range(0, size, BLOCK))
 
 
 class Slots:
@@ -69,7 +70,6 @@ class Slots:
         self.before_change: Callable[[int, bool], None] = lambda chunk, mixed: None
         """is called before row 0 of a chunk changes, so that the driver can keep its values.
         `mixed` is false if the chunk only drifts"""
-        self._scaled = np.empty(min(chunk, self.values), array.dtype)
         self._max_norm = math.sqrt(np.finfo(array.dtype).max)  # its square is still finite
         self._times = [0.0] * self.chunks
         self._resting = [not array[1:].any()] * self.chunks
@@ -145,15 +145,13 @@ class Slots:
         first, *others = self.system.relative.message
         return bool(first == 1) and not any(others)
 
-    def compare(self, chunk: int, time: float, theirs: Array, out: Array) -> None:
-        """Write the difference between a peer's message about `chunk` and our own to `out`."""
+    def message(self, chunk: int, time: float) -> Array:
+        """Return what `snapshot` does, but without a copy if that is possible. It is valid until
+        the state changes."""
+        if not self.sends_parameters:
+            return self.snapshot(chunk, time)
         self.drift(chunk, time)
-        if self.sends_parameters:
-            ours = self.array[0, self.span(chunk)]
-        else:
-            ours = self.snapshot(chunk, time)
-        with np.errstate(over="ignore", invalid="ignore"):
-            np.subtract(theirs, ours, out=out)
+        return self.array[0, self.span(chunk)]
 
     def add(
         self,
@@ -161,40 +159,44 @@ class Slots:
         time: float,
         difference: Array,
         mix: Array,
-        intact: Callable[[], bool] = lambda: True,
         sign: float = 1.0,
+        compute: Callable[[slice], object] = lambda block: None,
     ) -> float | None:
         """Add `mix[s]·sign·difference` to slot s, and return ‖difference‖².
 
-        `mix` refers to the slots of the paper. If the result would not be finite, return None and
-        change nothing. Raise Overwritten, and change nothing, if the difference is no longer
-        `intact` after it was read.
+        `mix` refers to the slots of the paper. The chunk is processed block by block, so that its
+        values come from memory once. `compute(block)` may write each block of the difference just
+        before it is used.
+
+        If `compute` raises an error, the blocks before are subtracted again, so nothing has changed
+        except by rounding. The same happens, and None is returned, if the result would not be
+        finite.
         """
         self.drift(chunk, time)
         coefficients = self.system.basis @ mix
-        slots = np.argsort(-np.abs(coefficients))  # largest first, so that no ratio overflows
-        largest = float(coefficients[slots[0]])
-        scale = 1.0
-        if SAFE_SCALE < abs(largest) < 1 / SAFE_SCALE:
-            scale = largest
-        with np.errstate(over="ignore", invalid="ignore"):
-            scaled = np.multiply(difference, sign * scale, out=self._scaled[: difference.size])
-            if not intact():  # `difference` is not read again after this line
-                raise Overwritten
-            size = math.sqrt(float(np.dot(scaled, scaled))) / abs(scale)
-        if not size * max(1.0, abs(largest)) < self._max_norm:
-            return None
-        self.instrument.before_mix(chunk, scaled, scale, size, mix)
-        self.before_change(chunk, True)
+        max_size = self._max_norm / max(1.0, float(np.abs(coefficients).max()))
         rows = self.array[:, self.span(chunk)]
-        for slot in slots:
-            if coefficients[slot]:
-                if coefficients[slot] != scale:
-                    scaled *= float(coefficients[slot]) / scale
-                    scale = float(coefficients[slot])
-                rows[slot] += scaled
-                self._resting[chunk] &= slot == 0
-        return size * size
+        multiples = _Multiples(coefficients)
+        squared = 0.0
+        added = 0  # values
+        try:
+            with np.errstate(over="ignore", invalid="ignore"):
+                for block in _blocks(difference.size):
+                    compute(block)
+                    part = difference[block]
+                    squared += float(np.dot(part, part))
+                    if not math.sqrt(squared) < max_size:
+                        return None
+                    if not added:
+                        self.before_change(chunk, True)
+                    multiples.add(sign, part, rows[:, block])
+                    added += part.size
+        finally:
+            if 0 < added < difference.size:
+                multiples.add(-sign, difference[:added], rows[:, :added])
+        self.instrument.on_mix(chunk, difference, math.sqrt(squared), mix, sign)
+        self._resting[chunk] &= not coefficients[1:].any()
+        return squared
 
     def step_outwards(self, chunk: int, time: float, sent: Array, mean: Array) -> float | None:
         """Make an outer step in which row 0 is the `mean` of what all workers have `sent`.
@@ -216,12 +218,11 @@ class Slots:
         of_mean = self.system.inverse @ outer[:, 0]
         self.instrument.before_drift(chunk, outer - identity)
         alone = self.system.inverse @ identity[0] - of_mean
-        self.instrument.before_mix(chunk, steps, 1.0, float(np.linalg.norm(steps)), alone)
-        self.instrument.before_mix(chunk, difference, 1.0, size, of_mean)
+        self.instrument.on_mix(chunk, steps, float(np.linalg.norm(steps)), alone)
+        self.instrument.on_mix(chunk, difference, size, of_mean)
         self.before_change(chunk, True)
         weights = outer.astype(rows.dtype)
-        for start in range(0, len(mean), BLOCK):
-            part = slice(start, start + BLOCK)
+        for part in _blocks(len(mean)):
             rows[0, part] = mean[part]
             rows[:, part] = weights @ rows[:, part]
             rows[0, part] += steps[part]
@@ -290,6 +291,30 @@ def _to_relative_basis(array: Array, system: System) -> None:
     for row, share in zip(array[1:], system.basis[1:, 0], strict=True):
         if share:
             row += float(share) * array[0]
+
+
+class _Multiples:
+    """Adds multiples of a vector to rows, with one of the `coefficients` for each row.
+
+    Each multiple is computed in place from the one before. The largest comes first, so that no
+    ratio overflows.
+    """
+
+    def __init__(self, coefficients: Array) -> None:
+        order = np.argsort(-np.abs(coefficients))
+        self._terms = [(row, float(coefficients[row])) for row in order if coefficients[row]]
+        largest = float(coefficients[order[0]])
+        self._first = largest if SAFE_SCALE < abs(largest) < 1 / SAFE_SCALE else 1.0
+
+    def add(self, sign: float, vector: Array, rows: Array) -> None:
+        """Add `coefficients[s]·sign·vector` to `rows[s]`."""
+        scale = self._first
+        scaled = vector * (sign * scale)
+        for row, coefficient in self._terms:
+            if coefficient != scale:
+                scaled *= coefficient / scale
+                scale = coefficient
+            np.add(rows[row], scaled, out=rows[row])
 
 
 def _combine(coefficients: Array, rows: Array) -> Array | None:

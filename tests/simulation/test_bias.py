@@ -47,7 +47,7 @@ def solve(lose_one: bool, **options: Any) -> tuple[Array, Array, AuditReport]:
     right, slots = exchanges.on_reply, c.workers[0].slots
 
     def without(
-        chunk: int, time: float, difference: Array, mix: Array, intact: object, sign: float
+        chunk: int, time: float, difference: Array, mix: Array, sign: float, _: object
     ) -> float:
         missed[:] = sign * difference
         return 0.0

@@ -94,7 +94,7 @@ class GuardCheck(Instrument):
         assert self.guard._depth
         self.seen += 1
 
-    def before_mix(self, *_: object) -> None:
+    def on_mix(self, *_: object) -> None:
         self.before_drift()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
@@ -14,6 +15,7 @@ from decent.dynamics import Acid, Array, Dadao, Gossip, System
 from decent.errors import ModelError
 from decent.testing import systems
 from decent.worker import Slots
+from decent.worker.slots import BLOCK
 
 from .common import examples
 
@@ -166,3 +168,35 @@ def test_chunks_cover_every_value_once(values: int, chunk: int) -> None:
     slots = Slots(np.zeros((1, values)), replace(Gossip().system(1, 1)), chunk)
     covered = [i for c in range(slots.chunks) for i in range(values)[slots.span(c)]]
     assert covered == list(range(values))
+
+
+@pytest.mark.parametrize("method", [Gossip(), Acid(), Dadao(0.1, 10.0)])
+@pytest.mark.parametrize("bad_block", [None, 0, 1, 2])
+@pytest.mark.parametrize("fault", ["not finite", "error"])
+def test_a_long_chunk_is_mixed_completely_or_not_at_all(
+    method: Gossip | Acid | Dadao, bad_block: int | None, fault: str
+) -> None:
+    system = method.system(2.0, 1.0)
+    size = 2 * BLOCK + 5
+    random = np.random.default_rng(0)
+    state = random.normal(size=(len(system.slots), size))
+    source = random.normal(size=size)
+    slots = Slots(state.copy(), system, size)
+    difference = np.empty(size)
+
+    def compute(block: slice) -> None:
+        difference[block] = source[block]
+        if block.start // BLOCK == bad_block:
+            if fault == "error":
+                raise LookupError
+            difference[block][-1] = np.nan
+
+    squared = None
+    with suppress(LookupError):
+        squared = slots.add(0, 0.0, difference, system.mix, -1.0, compute)
+    if bad_block is None:
+        assert squared == pytest.approx(source @ source)
+        state -= np.outer(system.mix, source)
+    else:
+        assert squared is None
+    np.testing.assert_allclose(slots.plain(), state, rtol=0, atol=1e-12)

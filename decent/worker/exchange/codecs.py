@@ -2,7 +2,7 @@
 
     exact   the values themselves
     fp32    single precision: the same as exact for a model in float32
-    bf16    the upper half of single precision, rounded to nearest even: relative error ≤ 2⁻⁹
+    bf16    the upper half of single precision, rounded to nearest even: relative error ≤ 2⁻⁸
     fp16    half precision: relative error ≤ 2⁻¹¹ from 6·10⁻⁵ to 65,504, nothing beyond
     int8    blocks of `block` values as round(v/s), s = max|v|/127: error ≤ s/2
     topk    of each chunk, the `share` of the values that changed most since the last time; see
@@ -17,6 +17,7 @@ finite, or that a codec cannot represent, do not decode to finite values, and ar
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, fields
 from typing import Any, ClassVar
 
@@ -31,7 +32,6 @@ DType = np.dtype[Any]
 RAW_DEFLATE = -15  # without a header
 
 
-@dataclass(frozen=True)
 class EncodedChunk:
     """One end's message about a chunk.
 
@@ -40,14 +40,45 @@ class EncodedChunk:
     None if these are the values themselves.
     """
 
-    values: Array
-    where: Array | None = None
-    coded: Array | None = None  # uint8
+    def __init__(self, values: Array, where: Array | None = None, coded: Array | None = None):
+        self._values = values
+        self.where = where
+        self.coded = coded  # uint8
+        self.size = values.size
+
+    @property
+    def values(self) -> Array:
+        """All values."""
+        with np.errstate(invalid="ignore"):
+            return self.part(slice(None))
+
+    def part(self, span: slice) -> Array:
+        """Return some of the values."""
+        return self._values[span]
 
     @property
     def payload(self) -> Array:
         """The bytes of the message."""
         return self.values.view(np.uint8) if self.coded is None else self.coded
+
+    def state(self) -> dict[str, Any]:
+        """Return the arguments of an equal chunk, for a checkpoint."""
+        return {"values": self.values, "where": self.where, "coded": self.coded}
+
+
+class RoundedChunk(EncodedChunk):
+    """A message with one short number for each value, which `widen` converts to `dtype`.
+
+    Values are converted only when they are used. Then they stay in the processor's cache.
+    """
+
+    def __init__(self, numbers: Array, widen: Callable[[Array], Array], dtype: DType) -> None:
+        super().__init__(numbers, coded=numbers.view(np.uint8))
+        self._widen = widen
+        self._dtype = dtype
+
+    def part(self, span: slice) -> Array:
+        return self._widen(self._values[span]).astype(self._dtype, copy=False)
 
 
 @dataclass(frozen=True)
@@ -88,9 +119,7 @@ class Codec:
         if self.sends_unchanged(values.dtype, values.size):
             return EncodedChunk(values)
         with np.errstate(over="ignore", invalid="ignore"):
-            coded = self._encode(values)
-            decoded = self._decode(coded, values.size)
-            return EncodedChunk(decoded.astype(values.dtype, copy=False), coded=coded)
+            return self._decode(self._encode(values), values.size, values.dtype)
 
     def encode_reply(self, values: Array, request: EncodedChunk) -> EncodedChunk:
         """Return the responder's message about its own `values`, in reply to `request`."""
@@ -105,7 +134,7 @@ class Codec:
             return EncodedChunk(as_values(payload, size, dtype))
         _check_size(payload, size, self._nbytes(size))
         with np.errstate(over="ignore", invalid="ignore"):
-            return EncodedChunk(self._decode(payload, size).astype(dtype, copy=False))
+            return self._decode(payload, size, dtype)
 
     def _nbytes(self, size: int) -> int:
         """Return the number of bytes that `size` encoded values need. This codec does not encode
@@ -116,8 +145,8 @@ class Codec:
         """Return the payload, [nbytes] uint8."""
         raise NotImplementedError
 
-    def _decode(self, payload: Array, size: int) -> Array:
-        """Return the `size` values that a payload stands for."""
+    def _decode(self, payload: Array, size: int, dtype: DType) -> EncodedChunk:
+        """Return the chunk of `size` values that a payload stands for."""
         raise NotImplementedError
 
 
@@ -146,8 +175,12 @@ class SinglePrecision(Codec):
     def _encode(self, values: Array) -> Array:
         return values.astype(self.number).view(np.uint8)
 
-    def _decode(self, payload: Array, size: int) -> Array:
-        return payload.view(self.number)
+    def _decode(self, payload: Array, size: int, dtype: DType) -> EncodedChunk:
+        return RoundedChunk(payload.view(self.number), self._widen, dtype)
+
+    def _widen(self, numbers: Array) -> Array:
+        """Return these numbers in single precision."""
+        return numbers
 
 
 class HalfPrecision(SinglePrecision):
@@ -159,8 +192,8 @@ class HalfPrecision(SinglePrecision):
     def _encode(self, values: Array) -> Array:
         return halves.to_float16(values).view(np.uint8)
 
-    def _decode(self, payload: Array, size: int) -> Array:
-        return halves.from_float16(payload.view(self.number))
+    def _widen(self, numbers: Array) -> Array:
+        return halves.from_float16(numbers)
 
 
 class BFloat16(SinglePrecision):
@@ -172,8 +205,8 @@ class BFloat16(SinglePrecision):
     def _encode(self, values: Array) -> Array:
         return halves.to_bfloat16(values).view(np.uint8)
 
-    def _decode(self, payload: Array, size: int) -> Array:
-        return halves.from_bfloat16(payload.view(np.uint16))
+    def _widen(self, numbers: Array) -> Array:
+        return halves.from_bfloat16(numbers)
 
 
 @dataclass(frozen=True)
@@ -198,8 +231,9 @@ class Int8(Codec):
     def _encode(self, values: Array) -> Array:
         return Quantizer(self.block).encode(values)
 
-    def _decode(self, payload: Array, size: int) -> Array:
-        return Quantizer(self.block).decode(payload, size)
+    def _decode(self, payload: Array, size: int, dtype: DType) -> EncodedChunk:
+        values = Quantizer(self.block).decode(payload, size)
+        return EncodedChunk(values.astype(dtype, copy=False), coded=payload)
 
 
 @dataclass(frozen=True)

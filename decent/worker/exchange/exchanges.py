@@ -23,10 +23,9 @@ import numpy as np
 from decent.errors import ProtocolError, RuntimeFault
 from decent.worker.context import Context
 from decent.worker.exchange.codecs import EncodedChunk
-from decent.worker.exchange.mixing import NOT_FINITE, Mixing
+from decent.worker.exchange.mixing import NOT_FINITE, Mixing, Overwritten
 from decent.worker.flow import Window
 from decent.worker.peers.peer import EXCHANGE_FIELDS, Answers, Exchange, Peer
-from decent.worker.slots import Overwritten
 from decent.worker.wire import messages as m
 
 STARTED_AT_ONCE = "both ends started at once"
@@ -354,7 +353,10 @@ class Exchanges:
         stored: dict[int, Any] = {}
         for key, exchange in self.open.items():
             fields = {name: getattr(exchange, name) for name in EXCHANGE_FIELDS}
-            fields["said"] = {chunk: each.sent for chunk, each in exchange.in_flight.items()}
+            fields["said"] = {
+                chunk: None if each.sent is None else each.sent.state()
+                for chunk, each in exchange.in_flight.items()
+            }
             fields["line"] = [*exchange.queue]
             stored[key] = fields
         return {"open": stored, "mixing": self.mixing.state()}

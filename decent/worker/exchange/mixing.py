@@ -6,7 +6,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import numpy as np
 
@@ -19,11 +20,17 @@ from decent.worker.slots import SLICE, Array, Slots
 from decent.worker.wire import messages as m
 
 Mix = Sequence[float]
+Compute = Callable[[slice, Array], None]
+"""takes a block of a chunk, and writes that block of a difference to an array"""
 ROUNDING = 1.001
 """tolerance of the clipping bound, so that a clipped difference is not clipped again"""
 MEASURED = 8
 """the codec's error is measured for one message in so many"""
 NOT_FINITE = "the difference is not finite"
+
+
+class Overwritten(Exception):
+    """A payload in shared memory was overwritten before it was read. It has to be sent again."""
 
 
 class Mixing(Checkpointed):
@@ -41,9 +48,8 @@ class Mixing(Checkpointed):
         self.meter = meter
         self.codec = codec
         self._dtype = slots.array.dtype
-        self._exact = codec.mixed_share == 1 and codec.sends_unchanged(
-            self._dtype
-        )  # values are sent unchanged
+        self._exact = codec.mixed_share == 1 and codec.sends_unchanged(self._dtype)
+        """whether values are sent unchanged"""
         self._agreed: dict[int, dict[int, Array]] = {}  # peer → chunk → values
         self._difference = np.empty(min(slots.chunk, slots.values), self._dtype)
         self._lost = 0.0
@@ -57,10 +63,11 @@ class Mixing(Checkpointed):
     def request(self, peer: int, chunk: int) -> EncodedChunk:
         """Return our message about `chunk`, as the initiator."""
         self.context.before_use(chunk, False)
-        values = self._snapshot(peer, chunk)
+        values = self._message(peer, chunk)
         agreed = self._agreed.get(peer, {}).get(chunk)
         encoded = self.codec.encode_request(values, agreed)
-        self._count_sent(values, encoded, agreed)
+        self._measure_error(values, encoded, agreed)
+        self.context.stats.models_sent += encoded.size / self.slots.values
         return encoded
 
     def share(self, chunk: int) -> None:
@@ -91,20 +98,18 @@ class Mixing(Checkpointed):
                 "but this exchange does not send parameters"
             )
         if self._exact:
-            theirs = as_values(payload, size, self._dtype)
+            theirs = self.codec.decode_message(payload, size, self._dtype)
+            live = EncodedChunk(self.slots.message(chunk, self.context.time))
             difference = self._buffer(peer, chunk, answer=True)
-            self.slots.compare(chunk, self.context.time, theirs, difference)
-            share = self._unclipped_share(difference)
-            if share < 1:
-                difference *= share
-            self._mix(packet, difference, request.mix, None)
+            self._mix(packet, difference, partial(_subtract, theirs, live), request.mix, None)
             self.context.stats.models_sent += size / self.slots.values
             return difference.view(np.uint8)
         decoded = self.codec.decode_message(payload, size, self._dtype)
-        values = self._snapshot(peer, chunk)
+        values = self._message(peer, chunk)
         ours = self.codec.encode_reply(values, decoded)
+        self._measure_error(values, ours, None)
         self._mix_encoded(packet, ours, decoded, request.mix)
-        self._count_sent(values, ours, None)
+        self.context.stats.models_sent += ours.size / self.slots.values
         return ours.payload
 
     def apply(self, packet: m.Packet, ours: EncodedChunk | None, mix: Mix) -> float:
@@ -116,11 +121,11 @@ class Mixing(Checkpointed):
         assert payload is not None
         size = self.slots.size(reply.chunk)
         if self._exact:  # the payload is the difference that the peer has mixed
-            difference = as_values(payload, size, self._dtype)
-            share = self._unclipped_share(difference)
-            if share < 1:  # the peer does not keep to the bound
-                difference = difference * share
-            return self._mix(packet, difference, mix, ours, sign=-1.0)
+            sent = as_values(payload, size, self._dtype)
+            if packet.check is not None and not self.codec.clip:  # nothing will change it
+                return self._mix(packet, sent, lambda block, out: None, mix, ours, sign=-1.0)
+            difference = self._difference[:size]
+            return self._mix(packet, difference, partial(_copy, sent), mix, ours, sign=-1.0)
         assert ours is not None
         theirs = self.codec.decode_message(payload, size, self._dtype, ours)
         return self._mix_encoded(packet, ours, theirs, mix)
@@ -135,14 +140,13 @@ class Mixing(Checkpointed):
         where = slice(None) if ours.where is None else ours.where
         difference = self._difference[: self.slots.size(chunk)]
         if ours.where is None:
-            np.subtract(theirs.values, ours.values, out=difference)
+            compute = partial(_subtract, theirs, ours)
         else:
-            difference[:] = 0
-            difference[where] = theirs.values - ours.values
-        share = self._unclipped_share(difference)
-        if share < 1:
-            difference *= share
-        squared = self._mix(packet, difference, mix, ours)
+            dense = np.zeros_like(difference)
+            with np.errstate(over="ignore", invalid="ignore"):
+                dense[where] = theirs.values - ours.values
+            compute = partial(_copy, dense)
+        squared = self._mix(packet, difference, compute, mix, ours)
         if self.codec.mixed_share < 1 and (ours.where is None or chunk in known):
             agreed = known.setdefault(chunk, np.empty_like(difference))
             agreed[where] = (ours.values + theirs.values) / 2
@@ -151,8 +155,6 @@ class Mixing(Checkpointed):
     def _unclipped_share(self, difference: Array) -> float:
         """Return the share of a chunk's difference that the codec's `clip` allows to mix
         (ClippedGossip: He, Karimireddy & Jaggi, 2022). Both ends compute the same."""
-        if not self.codec.clip:
-            return 1.0
         most = self.codec.clip * math.sqrt(difference.size / self.slots.values)
         size = float(np.linalg.norm(difference))
         return most / size if size > ROUNDING * most else 1.0
@@ -161,26 +163,40 @@ class Mixing(Checkpointed):
         self,
         packet: m.Packet,
         difference: Array,
+        compute: Compute,
         mix: Mix,
         ours: EncodedChunk | None,
         sign: float = 1.0,
     ) -> float:
-        """Add the difference to the slots, and return its squared norm."""
+        """Compute the `difference` from the packet's payload, clip it, and add it to the slots.
+        Return its squared norm."""
+
+        def read(block: slice) -> None:
+            compute(block, difference[block])
+            if not packet.intact():
+                raise Overwritten
+
         chunk: int = packet.message.chunk  # type: ignore[attr-defined]
         time = self.context.time
-        squared = self.slots.add(chunk, time, difference, np.array(mix), packet.intact, sign)
+        if self.codec.clip:  # which depends on the whole difference
+            with np.errstate(over="ignore", invalid="ignore"):
+                read(slice(None))
+                difference *= self._unclipped_share(difference)
+            squared = self.slots.add(chunk, time, difference, np.array(mix), sign)
+        else:
+            squared = self.slots.add(chunk, time, difference, np.array(mix), sign, read)
         if squared is None:
             self.diagnose(chunk, ours)
             raise ProtocolError(NOT_FINITE)
         self.context.stats.values_mixed += difference.size
-        values = difference.size if ours is None else ours.values.size
+        values = difference.size if ours is None else ours.size
         self.meter.count(values / self.slots.values, time)
         return squared
 
-    def _count_sent(self, values: Array, encoded: EncodedChunk, agreed: Array | None) -> None:
-        """Count a message, and measure the codec's error: ‖values − what the peer decodes‖²."""
-        self.context.stats.models_sent += encoded.values.size / self.slots.values
-        if encoded.values is values or (encoded.where is not None and agreed is None):
+    def _measure_error(self, values: Array, encoded: EncodedChunk, agreed: Array | None) -> None:
+        """Measure the codec's error: ‖values − what the peer decodes‖²."""
+        unchanged = encoded.coded is None and encoded.where is None
+        if unchanged or (encoded.where is not None and agreed is None):
             return
         self._encoded += 1
         if self._encoded % MEASURED != 1:
@@ -196,8 +212,10 @@ class Mixing(Checkpointed):
             self._norm += norm
             self.context.stats.codec_error = math.sqrt(self._lost / self._norm)
 
-    def _snapshot(self, peer: int, chunk: int) -> Array:
-        """Return what we send of `chunk`, in a buffer for `peer` if it is sent unchanged."""
+    def _message(self, peer: int, chunk: int) -> Array:
+        """Return what we send of `chunk`: a copy, unless the codec is sure to make one."""
+        if not self.codec.sends_unchanged(self._dtype, self.slots.size(chunk)):
+            return self.slots.message(chunk, self.context.time)
         out = self._buffer(peer, chunk, answer=False) if self._exact else None
         return self.slots.snapshot(chunk, self.context.time, out)
 
@@ -231,3 +249,11 @@ class Mixing(Checkpointed):
     def forget(self, peer: int) -> None:
         """Forget what was agreed with `peer`, because it has restarted."""
         self._agreed.pop(peer, None)
+
+
+def _subtract(theirs: EncodedChunk, ours: EncodedChunk, block: slice, out: Array) -> None:
+    np.subtract(theirs.part(block), ours.part(block), out=out)
+
+
+def _copy(values: Array, block: slice, out: Array) -> None:
+    out[:] = values[block]

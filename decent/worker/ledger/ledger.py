@@ -135,13 +135,13 @@ class Accounts(Checkpointed):
             self.conserved = _unchanged_by_time(system, self.conserved)
         self._move(chunk, lambda expected: change @ expected)
 
-    def before_mix(
-        self, chunk: int, difference: Array, scale: float, size: float, mix: Array
+    def on_mix(
+        self, chunk: int, difference: Array, size: float, mix: Array, sign: float = 1.0
     ) -> None:
-        """Update the expected sums before `chunk` is mixed; see `Instrument.before_mix`."""
+        """Update the expected sums of a `chunk` that is mixed; see `Instrument.on_mix`."""
         moved = NOTHING.moved
         if chunk in self.kept:
-            moved = self._probes(chunk, difference) / scale
+            moved = sign * self._probes(chunk, difference)
             self._move(chunk, lambda _: np.outer(self._slots.system.basis @ mix, moved))
         self.latest[chunk] = Mixed(moved, size, mix)
 
@@ -258,10 +258,10 @@ class Ledger(Instrument):
     def before_drift(self, chunk: int, change: Array) -> None:
         self._accounts.before_drift(chunk, change)
 
-    def before_mix(
-        self, chunk: int, difference: Array, scale: float, size: float, mix: Array
+    def on_mix(
+        self, chunk: int, difference: Array, size: float, mix: Array, sign: float = 1.0
     ) -> None:
-        self._accounts.before_mix(chunk, difference, scale, size, mix)
+        self._accounts.on_mix(chunk, difference, size, mix, sign)
 
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]
