@@ -190,6 +190,7 @@ class ExchangeEnd:
             completed = stats.completed
             peer = self._worker.peers[1]
             self.serve_until(lambda: peer.met)
+            self._worker.poll(self._communicator.now())  # or its requests would be overdue at once
             self._worker.exchanges.start(peer)
             self._communicator.network.flush()
             self.serve_until(lambda: stats.completed > completed)
