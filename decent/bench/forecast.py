@@ -103,7 +103,10 @@ def forecast(
             mean_s = merge_s(topology, sent_values, loads, uplink_bps) + TRIPS * latency_s
             if mean_s <= schedule.every * step_s:
                 break
-        state += measured.parameters * (for_differences != for_values)
+        if for_differences != for_values:  # the merge is sent as differences to a stored mean
+            state += measured.parameters
+            value_bytes = _encoded_bytes_per_value(for_differences, measured.dtype)
+            merged_values = 8 * measured.parameters * value_bytes / VALUE_BITS
         means = {
             "takes_s": mean_s,
             "asked": schedule.every,

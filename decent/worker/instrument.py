@@ -58,9 +58,20 @@ class Instrument:
         """Handle part `number` of the means during the run. It is over the workers `among`, and was
         applied in these chunks."""
 
-    def on_merge(self, own: Array, result: Array, weight: float, among: tuple[int, ...]) -> None:
+    def sums_of(self, chunk: int, values: Array) -> Array:
+        """Return what this instrument measures of the values of a chunk, as a few sums."""
+        return values[:0]
+
+    def on_merge(
+        self,
+        own: Array,
+        rounded: Array | None,
+        result: Array,
+        weight: float,
+        among: tuple[int, ...],
+    ) -> None:
         """Handle the final merge, before `result` is written to the state. This worker has
-        contributed `own` with `weight`."""
+        contributed `own` with `weight`. `rounded` are the sums of what rounding has added to it."""
 
     def close(self) -> None:
         """Handle the end of this worker."""

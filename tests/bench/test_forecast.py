@@ -77,6 +77,16 @@ def test_workers_behind_routers_share_the_relay(tmp_path: Path) -> None:
     assert direct["merge_s"] < found["merge_s"]
 
 
+def test_a_merge_after_means_in_8_bits_takes_a_quarter_of_the_time() -> None:
+    graph = family("complete", 4)
+    topology = replace(graph, links=(Link(0.0, 1e5),) * len(graph.edges))
+    seconds = {}
+    for codec in ("int8", "fp16", "exact"):
+        planned = configs.load("means", ["workers=4", f"exchange.codec={codec}"])
+        seconds[codec] = forecast(planned, topology, STEP_S)["merge_s"]
+    assert seconds["fp16"] == seconds["exact"] == pytest.approx(4 * seconds["int8"], rel=0.05)
+
+
 def test_a_relay_that_no_edge_uses_is_refused() -> None:
     done = decent("plan", "digits", "--set", "topology.name=wan8", "--relay", "10Mbit")
     assert done.exit_code == 2

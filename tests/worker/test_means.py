@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -14,8 +15,9 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Everyone, Poisson
 from decent.testing import Limits, Network, Pace, cluster, cut, fault_scripts, graphs, kill, rejoin
 from decent.topology import Link, family
-from decent.worker import Packet
+from decent.worker import Packet, Worker
 from decent.worker.exchange import codecs
+from decent.worker.merge.means import MERGE_ERROR
 from decent.worker.merge.reductions import FIRST_MEAN
 from decent.worker.wire import messages as m
 
@@ -83,6 +85,86 @@ def test_slow_links_get_8_bits(latency_s: float, value_bytes: int) -> None:
     assert per_mean == pytest.approx(8 / 5 * 16_000 * value_bytes, rel=0.1)
     models = [each.slots.array[0] for each in c.workers.values()]
     assert np.ptp(models, axis=0).max() < 0.01
+
+
+def walk_to_the_merge(
+    name: str = "complete", codec: str = "int8", stride: float = 1e-3, **options: Any
+) -> tuple[float, float]:
+    """Let five workers make random steps of this size, average and merge. Check the audit.
+
+    Return the bytes that the merge has sent for each value, and its error relative to the model.
+    """
+    graph = family(name, 5)
+    random = np.random.default_rng(0)
+    values = 16 * 512
+
+    def step(worker: Worker) -> None:
+        worker.slots.array[0] += stride * random.normal(size=values)
+
+    ledgers: Ledgers = {}
+    c = cluster(
+        graph, Diloco(momentum=0.5), Everyone(5.0), steps=40, learner=step, ledgers=ledgers,
+        initial=np.tile(random.normal(size=values), (5, 1)), codec=codecs.get(codec),
+        limits=replace(QUICK, chunk=512), network=Network(graph, Link(0.05)), **options,
+    )  # fmt: skip
+    sent = {}
+    arrivals = c.network.arrivals
+
+    def count(packet: Packet, now_s: float) -> Any:
+        if isinstance(packet.message, m.Partial | m.Result) and packet.message.round == 0:
+            sent[packet.key] = packet.nbytes
+        return arrivals(packet, now_s)
+
+    c.network.arrivals = count  # type: ignore[method-assign]
+    c.run(500.0)
+    assert c.finished()
+    merges = [c.merges[me] for me in c.alive]
+    for merge in merges:
+        np.testing.assert_array_equal(merge.result, merges[0].result)
+    exact = np.average([each.vector for each in merges], 0, [each.weight for each in merges])
+    c.close()
+    report = audit(as_written(ledgers))
+    assert report.balanced, report.findings[:3]
+    error = np.linalg.norm(merges[0].result - exact) / np.linalg.norm(exact)
+    return sum(sent.values()) / len(sent) / 512, float(error)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"name": "line"},
+        {"paces": [Pace(1.0), Pace(1.01), Pace(1.3), Pace(2.0), Pace(3.0)]},
+        {"weights": [1.0, 1e-6, 3.0, 500.0, 0.1]},
+        {"faults": [kill(2, 9.0)]},
+        {"faults": [kill(2, 9.0), rejoin(2, 20.0)]},
+    ],
+)
+def test_the_merge_sends_differences_in_8_bits(options: dict[str, Any]) -> None:
+    value_bytes, error = walk_to_the_merge(**options)
+    assert value_bytes == pytest.approx(1, rel=0.05)
+    assert 0 < error < 1e-4
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"codec": "exact"},
+        {"codec": "fp16"},
+        {"near": True},
+        {"faults": [kill(2, 36.0), rejoin(2, 38.5)], "paces": [Pace(1.0)] * 5},
+    ],
+)
+def test_the_merge_is_exact_without_a_common_mean(options: dict[str, Any]) -> None:
+    value_bytes, error = walk_to_the_merge(**options)
+    assert value_bytes == 8
+    assert error < 1e-14
+
+
+@pytest.mark.parametrize("stride", [0.01, 0.1, 1.0, 100.0])
+def test_large_differences_do_not_make_the_merge_rough(stride: float) -> None:
+    _, error = walk_to_the_merge(stride=stride)
+    assert error < 2 * MERGE_ERROR
 
 
 def test_training_continues_during_a_mean() -> None:
@@ -190,6 +272,12 @@ def test_all_workers_reach_the_merge_with_any_faults(
     c.close()
     report = audit(as_written(ledgers))
     assert report.balanced, report.findings[:3]
+
+
+@examples(6)
+@given(st.integers(0, 4), st.floats(40.0, 41.5))
+def test_a_worker_may_die_during_a_rounded_merge(victim: int, at_s: float) -> None:
+    walk_to_the_merge(faults=[kill(victim, at_s)])
 
 
 def test_means_go_on_if_every_worker_has_restarted() -> None:

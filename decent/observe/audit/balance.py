@@ -209,7 +209,7 @@ def _check_merges(ledgers: Ledgers) -> Iterator[Finding]:
                 f"the merge of workers {among} has only weights of 0", [*among], parts[0].s
             )
             continue
-        values = [each.before if weights else each.after for each in parts]
+        values = [each.contributed if weights else each.after for each in parts]
         mean = np.average(values, axis=0, weights=weights)
         eps = max(ledger.eps for ledger in ledgers.values())
         bound = SLACK * eps * max(each.size for each in parts) * (len(among) + 1)

@@ -125,6 +125,8 @@ class WorkerLedger:
             case schema.Merge():
                 check_shape(entry.before, PROBES)
                 check_shape(entry.after, PROBES)
+                if entry.rounded is not None:
+                    check_shape(entry.rounded, PROBES)
                 self.merge = entry
             case schema.Closed():
                 self.closed = True

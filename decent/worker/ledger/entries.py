@@ -114,8 +114,9 @@ class Mean(Entry):
     moved: Sums
 
 
-class Merge(Entry):
-    """The final merge: the sums of this worker's contribution, and of the result."""
+class Merge(Entry, omit_defaults=True):
+    """The final merge: the sums of this worker's model, of the result, and of what this worker has
+    added to its contribution by rounding."""
 
     s: float
     weight: Annotated[float, msgspec.Meta(ge=0)]
@@ -123,6 +124,12 @@ class Merge(Entry):
     size: Number
     before: Sums  # [PROBES]
     after: Sums
+    rounded: Sums | None = None
+
+    @property
+    def contributed(self) -> Sums:
+        """The sums of this worker's contribution."""
+        return self.before if self.rounded is None else self.before + self.rounded
 
 
 class Closed(Entry):

@@ -317,7 +317,17 @@ class Ledger(Instrument):
         size = Number(squares**0.5)
         self._write(entries.Mean(self._s, number, weight, list(among), mix, size, moved=total))
 
-    def on_merge(self, own: Array, result: Array, weight: float, among: tuple[int, ...]) -> None:
+    def sums_of(self, chunk: int, values: Array) -> Array:
+        return self.probes(chunk, values)
+
+    def on_merge(
+        self,
+        own: Array,
+        rounded: Array | None,
+        result: Array,
+        weight: float,
+        among: tuple[int, ...],
+    ) -> None:
         if self._closed:
             return
         self._balance()
@@ -329,6 +339,7 @@ class Ledger(Instrument):
                 size=Number(np.linalg.norm(own)),
                 before=self._products(own),
                 after=self._products(result),
+                rounded=rounded,
             )
         )
         self._write_closed()

@@ -13,7 +13,7 @@ over all workers does not change. If the dynamics have an outer step, it is made
 
 With the codec `int8`, values are sent in 16 bits. If a mean is not done when the next one is due,
 the links are too slow for that. Then workers send the difference to the latest mean of the same
-part, in 8 bits, if all of them have that mean.
+part, in 8 bits, if all of them have that mean. The final merge is sent as such differences too.
 
 Parts are numbered through the run. A worker leaves out those that begin before it has joined or
 after its training ends; the others continue without it.
@@ -30,9 +30,11 @@ from typing import Any
 import numpy as np
 
 from decent.errors import RuntimeFault
+from decent.worker.exchange.codecs import Codec
+from decent.worker.merge.encoding import Encoding
 from decent.worker.merge.reduction import Reduction
 from decent.worker.merge.reductions import FIRST_MEAN, Reductions
-from decent.worker.slots import Array, Slots
+from decent.worker.slots import Array, Slots, copy_in_slices
 from decent.worker.wire import messages as m
 
 PARTS = 16
@@ -47,6 +49,8 @@ STORED = "begun", "_joined", "_called", "_asked", "_began"
 """the plain values in a checkpoint"""
 KEPT = 4
 """number of closed parts that are stored, for peers that ask again"""
+MERGE_ERROR = 2**-9
+"""the most by which rounding may change a chunk of the final merge, relative to its norm"""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -54,6 +58,7 @@ class Means(Reductions):
     """The means of worker `context.me`, which has the same `weight` in all of them."""
 
     slots: Slots
+    codec: Codec = field(default_factory=Codec)
     weight: float = 1.0
     begun: int = 0  # the number of the next part
     over: bool = False  # no further part is begun
@@ -66,6 +71,9 @@ class Means(Reductions):
     _joined: list[int] = field(default_factory=list)  # the latest rounds that it took part in
     _latest: dict[int, Array] = field(default_factory=dict)
     """the latest mean of each part, if the codec sends differences to it"""
+    _common: dict[int, Array] = field(default_factory=dict)
+    """the same, of the means that only dead neighbours have missed. These stay if a worker ends
+    its training before the others"""
     _slow: bool = False
     """whether the links are too slow to send values in time, so that differences are sent"""
     _ended: float = -math.inf  # local time at which the last part of a mean was applied
@@ -124,6 +132,11 @@ class Means(Reductions):
         edges = [self.slots.chunks * (number % self.parts + k) // self.parts for k in (0, 1)]
         return range(*edges)
 
+    def _span(self, number: int) -> slice:
+        """Return the values of the model in this part."""
+        chunks = self._chunks(number)
+        return slice(self.slots.span(chunks[0]).start, self.slots.span(chunks[-1]).stop)
+
     def _first_tree(self, number: int) -> int:
         """Return the tree of the first chunk in this part. Over time, all trees are used."""
         return self._chunks(number)[0] + number // self.parts
@@ -145,8 +158,8 @@ class Means(Reductions):
             self._slow = self._was_slow(time)
             self._began = time
         self._open[round] = self.context.clock.steps
-        start = self.slots.span(chunks[0]).start
-        vector = np.empty(self.slots.span(chunks[-1]).stop - start, self.slots.array.dtype)
+        start = self._span(number).start
+        vector = np.empty_like(self.slots.array[0, self._span(number)])
         for chunk in chunks:
             span = self.slots.span(chunk)
             part = vector[span.start - start : span.stop - start]
@@ -154,13 +167,32 @@ class Means(Reductions):
             if message is not part:
                 part[:] = message
         latest = self._latest.get(number % self.parts) if self._slow else None
-        reduction = self.begin(round, vector, self.weight, self._first_tree(number), latest)
+        encoding = self._encoding(latest)
+        reduction = self.begin(round, vector, self.weight, self._first_tree(number), encoding)
         if number % self.parts == 0:  # the other parts follow at all workers
             reduction.send_heartbeats()
         closed = [round for round, reduction in self.items() if reduction.closed]
         for round in closed[:-KEPT]:
             del self[round]
         self._begin_next()
+
+    def _encoding(self, reference: Array | None) -> Encoding:
+        """Return how to send a part. `reference` is an earlier mean of it, or None."""
+        on_one_machine = all(map(self.context.local_peers.sees, self.peers))
+        return Encoding(*self.codec.for_means, reference, unchanged=on_one_machine)
+
+    def encoding_of_merge(self) -> Encoding:
+        """Return how to send the final merge: as differences to the last mean of all workers, if
+        there is one. Call this once, when no part is open any more."""
+        self._latest.clear()
+        if len(self._common) < self.parts:
+            return Encoding()
+        reference = np.empty_like(self.slots.array[0])
+        for number in range(self.parts):
+            out = reference[self._span(number)]
+            copy_in_slices(self._common.pop(number), self.context.keep_alive, out)
+        for_differences, _ = self.codec.for_means
+        return Encoding(for_differences, reference=reference, max_error=MERGE_ERROR)
 
     def _was_slow(self, time: float) -> bool:
         """Return whether the mean before took all the time until now, or would have with twice as
@@ -180,7 +212,7 @@ class Means(Reductions):
             return
         number = reduction.round - FIRST_MEAN
         chunks = self._chunks(number)
-        start = self.slots.span(chunks[0]).start
+        start = self._span(number).start
         for chunk in chunks:
             span = self.slots.span(chunk)
             part = slice(span.start - start, span.stop - start)
@@ -188,9 +220,12 @@ class Means(Reductions):
                 problem = f"worker {self.context.me}: a mean over all workers is not finite"
                 self.context.fail(RuntimeFault(f"{problem}. Lower the learning rate"))
                 return
-        if self._sends_differences and not reduction.unchanged:
-            self._latest[number % self.parts] = mean
         among = reduction.among
+        if self._sends_differences and not reduction.encoding.unchanged:
+            self._latest[number % self.parts] = mean
+            dead = {peer.id for peer in self.peers.values() if peer.state == "dead"}
+            if len(dead.union(among)) == self.topology.n:
+                self._common[number % self.parts] = mean
         stats = self.context.stats
         stats.models_sent += reduction.models_sent() * len(ours) / self.slots.values
         copied_after = self._open.pop(reduction.round)
@@ -257,7 +292,7 @@ class Means(Reductions):
                 "result": reduction.result,
                 "among": reduction.among,
                 "total": reduction.total,
-                "reference": reduction.reference,
+                "reference": reduction.encoding.reference,
                 "steps": self._open.get(reduction.round),
             }
             for reduction in self.values()
@@ -272,9 +307,8 @@ class Means(Reductions):
             setattr(self, name, state[name])
         for each in state["parts"]:
             first = self._first_tree(each["round"] - FIRST_MEAN)
-            reduction = self.begin(
-                each["round"], each["vector"], each["weight"], first, each["reference"]
-            )
+            encoding = self._encoding(each["reference"])
+            reduction = self.begin(each["round"], each["vector"], each["weight"], first, encoding)
             if each["steps"] is not None:
                 self._open[reduction.round] = each["steps"]
             if each["result"] is not None:

@@ -32,11 +32,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decent.errors import ProtocolError
 from decent.topology import Topology
 from decent.worker.context import Context
-from decent.worker.exchange.codecs import Codec, EncodedChunk
 from decent.worker.flow import Stream
+from decent.worker.merge.encoding import Encoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -114,27 +113,22 @@ class Reduction:
     dead: tuple[int, ...]  # in ascending order
     freeze: Callable[[], object]
     first_tree: int = 0  # number of the tree that the first chunk uses, counted in a circle
-    codec: Codec = field(default_factory=Codec)
-    """how chunks are sent"""
-    reference: Array | None = None
-    """an earlier mean of the same values. If all workers have it, differences to it are encoded,
-    which are small; otherwise the values"""
-    unchanged: bool = False  # send chunks as they are, because no peer is on another machine
+    encoding: Encoding = field(default_factory=Encoding)  # may be replaced until the first poll
     result: Array | None = None  # set when it is complete; does not change afterwards
     among: tuple[int, ...] = ()  # the workers in the result
     total: float | None = None  # the sum of all weights, when a result has it
     started: bool = False  # the contribution is fixed, so this worker takes part in no exchange
     closed: bool = False
+    polled: bool = False  # this worker has no open exchange, and will start none
+    rounded: Array | None = None
+    """in the final merge: the instrument's sums of what rounding has added to `vector`"""
     _result_dead: tuple[int, ...] = ()  # the dead workers of the tree that the means belong to
-    _exchanges_done: bool = False  # this worker has no open exchange, and will start none
 
     def __post_init__(self) -> None:
         self.me = self.context.me
         self.limits = self.context.limits
         self.chunks = -(-self.vector.size // self.limits.chunk)
         self._values = np.empty_like(self.vector)  # first sums, then means
-        self._known = 0 if self.reference is None else m.checksum(self.reference)
-        self._for_differences, self._for_values = self.codec.for_means
         self._use_tree(self.dead)
 
     def _use_tree(self, dead: tuple[int, ...]) -> None:
@@ -143,8 +137,8 @@ class Reduction:
         self._places = [Place.of(self.me, tree) for tree in spanning_trees(self.topology, dead)]
         self.parent, self.children = self._places[0]
         self._begun = False
-        self._agreed = self._known  # the checksum of the reference, or 0 if some do not know it
-        self._ready: set[int] = set()  # children
+        self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
+        self._ready: dict[int, int] = {}  # child → the same for its subtree
         self._done: set[int] = set()  # children
         self._from_earlier_tree = self.result is not None
         self._expect_result(self._result_dead if self._from_earlier_tree else dead)
@@ -226,15 +220,15 @@ class Reduction:
         self._values = empty
         self.vector = empty
         self.result = empty
-        self.reference = None
+        self.encoding = Encoding()
         self._encoded.clear()
 
     # sending
 
     def poll(self) -> None:
         """Send what is due. Do not call this while an exchange is open."""
-        if not self._exchanges_done:
-            self._exchanges_done = True
+        if not self.polled:
+            self.polled = True
             self._repeat_at_s = -np.inf
         if self.closed:
             return
@@ -267,10 +261,12 @@ class Reduction:
         elif self._source is not None:
             self._send(self._source, m.Fetch)
         elif not self._begun and len(self._ready) == len(self.children):
+            own = self.encoding.checksum
+            reference = own if all(each == own for each in self._ready.values()) else 0
             if self.parent is None:
-                self._begin(self._agreed)
+                self._begin(reference)
             else:
-                self._send(self.parent, m.Ready, reference=self._agreed)
+                self._send(self.parent, m.Ready, reference=reference)
         if len(self._have) == self.chunks and len(self._done) == len(self.children):
             if self.parent is None:
                 self._close()
@@ -331,11 +327,9 @@ class Reduction:
         """Return whether the neighbours have to learn about our progress now."""
         match message:
             case m.Ready():
-                self._ready.add(message.src)
+                self._ready[message.src] = message.reference
                 if self._begun:
                     self._send(message.src, m.Begin, reference=self._agreed)
-                elif message.reference != self._known:
-                    self._agreed = 0
                 return not self._begun
             case m.Begin() if message.src == self.parent and not self._begun:
                 self._begin(message.reference)
@@ -353,31 +347,14 @@ class Reduction:
                 return True
         return False
 
-    def _decode(self, payload: Array, chunk: int, reference: int) -> Array | None:
-        """Return the values that `_payload` stands for, or None if it cannot be decoded."""
-        span = self._span(chunk)
-        dtype = self._values.dtype
-        size = self._values[span].size
-        if payload.nbytes == size * dtype.itemsize:
-            return payload.view(dtype)
-        if reference not in (0, self._known):
-            return None
-        try:
-            if not reference:
-                return self._for_values.decode_message(payload, size, dtype).values
-            assert self.reference is not None
-            difference = self._for_differences.decode_message(payload, size, dtype).values
-            return self.reference[span] + difference
-        except ProtocolError:
-            return None
-
     def _on_chunk(self, message: m.Partial | m.Result, payload: Array | None) -> bool:
         """Acknowledge and use a chunk. Return whether the result is complete."""
         chunk = message.chunk
         span = self._span(chunk)
         if payload is None or chunk >= self.chunks:
             return False
-        values = self._decode(payload, chunk, message.reference)
+        size = self._values[span].size
+        values = self.encoding.decode(payload, span, size, self._values.dtype, message.reference)
         if values is None:
             return False
         self._send(message.src, m.Taken, chunk=chunk, asked_s=message.asked_s)
@@ -414,7 +391,8 @@ class Reduction:
             self.started = True
             self.freeze()
         self._begun = True
-        self._agreed = reference if reference == self._known else 0
+        self._agreed = reference if reference == self.encoding.checksum else 0
+        self.rounded = None
         for child in self.children:
             self._send(child, m.Begin, reference=reference)
         for chunk in range(self.chunks):
@@ -441,43 +419,37 @@ class Reduction:
         self._on_mean(chunk)
 
     def _average(self, chunk: int) -> float:
-        """Turn the complete sum of a chunk into a mean, and return its weight.
-
-        The codec may round the mean. Then this worker's contribution changes by as much, so that
-        the sum over all workers stays the same.
-        """
+        """Turn the complete sum of a chunk into a mean, which may be rounded. Return its weight."""
         total = sum(self._weights[self._tree(chunk)].values())
         if chunk in self._averaged:
             return total
         self._averaged.add(chunk)
         span = self._span(chunk)
         values = self._values[span]
-        own = self.vector[span]
-        children = self._place(chunk).children
-        if children:
+        if self._place(chunk).children:
             values /= values.dtype.type(total or 1.0)
         else:
-            values[:] = own
-        unchanged = self.unchanged or self._for_values.sends_unchanged(values.dtype, values.size)
-        if self.weight and not unchanged:
-            encoded = self._encode(values, span)
-            if np.isfinite(np.dot(encoded.values, encoded.values)):
-                if children:
-                    own += (encoded.values - values) * values.dtype.type(total / self.weight)
-                else:
-                    own[:] = encoded.values
-                values[:] = encoded.values
-                if encoded.coded is not None:
-                    self._encoded[chunk] = encoded.coded
+            values[:] = self.vector[span]
+        encoded = self.encoding.encode(values, span, self._agreed) if self.weight else None
+        if encoded is not None:
+            self._count_as_own(chunk, encoded.values, total)
+            values[:] = encoded.values
+            self._encoded[chunk] = encoded.payload
         return total
 
-    def _encode(self, values: Array, span: slice) -> EncodedChunk:
-        if not self._agreed:
-            return self._for_values.encode_request(values)
-        assert self.reference is not None
-        reference = self.reference[span]
-        difference = self._for_differences.encode_request(values - reference)
-        return EncodedChunk(reference + difference.values, coded=difference.coded)
+    def _count_as_own(self, chunk: int, rounded: Array, total: float) -> None:
+        """Count what rounding adds to the mean of a subtree as a part of this worker's
+        contribution. Then the result is still the mean of all contributions."""
+        span = self._span(chunk)
+        if self.round and not self._place(chunk).children:
+            self.vector[span] = rounded
+            return
+        change = (rounded - self._values[span]) * rounded.dtype.type(total / self.weight)
+        if self.round:
+            self.vector[span] += change
+        else:  # the vector is the worker's own model, which training is saving now
+            sums = self.context.instrument.sums_of(chunk, change)
+            self.rounded = sums if self.rounded is None else self.rounded + sums
 
     def _on_mean(self, chunk: int) -> None:
         """Forward the mean of a chunk, and complete the result after the last one."""

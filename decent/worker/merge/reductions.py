@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from decent.errors import DeclaredDead, ModelError, NoOtherWorker
 from decent.topology import Topology
 from decent.worker.context import Context
-from decent.worker.exchange.codecs import Codec
 from decent.worker.flow import Stream
+from decent.worker.merge.encoding import Encoding
 from decent.worker.merge.reduction import Reduction
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
@@ -40,8 +40,6 @@ class Reductions(dict[int, Reduction]):
     topology: Topology
     peers: Mapping[int, Peer]
     freeze: Callable[[], object]
-    codec: Codec = field(default_factory=Codec)
-    """how the means during the run are sent; the final merge is exact"""
     returned: bool = False
     """this worker has restarted. If its peers have merged without it, it has nothing to do"""
     means: Reductions | None = None
@@ -63,10 +61,10 @@ class Reductions(dict[int, Reduction]):
         vector: Array,
         weight: float,
         first_tree: int = 0,
-        reference: Array | None = None,
+        encoding: Encoding | None = None,
     ) -> Reduction:
         """Contribute `vector` with `weight` to the mean of this round. Its first chunk uses the
-        tree number `first_tree`. `reference` is an earlier mean of the same values."""
+        tree number `first_tree`. Without an `encoding`, values are sent unchanged."""
         if not 0 <= weight <= MAX_WEIGHT:
             allowed = f"a number from 0 to {MAX_WEIGHT:g}"
             raise ModelError(f"a worker's weight in a merge must be {allowed}, not {weight}")
@@ -82,9 +80,7 @@ class Reductions(dict[int, Reduction]):
             dead=tuple(sorted(peer.id for peer in self.peers.values() if peer.state == "dead")),
             freeze=self.freeze if round == 0 else lambda: None,
             first_tree=first_tree,
-            codec=Codec() if round == 0 else self.codec,
-            reference=reference,
-            unchanged=all(map(self.context.local_peers.sees, self.peers)),
+            encoding=encoding or Encoding(),
         )
         self[round] = reduction
         self._watch_tree(reduction)
@@ -101,6 +97,8 @@ class Reductions(dict[int, Reduction]):
         if exchanging:
             return
         for reduction in list(self.values()):
+            if reduction.round == 0 and not reduction.polled and self.means is not None:
+                reduction.encoding = self.means.encoding_of_merge()
             reduction.poll()
             self._check_result(reduction)
 
@@ -111,6 +109,10 @@ class Reductions(dict[int, Reduction]):
 
     def end(self) -> None:
         """Note that training is over."""
+
+    def encoding_of_merge(self) -> Encoding:
+        """Return how to send the final merge, which follows these means."""
+        return Encoding()
 
     def next_s(self, exchanging: bool = False) -> float:
         """Return when `poll` has something to do."""
@@ -217,7 +219,8 @@ class Reductions(dict[int, Reduction]):
         self.context.trace("merge", round=reduction.round, among=list(among))
         if reduction.round == 0:
             own = reduction.vector
-            self.context.instrument.on_merge(own, reduction.result, reduction.weight, among)
+            instrument = self.context.instrument
+            instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, among)
             self._check_alone(among)
 
     def _check_alone(self, among: tuple[int, ...]) -> None:
