@@ -27,6 +27,8 @@ SAFE_SCALE = 1e-3
 """coefficients from this to its inverse may scale a difference without overflow in float32"""
 BLOCK = 1 << 16
 """values that go through several operations at once, so that they stay in the processor's cache"""
+SMALL = 1.0
+"""the largest root mean square of a difference that may have to be subtracted again"""
 SLICE = 1 << 20
 """values of a long vector that are processed at once"""
 
@@ -45,7 +47,7 @@ def copy_in_slices(array: Array, between: Callable[[], None], out: Array | None 
 
 def _blocks(size: int) -> Iterator[slice]:
     """Yield the consecutive blocks of a vector with so many values."""
-    return (slice(start, start + BLOCK) for start in range(0, size, BLOCK))
+    return (slice(start, min(start + BLOCK, size)) for start in range(0, size, BLOCK))
 
 
 class Slots:
@@ -170,7 +172,8 @@ class Slots:
 
         If `compute` raises an error, the blocks before are subtracted again, so nothing has changed
         except by rounding. The same happens, and None is returned, if the result would not be
-        finite.
+        finite. A large difference would round the values away, so it is added only when all of it
+        is known.
         """
         self.drift(chunk, time)
         coefficients = self.system.basis @ mix
@@ -187,10 +190,11 @@ class Slots:
                     squared += float(np.dot(part, part))
                     if not math.sqrt(squared) < max_size:
                         return None
-                    if not added:
+                    if squared <= SMALL**2 * block.stop or block.stop == difference.size:
                         self.before_change(chunk, True)
-                    multiples.add(sign, part, rows[:, block])
-                    added += part.size
+                        known = slice(added, block.stop)
+                        multiples.add(sign, difference[known], rows[:, known])
+                        added = block.stop
         finally:
             if 0 < added < difference.size:
                 multiples.add(-sign, difference[:added], rows[:, :added])

@@ -173,14 +173,15 @@ def test_chunks_cover_every_value_once(values: int, chunk: int) -> None:
 @pytest.mark.parametrize("method", [Gossip(), Acid(), Dadao(0.1, 10.0)])
 @pytest.mark.parametrize("bad_block", [None, 0, 1, 2])
 @pytest.mark.parametrize("fault", ["not finite", "error"])
+@pytest.mark.parametrize("scale", [0.1, 1e20])
 def test_a_long_chunk_is_mixed_completely_or_not_at_all(
-    method: Gossip | Acid | Dadao, bad_block: int | None, fault: str
+    method: Gossip | Acid | Dadao, bad_block: int | None, fault: str, scale: float
 ) -> None:
     system = method.system(2.0, 1.0)
     size = 2 * BLOCK + 5
     random = np.random.default_rng(0)
     state = random.normal(size=(len(system.slots), size))
-    source = random.normal(size=size)
+    source = scale * random.normal(size=size)
     slots = Slots(state.copy(), system, size)
     difference = np.empty(size)
 
@@ -196,7 +197,8 @@ def test_a_long_chunk_is_mixed_completely_or_not_at_all(
         squared = slots.add(0, 0.0, difference, system.mix, -1.0, compute)
     if bad_block is None:
         assert squared == pytest.approx(source @ source)
-        state -= np.outer(system.mix, source)
+        expected = state - np.outer(system.mix, source)
+        np.testing.assert_allclose(slots.plain(), expected, rtol=0, atol=1e-11 * scale)
     else:
         assert squared is None
-    np.testing.assert_allclose(slots.plain(), state, rtol=0, atol=1e-12)
+        np.testing.assert_allclose(slots.plain(), state, rtol=0, atol=1e-12)
