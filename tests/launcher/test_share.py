@@ -24,7 +24,7 @@ from decent.run_folder import MERGED, RunFolder
 from decent.runtime.rendezvous import RendezvousAddress
 from decent.script import Script
 
-from .jobs import Statuses, config
+from .jobs import KillAt, Statuses, config
 
 SCRIPT = """
 import os, sys, time, torch, decent
@@ -101,10 +101,7 @@ def test_another_machine_replaces_one_that_has_died(
 ) -> None:
     machines = Machines(tmp_path, place, LONG)
 
-    def kill(statuses: Statuses) -> None:
-        if statuses[0]["state"] == "training" and statuses[0]["step"] > 5:
-            os.kill(statuses[0]["pid"], signal.SIGKILL)
-
+    kill = KillAt(0, step=6)
     rest, first = machines.start("a", (0, 2)), machines.start("b", (1,), kill)
     assert [fault["worker"] for fault in first.result()["faults"]] == [1]
     second = machines.start("c", (1,), machines.enough)
@@ -142,11 +139,7 @@ def test_a_machine_comes_later_and_returns_to_its_folder(
 
     def join(statuses: Statuses) -> None:
         if statuses[0]["step"] > 50 and not later.done():
-            later.set_result(machines.start("b", (1,), kill))
-
-    def kill(statuses: Statuses) -> None:
-        if statuses[0]["state"] == "training" and statuses[0]["step"] > 60:
-            os.kill(statuses[0]["pid"], signal.SIGKILL)
+            later.set_result(machines.start("b", (1,), KillAt(0, step=61)))
 
     first = machines.start("a", (0,), join)
     assert [fault["worker"] for fault in later.result().result()["faults"]] == [1]
