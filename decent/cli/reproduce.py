@@ -95,6 +95,8 @@ def _print(console: Console, outcome: Outcome) -> None:
         table = make_table(*rows[0])
         for column in table.columns:
             column.justify = "right" if is_numeric(rows, str(column.header)) else "left"
+            column.no_wrap = False  # in a narrow terminal, figures would be cut off
+            column.overflow = "fold"
         for row in rows:
             table.add_row(*(format_cell(row.get(name)) for name in rows[0]))
         console.print(table, "")

@@ -198,3 +198,12 @@ def test_a_figure_that_is_not_a_number_fails_its_check(tmp_path: Path) -> None:
     path.write_text("check = 1")
     with pytest.raises(ConfigError, match=r"expect\.toml"):
         experiment.checks()
+
+
+def test_a_wide_table_loses_no_figure_in_the_terminal(tiny: Path) -> None:
+    row = {f"a very long heading number {k}": f"{700 + k} ± 0.25" for k in range(7)}
+    program = PROGRAM.replace('"table": table', f'"table": [{row}]')
+    (tiny / "experiment.py").write_text(program)
+    shown = reproduce("tiny-sum", "--fast").stdout
+    assert "…" not in shown
+    assert all(str(700 + k) in shown for k in range(7))
