@@ -47,9 +47,12 @@ def measure(settings: dict[str, Any], progress: Progress) -> Figures:
     for (name, cell), own in tried.items():
         times = [[seconds(found[_key(each)], each) for each in races] for races in own]
         k = min(range(len(own)), key=lambda k: fmean(times[k]))
+        races = [found[_key(each)] for each in own[k]]
         best[name][str(cell)] = {
             "seconds": times[k],
-            "steps": [found[_key(each)]["steps"] for each in own[k]],
+            "merge_s": [each["merge_s"] for each in races],
+            "steps": [each["steps"] for each in races],
+            "accuracy": [each["accuracy"] for each in races],
             "chosen": {
                 key: own[k][0][key]
                 for key, value in contenders[name].items()
@@ -66,9 +69,12 @@ def compare(best: dict[str, dict[str, Figures]], most: int) -> Figures:
         for name, own in best.items()
     }
     diloco, *_, default = times.values()
+    *_, of_default = best.values()
+    merged = {cell: default[cell] + fmean(of_default[cell]["merge_s"]) for cell in default}
     return {
         "table": make_table(best, most),
         "faster": {cell: diloco[cell] / default[cell] for cell in default},
+        "faster_with_merge": {cell: diloco[cell] / merged[cell] for cell in default},
         "behind_best": max(
             default[cell] / min(each[cell] for each in times.values()) for cell in default
         ),
@@ -77,12 +83,14 @@ def compare(best: dict[str, dict[str, Figures]], most: int) -> Figures:
 
 
 def make_table(best: dict[str, dict[str, Figures]], most: int) -> list[Figures]:
-    """Return the mean seconds, or a bound if a contender has used all its steps."""
+    """Return the mean seconds, or a bound if a contender has used all its steps, and then those of
+    the merge."""
 
     def describe(own: Figures) -> str:
+        merge = f" (+ {fmean(own['merge_s']):.1f})" if any(own["merge_s"]) else ""
         if max(own["steps"]) >= most:
-            return f"> {min(own['seconds']):.1f}"
-        return merges.format_estimate(own["seconds"])
+            return f"> {min(own['seconds']):.1f}{merge}"
+        return merges.format_estimate(own["seconds"]) + merge
 
     return [
         {"contender": name} | {cell: describe(each) for cell, each in own.items()}
@@ -96,16 +104,20 @@ def _key(own: Figures) -> str:
 
 
 def plot(figures: Figures, folder: Path) -> None:
-    figure, axes = style.panels(1, width=6.4)
+    figure, axes = style.panels(1, width=7.2, height=4.2)
     contenders = figures["best"]
     colours = (style.VERMILION, style.ORANGE, style.GREY, style.SKY, style.BLUE)
     width = 0.8 / len(contenders)
     for k, (name, own) in enumerate(contenders.items()):
         places = [place + width * k for place in range(len(own))]
         times = [fmean(each["seconds"]) for each in own.values()]
-        axes.barh(places, times, height=0.9 * width, color=colours[k], label=name)
+        merges_s = [fmean(each["merge_s"]) for each in own.values()]
+        look = {"height": 0.9 * width, "color": colours[k]}
+        axes.barh(places, times, label=name, **look)
+        axes.barh(places, merges_s, left=times, alpha=0.35, **look)
     names = [cell.replace(", ", "\n") for cell in own]
     axes.set_yticks([place + 0.4 for place in range(len(own))], names)
     axes.invert_yaxis()
-    style.finish(axes, x="seconds to the target", y="")
+    axes.set_xlim(right=1.1 * axes.get_xlim()[1])  # room for the legend
+    style.finish(axes, x="seconds to the target, and in pale those of a final merge", y="")
     style.save(figure, folder / "time.svg")

@@ -105,8 +105,12 @@ class Learners:
 
 
 def race(own: Settings) -> Settings:
-    """Return the steps until the target is reached, or `most` steps, and what `seconds` needs. The
-    settings are those of one contender."""
+    """Run one contender with its settings. Return what `seconds` needs, and
+
+    steps      until the target is reached, or `most`
+    merge_s    the time of a merge after that; DiLoCo makes none
+    accuracy   of the model at the end
+    """
     learners = Learners(own["workers"], own["width"], own["lr"], own["seed"])
     return _in_lockstep(learners, own) if own["waits"] else _without_waiting(learners, own)
 
@@ -141,11 +145,17 @@ def _in_lockstep(learners: Learners, own: Settings) -> Settings:
             vectors[:] = center
         if step % own["look"] == 0 and learners.accuracy(vectors[0]) >= own["target"]:
             break
-    return {"steps": step, "means": step // own["every"], "values": len(center)}
+    return {
+        "steps": step,
+        "means": step // own["every"],
+        "values": len(center),
+        "merge_s": 0.0,
+        "accuracy": learners.accuracy(vectors[0]),
+    }
 
 
 def _without_waiting(learners: Learners, own: Settings) -> Settings:
-    """Train with the workers of a real run, until one has reached the target."""
+    """Train with the workers of a real run until the target is reached, then merge."""
     n = learners.n
     graph = family("complete", n).with_models_per_worker(own.get("rate", 1.0))
     paces = [Pace(own["pace_s"])] * (n - 1) + [Pace(own["pace_s"] * own["slower"])]
@@ -167,7 +177,6 @@ def _without_waiting(learners: Learners, own: Settings) -> Settings:
         paces=paces,
     )
     first = run.workers[0]
-    row = ANCHOR_ROW if first.slots.system.at_means else 0
     looked = 0
 
     def stop(run: Cluster) -> bool:
@@ -176,10 +185,34 @@ def _without_waiting(learners: Learners, own: Settings) -> Settings:
         if step < looked + own["look"]:
             return False
         looked = step
-        return step >= own["most"] or learners.accuracy(_vector(first, row)) >= own["target"]
+        return step >= own["most"] or learners.accuracy(_best_model(run)) >= own["target"]
 
-    run.run(until=stop)
-    return {"s": run.now_s, "steps": looked}
+    reached_s = run.run(until=stop).now_s
+    merged = _merge(run)
+    return {
+        "s": reached_s,
+        "steps": looked,
+        "merge_s": run.now_s - reached_s,
+        "accuracy": learners.accuracy(merged),
+    }
+
+
+def _best_model(run: Cluster) -> Tensor:
+    """Return the model that all workers share after a mean. With gossip there is none; then return
+    the one that a merge would give, which is better than that of any worker."""
+    first = run.workers[0]
+    if first.slots.system.at_means:
+        return _vector(first, ANCHOR_ROW)
+    return torch.stack([_vector(worker, 0) for worker in run.workers.values()]).mean(0)
+
+
+def _merge(run: Cluster) -> Tensor:
+    """Let all workers stop after their running step, and return the merged model when the first
+    one has it."""
+    for worker in run.workers.values():
+        worker.steps = min(worker.steps or 0, worker.context.clock.steps + 1)
+    run.run(until=lambda run: 0 in run.merges and run.merges[0].result is not None)
+    return torch.from_numpy(run.merges[0].result)
 
 
 def _vector(worker: Worker, slot: int) -> Tensor:
