@@ -35,7 +35,7 @@ def simulate_all(
                      task has an accuracy
     sent             models that a worker has sent
     """
-    run = run or _simulate
+    run = run or simulate_one
     spawned = get_context("spawn")
     with ProcessPoolExecutor(os.cpu_count(), mp_context=spawned) as pool:
         positions = {pool.submit(run, each): k for k, each in enumerate(configurations)}
@@ -79,7 +79,8 @@ def combinations(given: Figures) -> Iterator[Figures]:
     return (dict(zip(given, each, strict=True)) for each in product(*lists))
 
 
-def _simulate(given: Figures) -> Figures:
+def simulate_one(given: Figures) -> Figures:
+    """Return the result of one configuration, as `simulate_all` does."""
     outcome = simulate(configs.load(None, as_overrides(given)))
     if "ideal" in outcome:
         sent = 2 * outcome["ideal"]["exchanges"] / len(outcome["results"])
