@@ -198,7 +198,7 @@ def _without_waiting(learners: Learners, own: Settings) -> Settings:
 
 
 def _best_model(run: Cluster) -> Tensor:
-    """Return the model that all workers share after a mean. With gossip there is none; then return
+    """Return the model that all workers share after a mean. Gossip has no such model; then return
     the one that a merge would give, which is better than that of any worker."""
     first = run.workers[0]
     if first.slots.system.at_means:
