@@ -128,7 +128,9 @@ class Tape:
         self._lines = self.path.open("rb")
         self.next: Line = []
         self.advance()
-        if self.next[0] == formats.KEY:
+        self.older_protocol = self.next[0] != formats.KEY
+        """whether it is of format 2, whose messages had other fields and so other fingerprints"""
+        if not self.older_protocol:
             formats.check_format_number(self.next[1], self.path)
             self.advance()
 

@@ -188,6 +188,8 @@ class Replayed(Communicator):
         self._until = until if until.worker == me else Until()
         self.tape = Tape(RunFolder(run).worker(me).tape)
         super().__init__(spec, shared, cast(Connection, None))
+        if self.tape.older_protocol:
+            self.worker.membership.asking = 1
 
     def run_in_thread(self) -> None:
         """Repeat what the worker did, from its start to its end."""
@@ -293,7 +295,9 @@ class Replayed(Communicator):
         for packet in self.worker.outbox:
             line = sent(packet)
             recorded = self.tape.next
-            if line != recorded:
+            if line != recorded and not (
+                self.tape.older_protocol and _same_message(line, recorded)
+            ):
                 if self._exact or packet.payload is None or not _same_message(line, recorded):
                     raise self._difference_to(line)
                 self.rounded += 1

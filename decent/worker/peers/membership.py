@@ -25,9 +25,6 @@ from decent.worker.merge.reductions import Reductions
 from decent.worker.peers.peer import Answers, Peer
 from decent.worker.wire import messages as m
 
-ASKING = 4
-"""one of so many heartbeats asks for an answer, which measures the round trip"""
-
 
 @dataclass
 class Membership:
@@ -41,6 +38,8 @@ class Membership:
     exchanges: Exchanges
     reductions: Reductions
     beat_at_s: float = -math.inf
+    asking: int = 4
+    """one of so many heartbeats asks for an answer, which measures the round trip"""
     _beats: int = 0  # how many were sent to each peer
 
     def __post_init__(self) -> None:
@@ -154,7 +153,7 @@ class Membership:
             measured = self.context.stats.round_trips_s
             for peer in self.peers.values():
                 if peer.met:
-                    answer = self._beats % ASKING == 0 or str(peer.id) not in measured
+                    answer = self._beats % self.asking == 0 or str(peer.id) not in measured
                     asked_s = self.context.now_s if answer else None
                     self.context.send(peer.id, m.Beat, asked_s=asked_s, answer=answer)
             self._beats += 1
