@@ -189,7 +189,7 @@ class Replayed(Communicator):
         self.tape = Tape(RunFolder(run).worker(me).tape)
         super().__init__(spec, shared, cast(Connection, None))
         if self.tape.older_protocol:
-            self.worker.membership.asking = 1
+            self.worker.membership.asking = 1  # every heartbeat asked for an answer
 
     def run_in_thread(self) -> None:
         """Repeat what the worker did, from its start to its end."""
@@ -295,9 +295,9 @@ class Replayed(Communicator):
         for packet in self.worker.outbox:
             line = sent(packet)
             recorded = self.tape.next
-            if line != recorded and not (
-                self.tape.older_protocol and _same_message(line, recorded)
-            ):
+            if self.tape.older_protocol and _same_message(line, recorded):
+                line = recorded  # the fingerprints cannot be compared
+            if line != recorded:
                 if self._exact or packet.payload is None or not _same_message(line, recorded):
                     raise self._difference_to(line)
                 self.rounded += 1

@@ -72,8 +72,8 @@ class Means(Reductions):
     _latest: dict[int, Array] = field(default_factory=dict)
     """the latest mean of each part, if the codec sends differences to it"""
     _common: dict[int, Array] = field(default_factory=dict)
-    """the same, of the means that only dead neighbours have missed. These stay if a worker ends
-    its training before the others"""
+    """the latest mean of each part that all living workers have, also those that have finished
+    training. The final merge sends differences to it"""
     _slow: bool = False
     """whether the links are too slow to send values in time, so that differences are sent"""
     _ended: float = -math.inf  # local time at which the last part of a mean was applied
@@ -133,7 +133,7 @@ class Means(Reductions):
         return range(*edges)
 
     def _span(self, number: int) -> slice:
-        """Return the values of the model in this part."""
+        """Return where this part is in the model's vector."""
         chunks = self._chunks(number)
         return slice(self.slots.span(chunks[0]).start, self.slots.span(chunks[-1]).stop)
 

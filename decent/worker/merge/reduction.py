@@ -119,7 +119,7 @@ class Reduction:
     total: float | None = None  # the sum of all weights, when a result has it
     started: bool = False  # the contribution is fixed, so this worker takes part in no exchange
     closed: bool = False
-    polled: bool = False  # this worker has no open exchange, and will start none
+    polled: bool = False  # `poll` was called, so no exchange or mean is open any more
     rounded: Array | None = None
     """in the final merge: the instrument's sums of what rounding has added to `vector`"""
     _result_dead: tuple[int, ...] = ()  # the dead workers of the tree that the means belong to
@@ -441,15 +441,16 @@ class Reduction:
         """Count what rounding adds to the mean of a subtree as a part of this worker's
         contribution. Then the result is still the mean of all contributions."""
         span = self._span(chunk)
-        if self.round and not self._place(chunk).children:
+        is_final = self.round == 0
+        if not is_final and not self._place(chunk).children:
             self.vector[span] = rounded
             return
         change = (rounded - self._values[span]) * rounded.dtype.type(total / self.weight)
-        if self.round:
-            self.vector[span] += change
-        else:  # the vector is the worker's own model, which training is saving now
+        if is_final:  # the vector is the worker's own model, which training is saving now
             sums = self.context.instrument.sums_of(chunk, change)
             self.rounded = sums if self.rounded is None else self.rounded + sums
+        else:
+            self.vector[span] += change
 
     def _on_mean(self, chunk: int) -> None:
         """Forward the mean of a chunk, and complete the result after the last one."""
