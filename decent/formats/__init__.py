@@ -5,12 +5,13 @@ when a reader of the release before could not read what is written now.
 
     1    what the release 4103461 wrote, without a number
     2    what the release 3ad193f wrote, without a number
-    3    the same as 2, with its number
+    3    what the release 2bbe3a4 wrote, the first with its number
+    4    configurations and summaries say how workers average
 
 Readers call `upgrade_data`, and know nothing of older formats. For each kind of file there is a
 module here with its upgrade steps: `from_1` takes what a file of format 1 holds and returns it as
 format 2 has it, and so on; where nothing changed there is no function. A file without a number
-takes all steps, so `from_1` and `from_2` leave alone what is newer already.
+takes all steps, so a step leaves alone what is newer already.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Any
 from decent.errors import DamagedFile, NewerFormat
 from decent.formats import aliases
 
-FORMAT = 3
+FORMAT = 4
 """of everything that this version writes"""
 KEY = "format"
 """where a table, a JSON object or a checkpoint has its number"""
