@@ -34,9 +34,33 @@ def add_trusted(*names: str) -> None:
     os.environ[TRUSTED] = "\n".join(sorted(trusted_names() | {*names}))
 
 
+def is_trusted(name: str) -> bool:
+    """Return whether the user trusts this script, module or reference.
+
+    A file may be spelled in any way: `train.py`, `./train.py` and its absolute path are the same.
+    """
+    return any(name == trusted or _same_code(name, trusted) for trusted in trusted_names())
+
+
+def _same_code(first: str, second: str) -> bool:
+    """Return whether two names are the same file, or `file.py:attribute` in the same file."""
+    first_file, _, first_attribute = first.rpartition(".py:")
+    second_file, _, second_attribute = second.rpartition(".py:")
+    if first_file and second_file and first_attribute == second_attribute:
+        return _same_file(f"{first_file}.py", f"{second_file}.py")
+    return first.endswith(".py") and _same_file(first, second)
+
+
+def _same_file(named: str, trusted: str) -> bool:
+    try:
+        return Path(named).samefile(os.path.expanduser(trusted))
+    except (OSError, ValueError):
+        return False
+
+
 def check(tables: Any, source: Path) -> None:
     """Raise UntrustedCode if nested tables, which were read from `source`, name untrusted code."""
-    unknown = sorted({*_references(tables)} - trusted_names())
+    unknown = sorted(name for name in _references(tables) if not is_trusted(name))
     if unknown:
         refuse(unknown[0], source)
 

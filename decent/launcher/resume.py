@@ -386,7 +386,7 @@ def check_trusted(out: Path, config: Config) -> None:
     if out.stat().st_uid == os.geteuid() and began_at == folder_identity(out):
         return
     script = config.script.file or config.script.module
-    if script is not None and script not in trust.trusted_names():
+    if script is not None and not trust.is_trusted(script):
         trust.refuse(script, out, f" ({' '.join(config.script.words)})")
     tables = msgspec.to_builtins(config)
     trust.check([tables[name] for name in NAMED], out)

@@ -233,3 +233,31 @@ def test_code_of_the_current_configuration_needs_no_flag(
     assert not canary()
     os.environ[trust.TRUSTED] = name
     prepare_resume(copy)
+
+
+@pytest.mark.parametrize("attribute", ["", ":Thing"])
+@pytest.mark.parametrize(
+    ("spelling", "same"),
+    [
+        ("train.py", True),
+        ("./train.py", True),
+        ("other/../train.py", True),
+        ("~/train.py", True),
+        ("link.py", True),
+        ("other/train.py", False),
+        ("missing.py", False),
+        ("train", False),
+    ],
+)
+def test_any_path_to_the_same_file_is_trusted(
+    spelling: str, same: bool, attribute: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "other").mkdir()
+    for file in ("train.py", "other/train.py"):
+        (tmp_path / file).write_text(CODE)
+    (tmp_path / "link.py").symlink_to("train.py")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv(trust.TRUSTED, spelling + attribute)
+    assert trust.is_trusted(f"{tmp_path / 'train.py'}{attribute}") == same
+    assert not trust.is_trusted(f"{tmp_path / 'train.py'}:Another")
