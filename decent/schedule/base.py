@@ -132,6 +132,8 @@ class View:
     """planned number of steps"""
     clocks: int = 0
     """number of the moment's clocks that this view uses"""
+    seed: int = 0
+    """the seed of the run"""
 
     @property
     def time(self) -> float:
@@ -156,7 +158,15 @@ class View:
     def of(cls, topology: Topology, worker: int, seed: int, steps: int | None = None) -> View:
         """Return the view of `worker` in `topology`, with the random numbers of a run's seed."""
         halves = {peer: rate / 2 for peer, rate in topology.neighbours(worker).items()}
-        return cls(worker, topology.n, halves, stream(seed, "schedule", worker), steps=steps)
+        rng = stream(seed, "schedule", worker)
+        return cls(worker, topology.n, halves, rng, steps=steps, seed=seed)
+
+    def common_rng(self, *names: str | int) -> np.random.Generator:
+        """Return a new generator whose numbers are equal at all workers.
+
+        They depend only on the seed of the run and on `names`, such as the number of a round.
+        """
+        return stream(self.seed, "common schedule", *names)
 
     def by(self, clock: Clock) -> View:
         """Return the same view, for a schedule that runs on this clock."""

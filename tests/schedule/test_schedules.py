@@ -373,3 +373,23 @@ def test_a_base_may_be_a_table(name: str) -> None:
     assert made.base == OnePeer(every=2)
     with pytest.raises(ScheduleError, match="base"):
         config.load("digits", [f'schedule={{ name = "{name}", base = 3 }}']).make_schedule()
+
+
+def matching(view: View) -> Iterator[tuple[float, int | None]]:
+    """Contact the partner in a random matching after each step, from both ends."""
+    for turn in itertools.count(1):
+        order = view.common_rng("matching", turn).permutation(view.workers).tolist()
+        yield turn, order[order.index(view.worker) ^ 1]
+
+
+def test_common_random_numbers_are_equal_at_all_workers_and_after_a_resume() -> None:
+    graph = family("complete", 6)
+    made = [dict(contacts(matching, graph, until=20, worker=me, seed=3)) for me in range(6)]
+    assert all(made[peer][turn] == me for me in range(6) for turn, peer in made[me].items())
+    assert len({*made[0].values()}) > 1
+    assert made[0] != dict(contacts(matching, graph, until=20, seed=4))
+
+    before, resumed = (Agenda(schedule.get(matching), View.of(graph, 0, 3)) for _ in range(2))
+    peers = list(before.due(10))
+    resumed.restore(before.state())
+    assert [*peers, *resumed.due(20)] == [*made[0].values()]
