@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import torch
 from msgspec import Meta
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from decent import validation
 from decent.config import NamedChoice, Strict
@@ -105,16 +106,31 @@ class WeightAverage:
 
 
 class BFloat16Module(nn.Module):
-    """Runs `module` with matrix products in bfloat16, and returns the dtype of the first input."""
+    """Runs `module` with matrix products in bfloat16, and returns its outputs in float32.
+
+    It stands in for the module: it takes the same arguments, and has its attributes.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         super().__init__()
         self.module = module
 
-    def forward(self, x: Tensor, *others: Tensor | None) -> Tensor:
-        with torch.autocast(x.device.type, torch.bfloat16):
-            output: Tensor = self.module(x, *others)
-        return output.to(x.dtype)
+    def forward(self, *arguments: Any, **keywords: Any) -> Any:
+        device = next(self.module.parameters()).device
+        with torch.autocast(device.type, torch.bfloat16):
+            output = self.module(*arguments, **keywords)
+        return tree_map_only(Tensor, _widen, output)
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            return getattr(super().__getattr__("module"), name)
+
+
+def _widen(tensor: Tensor) -> Tensor:
+    """Return a bfloat16 tensor in float32, and any other as it is."""
+    return tensor.float() if tensor.dtype == torch.bfloat16 else tensor
 
 
 class FlatAdamW(torch.optim.AdamW):

@@ -18,7 +18,13 @@ from decent import config
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.learning import Trainer, learnable, to_vector
 from decent.learning.classification import Digits
-from decent.learning.recipe import FlatAdamW, Recipe, WeightAverage, learning_rate_factor
+from decent.learning.recipe import (
+    BFloat16Module,
+    FlatAdamW,
+    Recipe,
+    WeightAverage,
+    learning_rate_factor,
+)
 
 RECIPE = Recipe(steps=30, warmup=5, decay=0.2, clip=1.0, ema=0.9)
 
@@ -177,3 +183,28 @@ def test_a_batch_has_equal_parts() -> None:
 @pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler")
 def test_a_compiled_model_is_trained_in_the_same_way() -> None:
     torch.testing.assert_close(after_steps(digits(compile=True)), after_steps(digits()))
+
+
+class Tokens(nn.Module):
+    """Takes integers and a keyword, and returns a dictionary, as language models do."""
+
+    vocabulary = 7
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.Sequential(nn.Embedding(7, 4), nn.Linear(4, 7))
+
+    def forward(self, tokens: Tensor, scale: float = 1.0) -> dict[str, Tensor]:
+        scores = scale * self.layers(tokens)
+        return {"scores": scores, "best": scores.argmax(-1)}
+
+
+def test_in_bfloat16_a_model_keeps_its_arguments_outputs_and_attributes() -> None:
+    model = Tokens()
+    wrapped = BFloat16Module(model)
+    tokens = torch.arange(wrapped.vocabulary)
+    output = wrapped(tokens=tokens, scale=2.0)
+    exact = model(tokens, 2.0)["scores"]
+    assert (output["scores"].dtype, output["best"].dtype) == (torch.float32, torch.int64)
+    assert not torch.equal(output["scores"], exact)
+    torch.testing.assert_close(output["scores"], exact, rtol=0.02, atol=0.05)
