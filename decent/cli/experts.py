@@ -45,18 +45,17 @@ def partition(source: str, out: Path | None, settings: tuple[str, ...], as_json:
       decent experts partition digits -o ensemble --set partition.experts=4
       decent experts partition photos -o ensemble --set data.options.size=32
     """
-    from rich.console import Console
-
     from decent import observe
     from decent.experts import partition as dividing
     from decent.experts import settings as reading
+    from decent.observe.console import make_console
 
     former = Path(source).parent
     is_ensemble = Path(source).is_file() and (former / "manifest.json").is_file()
     if is_ensemble:
         reading.read_settings(former)  # raises if it names code that the user has not allowed
     chosen = reading.load(source, settings)
-    console = Console(stderr=True, highlight=False)
+    console = make_console(stderr=True)
     continues = out is not None and dividing.has_reusable_results(out, chosen)
     with new_folder(out, f"experts-{Path(source).stem}", continues) as folder:
         if is_ensemble:
@@ -244,14 +243,13 @@ def _train(folder: Path, names: Sequence[str], parallel: int | None = 1, **given
 
     `given` are further arguments of `launcher.expert_training.train`.
     """
-    from rich.console import Console
-
     from decent import observe
     from decent.experts import manifest, preview_page, previews, store
     from decent.experts.settings import read_settings
     from decent.formats import unfinished
     from decent.launcher import expert_training
     from decent.learning.devices import find_devices
+    from decent.observe.console import make_console
 
     count = manifest.read(folder).experts
     new = [
@@ -267,7 +265,7 @@ def _train(folder: Path, names: Sequence[str], parallel: int | None = 1, **given
             err=True,
         )
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    console = Console(stderr=True, highlight=False)
+    console = make_console(stderr=True)
     device = given["device"]
     devices = find_devices(device)
     if parallel is None:
@@ -347,17 +345,16 @@ def evaluate(
       decent experts evaluate ensemble
       decent experts evaluate ensemble --drawn 5000 --features transformers:facebook/dinov2-small
     """
-    from rich.console import Console
-
     from decent import observe
     from decent.experts import latent
     from decent.experts.evaluation import COUNT, evaluate
+    from decent.observe.console import make_console
 
     if features is not None:
         if drawn == 0:
             raise click.UsageError("--features needs samples: leave out --drawn 0")
         latent.check_features(features, "--features")
-    with observe.progress_line(Console(stderr=True, highlight=False)) as tell:
+    with observe.progress_line(make_console(stderr=True)) as tell:
         tell("measuring losses")
         report = evaluate(
             folder, strategies, count or COUNT, device, bits or 0, drawn, features or "", tell
@@ -393,9 +390,9 @@ def export(folder: Path, out: Path | None, student: bool, dense: bool) -> None:
 
 def _print(report: Mapping[str, Any], as_json: bool, render: Callable[[Any], object]) -> None:
     """Print a report as JSON, or the way `render` shows it."""
-    from rich.console import Console
+    from decent.observe.console import make_console
 
     if as_json:
         click.echo(json.dumps(report, indent=2))
     else:
-        Console(highlight=False).print(render(report))
+        make_console().print(render(report))

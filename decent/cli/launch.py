@@ -177,9 +177,8 @@ def _print_dry_run(
     plan: Plan, remote: Mapping[str, Sequence[str]], engine: str | None, words: Sequence[str]
 ) -> None:
     """Print the topology, and the commands that would run on other machines."""
-    from rich.console import Console
-
     from decent.launcher import slurm
+    from decent.observe.console import make_console
     from decent.observe.topology import render_topology
 
     commands = [*remote.values()]
@@ -189,7 +188,7 @@ def _print_dry_run(
         commands = [slurm.srun_command(*size, words, in_job="SLURM_JOB_ID" in os.environ)]
     elif engine == "ray":
         commands = [["decent", "worker", *words]]
-    Console(highlight=False).print(plan.title, render_topology(plan.topology), "", sep="\n")
+    make_console().print(plan.title, render_topology(plan.topology), "", sep="\n")
     for command in commands:
         click.echo(shlex.join(command))
 

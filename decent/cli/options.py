@@ -162,12 +162,12 @@ def place_option(**changes: Any) -> Callable[[Command], Command]:
 
 def print_result(result: Any, as_json: bool, soft_wrap: bool = False) -> None:
     """Print the result of a command: as JSON, or the way rich renders it."""
-    from rich.console import Console
+    from decent.observe.console import make_console
 
     if as_json:
         click.echo(json.dumps(result, indent=2, allow_nan=False))
     else:
-        Console(highlight=False, soft_wrap=soft_wrap).print(result)
+        make_console(soft_wrap=soft_wrap).print(result)
 
 
 def option_group(*options: Any) -> Callable[[Command], Command]:

@@ -10,6 +10,8 @@ from decent.cli import options
 from decent.cli.options import POSITIVE, Options
 
 if TYPE_CHECKING:
+    from rich.text import Text
+
     from decent.bench.machine import MachineFinding
 
 
@@ -74,12 +76,13 @@ def plan(
     if place or interface:
         raise click.UsageError("--place and --interface work only with --check")
     from msgspec.structs import replace
-    from rich.console import Console, Group
+    from rich.console import Group
 
     from decent.bench.forecast import forecast
     from decent.bench.script import measure_script
     from decent.cli import run
     from decent.observe import show_busy
+    from decent.observe.console import make_console
     from decent.observe.forecast import render_forecast
     from decent.observe.schedule import render_models_sent
     from decent.schedule.preview import preview
@@ -92,7 +95,7 @@ def plan(
     topology = config.make_topology()
     measured = None
     if config.script.is_set:
-        with show_busy(Console(stderr=True, highlight=False), "running the script"):
+        with show_busy(make_console(stderr=True), "running the script"):
             measured, steps = measure_script(config)
         config = replace(config, steps=steps or SCRIPT_STEPS)
     instant = not (link or relay_bps) and on_one_machine(config, topology)
@@ -121,16 +124,15 @@ def check_machine(
 
     Returns the exit code: 1 if the run would fail.
     """
-    from rich.console import Console
-
     from decent.bench import machine
     from decent.cli import run
     from decent.observe import show_busy
+    from decent.observe.console import make_console
     from decent.observe.table import make_label_table
     from decent.testbed.links import with_links
 
     config = run.make_plan(target, given, scripts=True).config
-    with show_busy(Console(stderr=True, highlight=False), "checking this machine"):
+    with show_busy(make_console(stderr=True), "checking this machine"):
         topology = with_links(config.make_topology())
         found = [*machine.check_machine(config, topology, place, interface)]
     if as_json:
@@ -142,11 +144,11 @@ def check_machine(
     return 1 if any(each.fails for each in found) else 0
 
 
-def _described(finding: MachineFinding) -> str:
-    """Return the finding as rich markup, with the remedy in a second line."""
-    from rich.markup import escape
+def _described(finding: MachineFinding) -> Text:
+    """Return the finding with the remedy in a second line."""
+    from rich.text import Text
 
     if not finding.remedy:
-        return escape(finding.found)
-    mark = "[red]the run would fail[/]" if finding.fails else "[yellow]note[/]"
-    return f"{escape(finding.found)}\n{mark}: {escape(finding.remedy)}"
+        return Text(finding.found)
+    mark = ("the run would fail", "red") if finding.fails else ("note", "yellow")
+    return Text.assemble(f"{finding.found}\n", mark, f": {finding.remedy}")

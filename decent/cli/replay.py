@@ -52,7 +52,7 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     if out is not None and until is None:
         final = f"{run}/workers/{worker}"
         raise click.UsageError(f"-o needs --until. The model at the end is in {final}")
-    from rich.console import Console
+    from decent.observe.console import make_console
 
     # Before torch is imported: one thread, as in the run, adds numbers in the same order.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -73,7 +73,7 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
 
     steps, at_s = (float(each or "inf") for each in match.groups())
     moment = replaying.Until(worker, steps, at_s) if until else None
-    with observe.show_busy(Console(stderr=True, highlight=False), "repeating the run"):
+    with observe.show_busy(make_console(stderr=True), "repeating the run"):
         workers = replaying.replay(run, config, moment)
     rounded = any(each.rounded or each.models for each in workers)
     result = "the same messages" if rounded else "the same to the bit"

@@ -127,10 +127,9 @@ def audit_run(run: Path, edges: bool, as_json: bool) -> int:
 
     Returns the exit code.
     """
-    from rich.console import Console
-
     from decent.errors import DamagedFile
     from decent.observe.audit import render
+    from decent.observe.console import make_console
 
     try:
         found = render.audit_run(run)
@@ -142,5 +141,5 @@ def audit_run(run: Path, edges: bool, as_json: bool) -> int:
     else:
         click.echo(render.summarise(found))
         if edges or not found.balanced:
-            Console(highlight=False, soft_wrap=True).print(render.render_details(found, edges))
+            make_console(soft_wrap=True).print(render.render_details(found, edges))
     return 0 if found.balanced else 1

@@ -40,10 +40,9 @@ def reproduce(
       decent dev reproduce --list
       decent dev reproduce dadao-star --fast
     """
-    from rich.console import Console
-
     from decent import observe
     from decent import reproduce as experiments
+    from decent.observe.console import make_console
 
     if listing:
         _list(as_json)
@@ -52,7 +51,7 @@ def reproduce(
         raise click.UsageError("give the name of an experiment; --list shows all")
     experiment = experiments.find_experiment(name)
     last = "", 0
-    with observe.progress_line(Console(stderr=True, highlight=False)) as tell:
+    with observe.progress_line(make_console(stderr=True)) as tell:
 
         def progress(now: str, share: float) -> None:
             nonlocal last
@@ -65,7 +64,7 @@ def reproduce(
     if as_json:
         click.echo(json.dumps(_as_dict(outcome), indent=2, default=float))
     else:
-        _print(Console(highlight=False, soft_wrap=True), outcome)
+        _print(make_console(soft_wrap=True), outcome)
     ctx.exit(0 if outcome.ok else 1)
 
 
@@ -84,13 +83,13 @@ def _list(as_json: bool) -> None:
 
 def _print(console: Console, outcome: Outcome) -> None:
     """Print the experiment's table, and each figure next to what was expected."""
-    from rich.markup import escape
+    from rich.text import Text
 
     from decent.observe.table import make_table
     from decent.reproduce.table import format_cell, is_numeric
 
     described = outcome.experiment.describe()
-    console.print(f"[bold]{escape(described.title)}[/]\n{escape(described.claim)}\n")
+    console.print(Text.assemble((described.title, "bold"), f"\n{described.claim}\n"))
     if rows := outcome.figures.get("table"):
         table = make_table(*rows[0])
         for column in table.columns:
@@ -101,10 +100,10 @@ def _print(console: Console, outcome: Outcome) -> None:
             table.add_row(*(format_cell(row.get(name)) for name in rows[0]))
         console.print(table, "")
     for each in outcome.checks:
-        mark = "[green]ok    [/]" if each.ok else "[red]MISSED[/]"
+        mark = ("ok    ", "green") if each.ok else ("MISSED", "red")
         value = "missing" if each.value is None else f"{each.value:.4g}"
-        text = f"{escape(each.says)}: {value}, expected {escape(each.expected)}"
-        console.print(f"{mark}  {text}  [dim]{escape(each.figure)}[/]")
+        text = f"{each.says}: {value}, expected {each.expected}"
+        console.print(Text.assemble(mark, f"  {text}  ", (each.figure, "dim")))
     console.print(f"\n{outcome.wall_s:.0f} s, written to {outcome.folder}")
 
 

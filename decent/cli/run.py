@@ -17,13 +17,13 @@ from pathlib import Path
 from signal import SIGINT
 
 import click
-from rich.console import Console
 
 from decent import execution, observe
 from decent.cli.options import Options, print_result
 from decent.errors import describe_exception
 from decent.execution import Engine, Plan, Result
 from decent.launcher import resume as resuming
+from decent.observe.console import DisplayGuard, make_console
 from decent.records import Status, Summary
 from decent.run_folder import RunFolder
 from decent.script import NONE, Script
@@ -97,7 +97,7 @@ def execute(
     result = execution.carry_out(plan, engine, partial(display, plan, options))
     interrupted = result.summary["interrupted"]
     if options.compare and not interrupted:
-        console = Console(stderr=True, highlight=False)
+        console = make_console(stderr=True)
         with observe.show_busy(console, "training without communication, and with all-reduce"):
             result = execution.add_comparison(plan, result)
     print_summary(result.summary, result.folder, options.as_json, again)
@@ -136,7 +136,7 @@ def display(plan: Plan, options: Options, folder: Path) -> Iterator[Callable[...
         printed = workers
     elif plan.config.script.is_set:
         printed = range(1)
-    console = Console(stderr=True, highlight=False)
+    console = make_console(stderr=True)
     view = observe.View(console, plan.title, [plan.topology.name(me) for me in workers])
     output = observe.Output(console, folder, printed)
     with observe.serve_metrics(options.metrics_port) as update_metrics, view, output:
@@ -157,7 +157,11 @@ def print_summary(
 
     `again` returns the command that continues an interrupted run, given its folder.
     """
-    print_result(summary if as_json else observe.render_results(summary, Console().width), as_json)
+    if as_json:
+        print_result(summary, as_json)
+    else:
+        with DisplayGuard(make_console(stderr=True), "the table of results"):
+            print_result(observe.render_results(summary, make_console().width), as_json)
     click.echo(err=as_json)
     if summary["merge"] != "apart":
         merged = RunFolder(folder).merged

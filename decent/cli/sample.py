@@ -203,11 +203,10 @@ def _write_images(drawing: Drawing, out: Path, count: int, batch: int | None) ->
     """Write single images to the folder `out`, except those that are there already."""
     import time
 
-    from rich.console import Console
-
     from decent import observe
     from decent.experts.image_folder import ImageFolder, batch_size
     from decent.experts.records import DENSE, STUDENT
+    from decent.observe.console import make_console
     from decent.observe.live import format_duration
 
     pipeline = drawing.pipeline
@@ -225,7 +224,7 @@ def _write_images(drawing: Drawing, out: Path, count: int, batch: int | None) ->
     missing = images.missing(count)
     size = batch or batch_size(pipeline.latent.shape)
     begun_s = time.monotonic()
-    with observe.progress_line(Console(stderr=True, highlight=False)) as tell:
+    with observe.progress_line(make_console(stderr=True)) as tell:
         for start in range(0, len(missing), size):
             numbers = missing[start : start + size]
 
@@ -251,18 +250,17 @@ def _write_file(
     """Write all samples to the file `out`, and a report next to it if it is wanted."""
     import time
 
-    from rich.console import Console
-
     from decent import observe
     from decent.experts import pictures
     from decent.experts.ensemble import Ensemble
     from decent.experts.usage import Usage
     from decent.folder import write_atomic
+    from decent.observe.console import make_console
     from decent.observe.report import samples
 
     pipeline = drawing.pipeline
     start_s = time.monotonic()
-    with observe.progress_line(Console(stderr=True, highlight=False)) as tell:
+    with observe.progress_line(make_console(stderr=True)) as tell:
         usage = None
         if report and isinstance(drawing.model, Ensemble):
             usage = Usage(drawing.model, count)

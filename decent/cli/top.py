@@ -40,14 +40,13 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
 
     Raises RuntimeFault if it ended without a summary.
     """
-    from rich.console import Console
-
     from decent import config as configs
     from decent import observe
     from decent.cli.run import print_summary
     from decent.errors import RuntimeFault
     from decent.execution import STATUS_EVERY_S
     from decent.folder import is_locked, read_stored
+    from decent.observe.console import make_console
     from decent.observe.summary import read_summary
     from decent.observe.traces import check_run_folder
     from decent.run_folder import RunFolder
@@ -57,7 +56,7 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
     config = configs.load(files.config)
     topology = config.make_topology()
     names = [topology.name(i) for i in range(topology.n)]
-    with observe.View(Console(stderr=True, highlight=False), folder.name, names) as view:
+    with observe.View(make_console(stderr=True), folder.name, names) as view:
         end_s = 0.0
         while (runs := is_locked(folder)) or (files.status.exists() and time.monotonic() < end_s):
             if runs:
@@ -80,11 +79,10 @@ def _watch_address(address: str) -> None:
 
     Raises ConfigError if it does not answer the first request.
     """
-    from rich.console import Console
-
     from decent import observe
     from decent.errors import ConfigError
     from decent.execution import STATUS_EVERY_S
+    from decent.observe.console import make_console
 
     statuses = observe.fetch_statuses(address)
     if statuses is None:
@@ -92,7 +90,7 @@ def _watch_address(address: str) -> None:
             f"no run answers at {address}",
             remedy="start the run with --metrics-port, and check that the port can be reached",
         )
-    with observe.View(Console(stderr=True, highlight=False), address) as view:
+    with observe.View(make_console(stderr=True), address) as view:
         while statuses is not None:
             view(statuses)
             time.sleep(STATUS_EVERY_S)

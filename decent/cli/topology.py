@@ -67,9 +67,8 @@ def show(
       decent topology show wan8 --rate 0.04
       decent topology show ring -n 4 --link bandwidth=50Mbit --parameters 30e6 --step 2
     """
-    from rich.console import Console
-
     from decent.observe import show_busy
+    from decent.observe.console import make_console
     from decent.observe.topology import as_dict, render_topology
     from decent.testbed.links import DEFAULT_LINK, update_link, with_links
     from decent.topology.graph import LARGEST_SPECTRUM
@@ -80,7 +79,7 @@ def show(
         found = with_links(found, update_link(DEFAULT_LINK, link), relay_bps)
     waiting: AbstractContextManager[object] = nullcontext()
     if LARGEST_DENSE < found.n <= LARGEST_SPECTRUM:
-        waiting = show_busy(Console(stderr=True), f"computing χ₁ and χ₂ for {found.n} workers")
+        waiting = show_busy(make_console(stderr=True), f"computing χ₁ and χ₂ for {found.n} workers")
     with waiting:
         if as_json:
             options.print_result(as_dict(found, parameters, step), as_json)

@@ -2,7 +2,7 @@
 otherwise as a plain line every few seconds. Also show what the workers print.
 
 Everything is written to the given console, normally stderr. The table disappears at the end, and
-the cursor comes back, however the run ends.
+the cursor comes back, however the run ends. An error in a view never ends the run.
 
 A status is a dictionary for each worker, which the launcher or the simulation passes several times
 a second: worker (or name), state, step, steps, loss, exchanges, bytes_sent, … Any key may be
@@ -28,6 +28,7 @@ from rich.progress_bar import ProgressBar
 from rich.text import Text
 
 from decent.observe import contribution
+from decent.observe.console import DisplayGuard
 from decent.observe.table import format_count, format_share, format_value, make_table
 from decent.records import Status
 from decent.run_folder import RunFolder
@@ -65,7 +66,7 @@ MOST = 1 << 16
 def show_busy(console: Console, text: str) -> AbstractContextManager[object]:
     """Show `text` while work without measurable progress goes on, in a `with` block."""
     if console.is_terminal:
-        return console.status(text)
+        return console.status(Text(text))
     console.print(text, soft_wrap=True)
     return nullcontext()
 
@@ -92,7 +93,7 @@ def progress_line(
             kind = re.sub(r"\d[\d.,]*", "#", text)
             now_s = clock()
             if lasting or now_s >= due_s.get(kind, now_s):
-                console.print(text, soft_wrap=True, markup=False)
+                console.print(text, soft_wrap=True)
                 seen[kind] = seen.get(kind, 0) + 1
                 due_s[kind] = now_s + PROGRESS_EVERY_S * seen[kind]
         last = text
@@ -125,20 +126,29 @@ class View:
         self._printed = ""  # the last line, and when the next one is due
         self._due_s = 0.0
         self._statuses: Sequence[Status] = [{"worker": i} for i in range(len(names))]
+        self._guard = DisplayGuard(console, "the progress")
+        self._shown: RenderableType = Text()
         self._live = Live(
             console=console,
             transient=True,
             refresh_per_second=REFRESHES_PER_S,
-            get_renderable=lambda: self.render(self._statuses),
+            get_renderable=self._latest_table,
         )
 
     def __call__(self, statuses: Sequence[Status]) -> None:
         self._statuses = statuses
-        self._speed_text = self._speed(statuses)
-        line = self._line()
-        new_state = line.partition(" ")[0] != self._printed.partition(" ")[0]
-        if new_state or self._clock() >= self._due_s:
-            self._print(line)
+        with self._guard:
+            self._speed_text = self._speed(statuses)
+            line = self._line()
+            new_state = line.partition(" ")[0] != self._printed.partition(" ")[0]
+            if new_state or self._clock() >= self._due_s:
+                self._print(line)
+
+    def _latest_table(self) -> RenderableType:
+        """Return the table of the latest statuses; the one before if they cannot be shown."""
+        with self._guard:
+            self._shown = self.render(self._statuses)
+        return self._shown
 
     def _line(self) -> str:
         return ", ".join(filter(None, [self._describe(), self._speed_text, self.note]))
@@ -157,7 +167,7 @@ class View:
     def _print(self, line: str) -> None:
         """Print the line, unless a table shows the run or the line is the same as the last one."""
         if line != self._printed and not self._console.is_terminal:
-            self._console.print(line, soft_wrap=True, highlight=False)
+            self._console.print(line, soft_wrap=True)
         self._printed = line
         self._due_s = self._clock() + LINE_EVERY_S
 
@@ -198,13 +208,15 @@ class View:
 
     def __enter__(self) -> Self:
         if self._console.is_terminal:
-            self._live.start()
+            with self._guard:
+                self._live.start()
         return self
 
     def __exit__(self, *_: Any) -> None:
-        self._live.stop()
-        if self._printed:
-            self._print(self._line())
+        with self._guard:
+            self._live.stop()
+            if self._printed:
+                self._print(self._line())
 
 
 # one line
@@ -320,6 +332,8 @@ def _rate(seen: deque[tuple[float, int]], step: int, now_s: float) -> float:
 
     Of slow steps, only whole ones count.
     """
+    if seen and step < seen[-1][1]:  # the worker was restarted from a checkpoint
+        seen.clear()
     if not seen or seen[-1][1] != step:
         seen.append((now_s, step))
     # a worker that joins later has 0 steps until it begins at a neighbour's step
@@ -362,14 +376,16 @@ class Output:
         self._console = console
         self._logs = {me: RunFolder(run).worker(me).log for me in workers}
         self._shown = {me: _size(log) for me, log in self._logs.items()}  # bytes
+        self._guard = DisplayGuard(console, "the output of the workers")
 
     def __call__(self, last: bool = False) -> None:
         """Print new output of the workers. With `last`, also print lines that have no end yet."""
         for me, log in self._logs.items():
-            text = self._new_text(me, log, last)
-            if text:
-                for line in text.decode(errors="replace").removesuffix("\n").split("\n"):
-                    self._print(me, line.rstrip("\r").rpartition("\r")[2])
+            with self._guard:
+                text = self._new_text(me, log, last)
+                if text:
+                    for line in text.decode(errors="replace").removesuffix("\n").split("\n"):
+                        self._print(me, line.rstrip("\r").rpartition("\r")[2])
 
     def _new_text(self, me: int, log: Path, last: bool) -> bytes:
         try:
@@ -386,7 +402,7 @@ class Output:
 
     def _print(self, me: int, line: str) -> None:
         prefix = Text(f"{me} ", style="dim") if len(self._logs) > 1 else Text()
-        self._console.print(prefix + Text.from_ansi(line), soft_wrap=True, highlight=False)
+        self._console.print(prefix + Text.from_ansi(line), soft_wrap=True)
 
     def __enter__(self) -> Self:
         return self

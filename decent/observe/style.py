@@ -12,6 +12,7 @@ when something is drawn.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -23,6 +24,7 @@ BLUE, VERMILION, GREEN, PURPLE = "#0072B2", "#D55E00", "#009E73", "#CC79A7"
 ORANGE, SKY, GREY, BLACK = "#E69F00", "#56B4E9", "#777777", "#000000"
 CYCLE = (BLUE, VERMILION, GREEN, PURPLE, ORANGE, SKY, BLACK)
 MARKERS = "osD^vPX"
+SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 STYLE: dict[str, Any] = {
     "figure.facecolor": "white",
@@ -41,6 +43,7 @@ STYLE: dict[str, Any] = {
     "lines.markersize": 5,
     "legend.frameon": False,
     "legend.fontsize": 9,
+    "text.parse_math": False,  # labels contain names that users choose, which may have a $
     "svg.fonttype": "none",
     "svg.hashsalt": "decent",
     "path.simplify_threshold": 0.3,
@@ -115,6 +118,7 @@ def finish(
     axes.set_title(title, loc="left")
     for name in log:
         axes.set(**{f"{name}scale": "log"})
+        getattr(axes, f"{name}axis").set_major_formatter(_format_power_of_ten)
         getattr(axes, f"{name}axis").set_minor_formatter(NullFormatter())
     if len(ticks):
         axes.set_xticks(ticks, [f"{tick:,}" for tick in ticks])
@@ -122,6 +126,14 @@ def finish(
     axes.grid(visible=True, which="major")
     if legend and axes.get_legend_handles_labels()[1]:
         axes.legend()
+
+
+def _format_power_of_ten(value: float, position: int | None = None) -> str:
+    """Return the label of a mark on a logarithmic axis, such as 10⁻³."""
+    exponent = round(math.log10(value))
+    if not math.isclose(value, 10.0**exponent):
+        return f"{value:g}"
+    return "10" + str(exponent).translate(SUPERSCRIPTS)
 
 
 def save(figure: Any, path: Path) -> None:

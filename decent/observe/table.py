@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from rich import box
 from rich.table import Table
+from rich.text import Text
 
 ABSENT = "–"
 """what a cell shows if its value is unknown"""
@@ -26,7 +27,7 @@ def make_table(*headings: str, gap: int = 2) -> Table:
     return table
 
 
-def make_label_table(rows: Mapping[str, str]) -> Table:
+def make_label_table(rows: Mapping[str, str | Text]) -> Table:
     """Return a table of labels and their values, without headings."""
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column(style="dim", no_wrap=True)

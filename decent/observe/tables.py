@@ -12,11 +12,12 @@ from itertools import product
 from pathlib import Path
 from typing import Any, Literal
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from decent.observe.console import make_console
 from decent.observe.table import format_count, format_share, format_value, make_table
 from decent.records import Fault, HeldOut, IdealSummary, Summary, WorkerSummary
 
@@ -228,7 +229,7 @@ def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Ta
             table.add_row(labels.get(each["model"], each["model"]), *cells, style=style)
         numbers = [sum(counts.values()), *(counts[me] for me in columns)]
         table.add_row("predictions", *(f"{number:,}" for number in numbers), style="dim")
-        if Console(width=1000).measure(table).maximum <= width:
+        if make_console(width=1000).measure(table).maximum <= width:
             break
     return table
 
@@ -244,7 +245,7 @@ def _fitting_table(workers: list[WorkerSummary], width: int) -> Table:
     columns = _columns(shown)
     if all(each.get("contribution") in (None, 1.0) for each in shown):
         del columns["steps\nshared"]
-    unlimited = Console(width=1000)
+    unlimited = make_console(width=1000)
     for left_out, gap in product(range(len(OPTIONAL) + 1), (2, 1, 0)):
         kept = {name: cell for name, cell in columns.items() if name not in OPTIONAL[:left_out]}
         table = _rows(shown, kept, gap)

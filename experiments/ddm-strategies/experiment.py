@@ -59,6 +59,5 @@ def plot(figures: Figures, folder: Path) -> None:
             row["strategy"], position, xytext=(4, 3), textcoords="offset points", fontsize=7
         )
     axes.set_xlim(0, 10)
-    axes.set_yscale("log")
-    style.finish(axes, x="experts per evaluation", y="Fréchet distance", legend=False)
+    style.finish(axes, x="experts per evaluation", y="Fréchet distance", log="y", legend=False)
     style.save(figure, folder / "strategies.svg")

@@ -156,6 +156,27 @@ def test_steps_of_a_neighbour_are_not_speed() -> None:
     assert told == "3 steps/s per worker"
 
 
+@pytest.mark.parametrize("resumed_at", [5, 10, 20])
+def test_the_speed_is_measured_again_after_a_restart(resumed_at: int) -> None:
+    now_s = 0.0
+    speed = Speed(lambda: now_s)
+    for step in [10, 20, 30, resumed_at, resumed_at + 2, resumed_at + 4]:
+        now_s += 1
+        told = speed([{"worker": 0, "state": "training", "step": step}])
+    assert told == "2 steps/s per worker"
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_an_error_in_the_view_is_reported_once_and_not_raised(terminal: bool) -> None:
+    on = console(terminal)
+    with View(on, "digits", NAMES) as live:
+        live(statuses(loss="not a number"))
+        live(statuses(loss="not a number"))
+        live(statuses(state="merging"))
+    assert written(on).count("warning: the progress cannot be shown (TypeError") == 1
+    assert "merging: 8 workers" in written(on)
+
+
 def test_the_distance_between_peers_is_shown() -> None:
     assert describe_statuses(statuses(2, last_distance=0.25)).endswith(
         "MB sent, distance between peers 0.25"

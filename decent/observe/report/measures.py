@@ -144,6 +144,8 @@ def _draw_curves(axes: Any, curves: Sequence[Curve], label: str, number: int) ->
     round_, colour = divmod(number, len(style.CYCLE))
     look = {"color": style.CYCLE[colour], "linestyle": "--" if round_ else "-"}
     low, median, high = np.nanquantile(values, (0.1, 0.5, 0.9), axis=0)
+    if label.startswith("_"):  # matplotlib would leave it out of the legend
+        label = f"\N{ZERO WIDTH SPACE}{label}"
     axes.plot(steps, median, label=label, linewidth=1.4, **look)
     if len(curves) > 1:
         axes.fill_between(steps, low, high, color=look["color"], alpha=0.2, linewidth=0)
