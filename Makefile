@@ -9,20 +9,20 @@ BIN := $(VENV)/bin
 BASE := $(VENV)/.installed
 DEV := $(VENV)/.installed-dev
 DOCS := $(VENV)/.installed-docs
-PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c constraints.txt
+PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c constraints.txt $(PIP_OPTIONS)
 
 # `$(call timed,WORD,COMMAND)`: the command, then how many seconds it took, whatever its outcome.
 timed = start=$$(date +%s); code=0; $(2) || code=$$?; \
 	echo "$(1): $$(($$(date +%s) - start)) s"; test $$code = 0 || exit $$code
 
-.PHONY: help demo test test-slow test-engines test-lowest fuzz chaos bench-gpu check surface format \
+.PHONY: help install demo test test-slow test-lowest fuzz chaos bench-gpu check surface format \
 	tables docs clean
 
 help:
+	@echo "make install    set up .venv with all that tests, checks and documentation need"
 	@echo "make demo       set up .venv and run the main job, decent launch"
 	@echo "make test       set up .venv and run the fast tests"
-	@echo "make test-slow  the tests that take minutes"
-	@echo "make test-engines   of these, those of several machines, on Slurm and Ray, and in others' Trainers"
+	@echo "make test-slow  the other tests: several machines, Slurm, Ray, Trainers, long runs"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
 	@echo "make chaos      500 faults in a real run of 6 workers, for each codec: 12 minutes"
@@ -34,13 +34,20 @@ help:
 	@echo "make docs       the documentation as HTML, in docs/_build/html"
 	@echo "make clean      remove environments, caches and built documentation; runs/ stays"
 
+install: $(DEV) $(DOCS)
+
 demo:
 	@$(call timed,set-up,$(MAKE) --no-print-directory $(BASE))
 	@$(call timed,run,$(BIN)/decent launch)
 
+# Tests of real runs wait for much of their time, so there are two pytest processes for each core.
+# A file stays in one process, where its tests share fixtures; tests/conftest.py orders the files.
+JOBS ?= $(shell echo $$((2 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))))
+PARALLEL = -n $(JOBS) --maxprocesses 8 --dist loadfile --no-loadscope-reorder
+MARKS ?= not slow and not exhaustive
 test:
 	@$(call timed,set-up,$(MAKE) --no-print-directory $(DEV))
-	@$(call timed,tests,$(BIN)/python -m pytest -n auto --maxprocesses 8 --dist loadfile -m "not slow")
+	@$(call timed,tests,$(BIN)/python -m pytest $(PARALLEL) -m "$(MARKS)")
 
 chaos: $(BASE)
 	@for codec in exact bf16 fp16 int8 topk; do \
@@ -52,15 +59,12 @@ bench-gpu: $(BASE)
 			--rate $$rate --batch-size 65536 --rounds 3 || exit $$?; done; done
 
 test-slow: $(DEV)
-	@$(call timed,slow tests,$(BIN)/python -m pytest -m slow)
-
-ENGINES := $(addprefix tests/,fuzz integrations $(patsubst %,launcher/test_%.py,homes hosts worker_groups share slurm actors))
-test-engines: $(DEV)
-	@$(call timed,engines,$(BIN)/python -m pytest -m slow $(ENGINES))
+	@$(call timed,slow tests,$(BIN)/python -m pytest $(PARALLEL) -m "slow or exhaustive")
 
 # The lowest versions that pyproject.toml allows, in an environment of their own. All have wheels for
 # Python 3.11 only. torch is the same as in .venv, and not the lowest, whose Linux wheel needs
-# gigabytes of CUDA libraries.
+# gigabytes of CUDA libraries. Commit tests/lowest_passed.txt afterwards: .ci/run repeats this
+# target only if the bounds differ from those in that file.
 LOWEST := .venv-lowest
 LOWEST_TESTS := $(addprefix tests/,topology/test_spectrum.py topology/test_families.py merge \
 	transport/test_protocol.py transport/test_shared.py transport/test_zeromq.py test_text_files.py \
@@ -68,9 +72,10 @@ LOWEST_TESTS := $(addprefix tests/,topology/test_spectrum.py topology/test_famil
 	cli/test_bad_input.py cli/test_commands.py)
 test-lowest:
 	@$(call timed,set-up,$(MAKE) --no-print-directory $(LOWEST)/.installed)
-	@$(call timed,tests,$(LOWEST)/bin/python -m pytest -n auto --maxprocesses 8 -m "not slow" \
+	@$(call timed,tests,$(LOWEST)/bin/python -m pytest -n auto --maxprocesses 8 -m "$(MARKS)" \
 		-W ignore::DeprecationWarning $(LOWEST_TESTS))
 	@$(call timed,commands,tests/main_commands.sh $(LOWEST)/bin/decent)
+	@cp $(LOWEST)/versions.txt tests/lowest_passed.txt
 
 $(LOWEST)/.installed: pyproject.toml constraints.txt tests/lowest_versions.py
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11))' || { \

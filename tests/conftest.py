@@ -1,10 +1,15 @@
-"""Property tests draw the same examples each time, so that a pass is a pass; `EXAMPLES=2500 pytest`
-searches further, at random."""
+"""Settings of all tests, and the order in which their files run.
+
+Property tests draw the same examples each time, so that a pass is a pass; `EXAMPLES=2500 pytest`
+searches further, at random.
+"""
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
+from collections.abc import Generator
 
 import pytest
 from hypothesis import settings
@@ -16,6 +21,34 @@ more = os.environ.get("EXAMPLES")
 settings.register_profile("same", deadline=None, derandomize=True)
 settings.register_profile("more", deadline=None, max_examples=int(more or 100))
 settings.load_profile("more" if more else "same")
+
+REAL_RUNS = ("chaos", "integrations", "launcher", "testbed", "finetune", "bench", "runtime")
+"""folders whose tests start processes and wait for them"""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the imported libraries, which stay until the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Begin with the files that take long and wait much.
+
+    The short files that only compute come last, and keep all cores busy until the end.
+    """
+    slow = {item.path for item in items if item.get_closest_marker("slow")}
+
+    def rank(item: pytest.Item) -> tuple[bool, bool]:
+        return item.path not in slow, item.path.parent.name not in REAL_RUNS
+
+    items.sort(key=rank)
 
 
 @pytest.fixture

@@ -75,7 +75,7 @@ def test_a_run_survives_its_faults(tmp_path: Path, watcher: Watcher) -> None:
     assert len(injected) == found["faults"]["injected"] >= 40
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("codec", ["exact", "bf16", "fp16", "int8", "topk"])
 @pytest.mark.parametrize("shared_memory", [False, True])
 def test_a_run_survives_with_every_codec(
