@@ -23,7 +23,6 @@ def arithmetic_environment() -> dict[str, str]:
         "instructions": str(torch.backends.cpu.get_cpu_capability()),
         "torch": torch.__version__,
         "numpy": metadata.version("numpy"),
-        "decent": metadata.version("decent"),
     }
 
 

@@ -3,7 +3,7 @@
 `communicator_main` runs it if `runtime.record` is true. `workers/<id>/tape.jsonl` has a
 line for each event, a list that begins with the kind of the event:
 
-    format, n         the format of this file (see `formats`)
+    format, n         the format of this file (see `formats.tape`)
     epoch, n, steps   of this process; steps that were done before it started
     s, seconds        the clock was read
     steps, n, s       training has done n steps, the last at s
@@ -20,6 +20,7 @@ The content of packets is not recorded: the replay of their senders produces it 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,10 @@ import msgspec
 
 from decent import digests, formats
 from decent.errors import ConfigError, DamagedFile
+from decent.formats.tape import earlier_protocol, is_header
 from decent.journal import Journal
 from decent.runtime.communicator import Communicator
+from decent.runtime.communicator_process import Spec
 from decent.runtime.locks import ChunkLock
 from decent.runtime.network import Network
 from decent.runtime.shared_state import SharedState
@@ -73,6 +76,11 @@ def sent(packet: Packet) -> Line:
     return ["out", message.dst, frames.fingerprint(packet), what, exchange, chunk]
 
 
+def same_message(line: Line, recorded: Line) -> bool:
+    """Return whether two lines describe the same message, apart from its values."""
+    return line[:2] == recorded[:2] and line[3:] == recorded[3:]
+
+
 class RecordedCommunicator(Communicator):
     """Writes a line for each input and each packet that it sends."""
 
@@ -113,8 +121,7 @@ class RecordedCommunicator(Communicator):
 
 
 class Tape:
-    """Reads the recording of a worker from its `folder`, line by line. `next` is the next line, and
-    `count` its number."""
+    """Reads the recording of a worker line by line. `next` is the next line, `count` its number."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -128,11 +135,27 @@ class Tape:
         self._lines = self.path.open("rb")
         self.next: Line = []
         self.advance()
-        self.older_protocol = self.next[0] != formats.KEY
-        """whether it is of format 2, whose messages had other fields and so other fingerprints"""
-        if not self.older_protocol:
-            formats.check_format_number(self.next[1], self.path)
+        self._protocol = earlier_protocol(self.next, self.path)
+        if is_header(self.next):
             self.advance()
+
+    def as_recorded(self, spec: Spec) -> Spec:
+        """Return `spec` for a worker that follows the protocol of this recording."""
+        if self._protocol is None:
+            return spec
+        limits = replace(spec.limits, **self._protocol.limits)
+        return replace(spec, limits=limits, dynamics=self._protocol.dynamics(spec.dynamics))
+
+    def line_of(self, packet: Packet) -> Line:
+        """Return the line that this recording has for `packet`, if that was sent next."""
+        line = sent(packet)
+        if self._protocol is None:
+            return line
+        if packet.payload is None:
+            return self.next if same_message(line, self.next) else line
+        fields = self._protocol.fields[packet.message.kind]
+        line[2] = frames.earlier_fingerprint(packet, self._protocol.version, fields)
+        return line
 
     def advance(self) -> None:
         """Read the next line. After the last one, `next` is ["cut"]."""

@@ -26,7 +26,7 @@ import torch
 from decent.config import Config
 from decent.dynamics import system_on
 from decent.errors import ConfigError, DecentError, RuntimeFault
-from decent.folder import read_json
+from decent.folder import read_stored
 from decent.learning.arithmetic import arithmetic_environment
 from decent.learning.model_file import load_state
 from decent.learning.result import read_merged_among
@@ -35,7 +35,7 @@ from decent.runtime.communicator import Communicator
 from decent.runtime.locks import ChunkLock
 from decent.runtime.mailbox import Mailbox, ReplayEnded
 from decent.runtime.network import Network
-from decent.runtime.recording import Line, Tape, described, sent
+from decent.runtime.recording import Line, Tape, described, same_message
 from decent.runtime.retraining import Training, Values, distance, first_difference
 from decent.runtime.session import spec_of
 from decent.runtime.shared_state import NEVER
@@ -134,13 +134,12 @@ def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
 
 
 def recorded_on(run: Path) -> list[dict[str, str]]:
-    """Return the distinct kinds of machines that the workers of `run` name; earlier versions named
-    none."""
+    """Return the distinct kinds of machines that the workers of `run` name, if any."""
     found: list[dict[str, str]] = []
     for worker in RunFolder(run).existing_workers():
         if not worker.result.exists():
             continue
-        kind = read_json(worker.result, dict[str, Any]).get("arithmetic")
+        kind = read_stored(worker.result, "result", dict[str, Any]).get("arithmetic")
         if kind is not None and kind not in found:
             found.append(kind)
     return found
@@ -165,7 +164,8 @@ class Replayed(Communicator):
         weight = config.make_merge().weight(training.trainer.samples)
         world = World(me, topology.n, config=config, folder=run)
         spec = spec_of(world, topology, dynamics, schedule, training.layout, config.steps, weight)
-        spec = replace(spec, trace=False, record=False)
+        self.tape = Tape(RunFolder(run).worker(me).tape)
+        spec = replace(self.tape.as_recorded(spec), trace=False, record=False)
         shared = spec.shared_state()
         training.begin(shared, bool(system_on(dynamics, topology).residual.any()))
         shared.state[1:] = dynamics.initial(shared.state[0])[1:]
@@ -186,10 +186,7 @@ class Replayed(Communicator):
         self._mailbox = mailbox
         self._exact = exact
         self._until = until if until.worker == me else Until()
-        self.tape = Tape(RunFolder(run).worker(me).tape)
         super().__init__(spec, shared, cast(Connection, None))
-        if self.tape.older_protocol:
-            self.worker.membership.asking = 1  # every heartbeat asked for an answer
 
     def run_in_thread(self) -> None:
         """Repeat what the worker did, from its start to its end."""
@@ -293,12 +290,10 @@ class Replayed(Communicator):
     def _send_packets(self) -> None:
         dtype = self.shared.state.dtype
         for packet in self.worker.outbox:
-            line = sent(packet)
+            line = self.tape.line_of(packet)
             recorded = self.tape.next
-            if self.tape.older_protocol and _same_message(line, recorded):
-                line = recorded  # the fingerprints cannot be compared
             if line != recorded:
-                if self._exact or packet.payload is None or not _same_message(line, recorded):
+                if self._exact or packet.payload is None or not same_message(line, recorded):
                     raise self._difference_to(line)
                 self.rounded += 1
             self.tape.advance()
@@ -340,11 +335,6 @@ class Replayed(Communicator):
             "replayed only up to that step",
             remedy=EARLIER,
         )
-
-
-def _same_message(line: Line, recorded: Line) -> bool:
-    """Return whether two lines describe the same message, apart from its values."""
-    return line[:2] == recorded[:2] and line[3:] == recorded[3:]
 
 
 class ReplayedLock(ChunkLock):

@@ -39,12 +39,16 @@ class Limits:
     """payload bytes per second that a worker sends, over all edges"""
     beat_s: float = 0.5
     """interval between two heartbeats on an edge"""
+    beats_per_answer: int = 4
+    """one of so many heartbeats asks for an answer, which measures the round trip"""
     silent_s: float = 3.0
     """silence after which a peer is not contacted any more, until it is heard again"""
     dead_s: float = 15.0
     """silence after which a peer counts as dead"""
     start_s: float = 60.0
     """time in which a peer has to appear at the start"""
+    trees: int = 64
+    """maximum number of spanning trees that the chunks of a mean use in turn"""
     retry_s: float = 1.0
     """interval at which the merge repeats messages without an effect"""
     retry_least_s: float = 0.25

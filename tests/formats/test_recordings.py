@@ -1,23 +1,80 @@
-"""A run that an earlier release has recorded can be repeated, although its messages differ."""
+"""Runs that earlier releases recorded are repeated, although the protocol has changed.
+
+All are digits. `3ad193f/recorded-run` has one chunk, the others three.
+"""
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
+import pytest
 from cli.conftest import decent
 
-RECORDED = Path(__file__).parent / "3ad193f/recorded-run"
+from decent import digests, formats
+from decent.formats import tape
+from decent.learning.arithmetic import arithmetic_environment
+from decent.runtime.replay import recorded_on
+
+FILES = Path(__file__).parent
+RECORDED = sorted(str(path.relative_to(FILES)) for path in FILES.glob("*/recorded-*"))
+OF_2BBE3A4 = [name for name in RECORDED if name.startswith("2bbe3a4")]
 
 
-def test_a_recording_of_format_2_is_repeated(tmp_path: Path) -> None:
-    run = shutil.copytree(RECORDED, tmp_path / "run")
+def copied(name: str, folder: Path) -> Path:
+    """Return a copy of a stored recording."""
+    return Path(shutil.copytree(FILES / name, folder / "run"))
+
+
+def rewrite(file: Path, text: str) -> None:
+    """Replace a file of a run, and its digest."""
+    with digests.updating_digest(file):
+        file.write_text(text)
+
+
+def test_every_earlier_format_has_its_protocol() -> None:
+    assert sorted(tape.PROTOCOLS) == list(range(2, formats.FORMAT))
+
+
+@pytest.mark.parametrize("name", RECORDED)
+def test_a_recording_is_repeated(name: str, tmp_path: Path) -> None:
+    """To the bit, if this machine is of the kind that the recording names."""
+    run = copied(name, tmp_path)
     done = decent("dev", "replay", run)
     assert done.exit_code == 0, done.stderr
+    workers = len(list(run.glob("workers/*")))
+    assert f"of {workers} workers, and {workers} final models" in done.stdout
+    if recorded_on(run) == [arithmetic_environment()]:
+        assert done.stdout.startswith("the same to the bit")
+
+
+@pytest.mark.parametrize("name", OF_2BBE3A4)
+def test_other_values_in_a_message_are_noticed(name: str, tmp_path: Path) -> None:
+    """The version of decent that a recording names does not make the comparison less strict."""
+    run = copied(name, tmp_path)
+    for file in run.glob("workers/*/result.json"):
+        result = json.loads(file.read_text())
+        result["arithmetic"] |= arithmetic_environment()
+        rewrite(file, json.dumps(result))
+    config = run / "config.toml"
+    rewrite(config, config.read_text().replace("batch_size = 16", "batch_size = 15"))
+    done = decent("dev", "replay", run)
+    assert done.exit_code == 1
+    assert "with other content than in the run" in done.stderr
 
 
 def test_another_model_than_the_recorded_one_is_noticed(tmp_path: Path) -> None:
-    run = shutil.copytree(RECORDED, tmp_path / "run")
+    run = copied("3ad193f/recorded-run", tmp_path)
     for name in ("model.safetensors", "model.safetensors.xxh3"):
         shutil.copy(run / "workers/1" / name, run / "workers/0" / name)
     assert decent("dev", "replay", run).exit_code == 1
+
+
+def test_a_recording_of_a_newer_version_is_refused_as_such(tmp_path: Path) -> None:
+    run = copied("2bbe3a4/recorded-pairs", tmp_path)
+    file = run / "workers/0/tape.jsonl"
+    rewrite(file, file.read_text().replace('["format",3]', f'["format",{formats.FORMAT + 1}]'))
+    done = decent("dev", "replay", run)
+    assert done.exit_code == 2
+    assert "newer" in done.stderr

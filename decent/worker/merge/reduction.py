@@ -33,15 +33,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decent.topology import Topology
-from decent.worker.context import Context
+from decent.worker.context import Context, Limits
 from decent.worker.flow import Stream
 from decent.worker.merge.encoding import Encoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
-
-MAX_ROOTS = 64
-"""trees that the chunks use in turn, at most"""
-
 
 Tree = dict[int, int | None]
 """the parent of each worker that is alive; that of the root is None"""
@@ -72,8 +68,10 @@ def spanning_tree(topology: Topology, dead: Container[int], root: int | None = N
     return parents
 
 
-def spanning_trees(topology: Topology, dead: Container[int] = ()) -> list[Tree]:
-    """Return the trees that the chunks use in turn; messages without a chunk use the first.
+def spanning_trees(
+    topology: Topology, dead: Container[int] = (), most: int = Limits.trees
+) -> list[Tree]:
+    """Return up to `most` trees, which chunks use in turn. Other messages use the first.
 
     If the dead workers cut the graph, there is only one tree, so that few workers without an edge
     have to connect.
@@ -82,7 +80,7 @@ def spanning_trees(topology: Topology, dead: Container[int] = ()) -> list[Tree]:
     for worker, parent in first.items():
         if parent is not None and parent not in topology.neighbours(worker):
             return [first]
-    return [first, *(spanning_tree(topology, dead, root) for root in sorted(first)[1:MAX_ROOTS])]
+    return [first, *(spanning_tree(topology, dead, root) for root in sorted(first)[1:most])]
 
 
 class Place(NamedTuple):
@@ -134,7 +132,8 @@ class Reduction:
     def _use_tree(self, dead: tuple[int, ...]) -> None:
         """Start again on the trees without `dead`."""
         self.dead = dead
-        self._places = [Place.of(self.me, tree) for tree in spanning_trees(self.topology, dead)]
+        trees = spanning_trees(self.topology, dead, self.limits.trees)
+        self._places = [Place.of(self.me, tree) for tree in trees]
         self.parent, self.children = self._places[0]
         self._begun = False
         self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0

@@ -38,8 +38,6 @@ class Membership:
     exchanges: Exchanges
     reductions: Reductions
     beat_at_s: float = -math.inf
-    asking: int = 4
-    """one of so many heartbeats asks for an answer, which measures the round trip"""
     _beats: int = 0  # how many were sent to each peer
 
     def __post_init__(self) -> None:
@@ -151,9 +149,10 @@ class Membership:
         if late_s >= 0:
             self.beat_at_s = self.context.now_s + self.context.limits.beat_s
             measured = self.context.stats.round_trips_s
+            asks = self._beats % self.context.limits.beats_per_answer == 0
             for peer in self.peers.values():
                 if peer.met:
-                    answer = self._beats % self.asking == 0 or str(peer.id) not in measured
+                    answer = asks or str(peer.id) not in measured
                     asked_s = self.context.now_s if answer else None
                     self.context.send(peer.id, m.Beat, asked_s=asked_s, answer=answer)
             self._beats += 1

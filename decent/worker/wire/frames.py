@@ -67,6 +67,15 @@ def fingerprint(packet: m.Packet) -> int:
     return _header_checksum(VERSION, "", _encoder.encode(packet.message), check, None)
 
 
+def earlier_fingerprint(packet: m.Packet, version: int, fields: Sequence[str]) -> int:
+    """Return the fingerprint of a packet with a payload in another `version` of the protocol, in
+    which its message had only these `fields`."""
+    assert packet.payload is not None
+    message = packet.message
+    body = {"kind": message.kind} | {name: getattr(message, name) for name in fields}
+    return _header_checksum(version, "", _encoder.encode(body), m.checksum(packet.payload), None)
+
+
 def decode(
     frames: Sequence[Any], run: str, dtype: np.dtype[Any], limit: int, find: Find | None = None
 ) -> m.Packet:

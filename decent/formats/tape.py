@@ -1,0 +1,86 @@
+"""`workers/<id>/tape.jsonl`: the recording of a worker (see `runtime.recording`).
+
+A recording cannot be upgraded. It says when a worker has read the clock and which messages it has
+sent, so a replay has to follow the protocol of the release that wrote it. `PROTOCOLS` describes
+these for each earlier format.
+
+If a change of the protocol alters which messages are sent or when, give it a value in
+`worker.Limits` that restores the earlier behaviour, and set that value here. New fields of messages
+and a new protocol version need nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from decent.formats import KEY, check_format_number
+
+WITHOUT_NUMBER = 2
+"""the format of a recording that does not begin with its number"""
+
+
+@dataclass(frozen=True)
+class Protocol:
+    """The protocol of an earlier release, as far as it differs from the present one."""
+
+    version: int
+    """the protocol version, which is part of every fingerprint"""
+    limits: Mapping[str, Any]
+    """values of `worker.Limits` with which a worker behaves as it did then"""
+    fields: Mapping[str, tuple[str, ...]]
+    """for each kind of message with a payload: its fields, in their order on the wire. Other
+    messages are compared by kind, receiver and order only"""
+    dynamics: Callable[[Any], Any] = lambda dynamics: dynamics
+    """returns a dynamics as workers used it then"""
+
+
+class _DynamicsOf2:
+    """A dynamics without the properties that workers of format 2 did not look at.
+
+    They computed new constants after each change of pace, and locked the parameters for that, also
+    if the constants do not depend on it (`uses_chi`). DiLoCo made its outer steps by local time,
+    also next to means over all workers.
+    """
+
+    def __init__(self, dynamics: Any) -> None:
+        self.name = dynamics.name
+        self.system = dynamics.system
+        self.initial = dynamics.initial
+
+
+_EXCHANGE = "src", "dst", "epoch", "to_epoch", "seq", "chunk", "asked_s"
+_MERGE = "src", "dst", "epoch", "round", "dead", "chunk", "asked_s"
+_FIELDS_2 = {
+    "request": (*_EXCHANGE, "settled", "mix", "cut"),
+    "reply": (*_EXCHANGE, "cut"),
+    "shown": ("src", "dst", "epoch", "chunk", "asked_s", "steps", "cut"),
+    "partial": (*_MERGE, "weight", "cut"),
+    "result": (*_MERGE, "of", "weight", "cut"),
+}
+_FIELDS_3 = _FIELDS_2 | {kind: (*_FIELDS_2[kind], "reference") for kind in ("partial", "result")}
+
+_LIMITS_3: dict[str, Any] = {}
+_LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1}
+
+PROTOCOLS = {
+    2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_DynamicsOf2),
+    3: Protocol(version=10, limits=_LIMITS_3, fields=_FIELDS_3),
+}
+"""by the number of the format"""
+
+
+def is_header(line: list[Any]) -> bool:
+    """Return whether the first `line` of a recording is its format number, and not an event."""
+    return line[:1] == [KEY]
+
+
+def earlier_protocol(first_line: list[Any], where: object) -> Protocol | None:
+    """Return the protocol of the recording that begins with this line, or None for the present one.
+
+    Raises NewerFormat or DamagedFile, which name the file as `where`.
+    """
+    if not is_header(first_line):
+        return PROTOCOLS[WITHOUT_NUMBER]
+    return PROTOCOLS.get(check_format_number(first_line[-1], where))
