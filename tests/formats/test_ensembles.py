@@ -29,9 +29,10 @@ from decent.experts import manifest, pictures, settings, sources, store
 from decent.experts.partition import open_partition
 from decent.experts.remote import connect, server
 from decent.formats import FORMAT, KEY, TEXT
+from formats import RELEASES
 
 FILES = Path(__file__).parent
-BOTH = [("4103461", "ensemble"), ("3ad193f", "ensemble")]
+ENSEMBLES = [(release, "ensemble") for release in RELEASES]
 DRAWN = {
     "ensemble": ["-n", "10", "--label", "all", "--steps", "5"],
     "images": ["-n", "4", "--steps", "3"],
@@ -51,7 +52,7 @@ def copied(tmp_path: Path) -> Callable[[str, str], Path]:
     return copy
 
 
-@pytest.mark.parametrize(("release", "name"), [*BOTH, ("4103461", "images")])
+@pytest.mark.parametrize(("release", "name"), [*ENSEMBLES, ("4103461", "images")])
 def test_samples_are_those_that_the_release_drew(release: str, name: str, tmp_path: Path) -> None:
     out = tmp_path / "samples.safetensors"
     done = decent(
@@ -63,7 +64,7 @@ def test_samples_are_those_that_the_release_drew(release: str, name: str, tmp_pa
     np.testing.assert_allclose(found["x"], expected["x"], atol=1e-5)
 
 
-@pytest.mark.parametrize(("release", "name"), BOTH)
+@pytest.mark.parametrize(("release", "name"), ENSEMBLES)
 def test_it_is_shown_and_evaluated(release: str, name: str) -> None:
     folder = FILES / release / name
     shown = json.loads(decent("experts", "show", folder, "--json").stdout)
@@ -74,7 +75,7 @@ def test_it_is_shown_and_evaluated(release: str, name: str) -> None:
     assert all(0 < row["mean"] < 3 for row in report["rows"])
 
 
-@pytest.mark.parametrize(("release", "name"), BOTH)
+@pytest.mark.parametrize(("release", "name"), ENSEMBLES)
 def test_training_goes_on_where_it_was_left(
     release: str, name: str, copied: Callable[[str, str], Path]
 ) -> None:

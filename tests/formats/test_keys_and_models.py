@@ -15,11 +15,12 @@ from decent.errors import ConfigError, ModelError, NewerFormat
 from decent.formats import FORMAT, TEXT
 from decent.learning import load_state, save_model
 from decent.learning.model_file import load_metadata
+from formats import RELEASES
 
 FILES = Path(__file__).parent
 
 
-@pytest.mark.parametrize("release", ["4103461", "3ad193f"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_keys_of_every_release_open(tmp_path: Path, release: str) -> None:
     path = tmp_path / "london.key"
     shutil.copyfile(FILES / release / "keys" / "london.key", path)

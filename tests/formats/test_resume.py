@@ -28,9 +28,9 @@ from decent.runtime.checkpoint import Checkpoints
 from decent.schedule import stream
 from decent.worker import checkpoint as trees
 from decent.worker.exchange import codecs
+from formats import RELEASES
 
 HERE = Path(__file__).parent
-RELEASES = ["4103461", "3ad193f"]
 
 
 def copied(release: str, name: str, to: Path) -> Path:
@@ -43,7 +43,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", ["4103461", "3ad193f"])
 def test_an_interrupted_run_resumes(release: str, tmp_path: Path) -> None:
     """From the step of its checkpoint, to one merged model and an audit in order."""
     run = copied(release, "broken-run", tmp_path)
@@ -92,6 +92,37 @@ def test_an_interrupted_script_resumes(tmp_path: Path) -> None:
         assert int(steps) == int(scheduled) > 0
         assert int(moments) == 6  # of Adam, one for each parameter
     assert decent("report", "--audit", run).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "schedule", "dynamics"),
+    [("broken-means", "everyone", "diloco"), ("broken-pairs", "poisson", "a2cid2")],
+)
+def test_a_killed_script_resumes_with_its_method(
+    name: str, schedule: str, dynamics: str, tmp_path: Path
+) -> None:
+    """Both workers were killed at step 65 of 120. The last checkpoints of `broken-means` have two
+    open parts of a mean, one of them as differences in 8 bits."""
+    run = copied("2bbe3a4", name, tmp_path)
+    script = Path(shutil.copy(HERE / "2bbe3a4" / "train.py", tmp_path))
+    for file in (run / "run.json", run / "config.toml"):
+        with digests.updating_digest(file):
+            file.write_text(file.read_text().replace("/home/user/train.py", str(script)))
+    done = decent("launch", "--resume", run, "--trust", script, "--json")
+    assert done.exit_code == 0, done.output
+    summary = json.loads(done.stdout)
+    assert (summary["schedule"], summary["dynamics"]) == (schedule, dynamics)
+    assert summary["merged_among"] == [0, 1]
+    assert [worker["steps"] for worker in summary["workers"]] == [120, 120]
+    assert summary["merged"]["accuracy"] > 0.9
+    for me in (0, 1):
+        log = (run / "workers" / str(me) / "log.txt").read_text()
+        [(steps, scheduled, moments)] = re.findall(r"began (\d+) (\d+) (\d+)", log)
+        assert 25 < int(steps) == int(scheduled) < 65
+        assert int(moments) == 6  # of Adam, one for each parameter
+    audited = decent("report", "--audit", run, "--json")
+    assert audited.exit_code == 0, audited.output
+    assert json.loads(audited.stdout)["unchecked"] == []
 
 
 def test_interrupted_experts_resume(tmp_path: Path) -> None:

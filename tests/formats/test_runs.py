@@ -20,14 +20,11 @@ from decent.observe import curves
 from decent.observe.audit.render import audit_run
 from decent.observe.summary import read_summary
 from decent.observe.traces import read_events
+from formats import RELEASES
 
 FILES = Path(__file__).parent
-RELEASES = ["4103461", "3ad193f"]
-WITH_WORKERS = [
-    (release, name)
-    for release in RELEASES
-    for name in ("finished-run", "simulation", "killed-worker")
-]
+WITH_WORKERS = [(release, name) for release in RELEASES for name in ("finished-run", "simulation")]
+WITH_WORKERS += [("4103461", "killed-worker"), ("3ad193f", "killed-worker")]
 WITH_WORKERS += [("4103461", "int8"), ("4103461", "topk")]
 PARTS = ["Effect of the merge", "Training loss", "Exchanges between workers"]
 PARTS += ["How workers spent their time", "Exchanges over time", "accounted for"]
@@ -64,6 +61,23 @@ def test_a_finished_run_is_audited(
     assert found["closed"] == summary["merged_among"]
     assert found["edges"]
     assert found["off"] <= found["bound"] < 0.1
+
+
+@pytest.mark.parametrize("name", ["finished-means", "simulation-means"])
+def test_a_run_with_means_is_audited_and_shown(
+    stored: Callable[[str, str], Path], name: str
+) -> None:
+    run = stored("2bbe3a4", name)
+    found = json.loads(opened("report", "--audit", run, "--json").stdout)
+    summary = json.loads(opened("top", run, "--json").stdout)
+    assert found["balanced"]
+    assert found["unchecked"] == []
+    assert found["closed"] == summary["merged_among"] == [*range(summary["topology"]["n"])]
+    assert all(worker["exchanges"]["means"] >= 5 for worker in summary["workers"])
+    opened("report", run)
+    page = (run / "report.html").read_text()
+    assert "Training loss" in page
+    assert "audit passed: " in page
 
 
 @pytest.mark.parametrize(("release", "name"), WITH_WORKERS)
@@ -141,7 +155,7 @@ def test_runs_of_all_formats_stand_in_one_report(stored: Callable[[str, str], Pa
 
 
 @pytest.mark.parametrize(
-    ("release", "name"), [*WITH_WORKERS, ("4103461", "ideal"), ("3ad193f", "ideal")]
+    ("release", "name"), [*WITH_WORKERS, *((release, "ideal") for release in RELEASES)]
 )
 def test_a_finished_run_is_shown_and_traced(
     stored: Callable[[str, str], Path], release: str, name: str

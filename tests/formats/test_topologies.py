@@ -10,12 +10,13 @@ import pytest
 from decent.errors import NewerFormat, TopologyError
 from decent.formats import FORMAT
 from decent.topology import from_networkx, load, save
+from formats import RELEASES
 
 SUFFIXES = ["toml", "json", "graphml"]
 FILES = Path(__file__).parent
 
 
-@pytest.mark.parametrize("release", ["4103461", "3ad193f"])
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("suffix", SUFFIXES)
 def test_links_and_rates_are_those_that_were_saved(release: str, suffix: str) -> None:
     """The files hold a ring of three regions, 30, 80 and 100 ms apart."""
