@@ -1,4 +1,8 @@
-"""Optional packages, which are imported only when something needs them."""
+"""Optional packages, which are imported only when something needs them.
+
+decent is not on PyPI, where anybody could publish a package of that name. So a hint names the
+libraries of an extra, and never decent itself.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,29 @@ import importlib
 from typing import Any
 
 from decent.errors import MissingExtra
+
+EXTRAS = {
+    "datasets": ["datasets"],
+    "diffusers": ["diffusers"],
+    "finetune": ["peft", "transformers"],
+    "lightning": ["lightning"],
+    "ray": ["ray"],
+    "rates": ["clarabel", "cvxpy-base"],
+    "testing": ["hypothesis"],
+    "tensorboard": ["tensorboard"],
+    "transformers": ["accelerate", "transformers"],
+}
+"""the libraries of each extra in pyproject.toml"""
+
+
+def install_command(extra: str) -> str:
+    """Return the command that installs the libraries of an `extra`."""
+    return f"pip install {' '.join(EXTRAS[extra])}"
+
+
+def install_hint(extra: str) -> str:
+    """Return the remedy for an error that the libraries of an `extra` are missing."""
+    return f"run `{install_command(extra)}`"
 
 
 def import_extra(package: str, what: str, extra: str = "") -> Any:
@@ -17,5 +44,5 @@ def import_extra(package: str, what: str, extra: str = "") -> Any:
     try:
         return importlib.import_module(package)
     except ImportError as error:
-        remedy = f"install it: pip install 'decent[{extra or package}]'"
+        remedy = install_hint(extra or package)
         raise MissingExtra(f"{what} needs the package {package} ({error})", remedy=remedy) from None

@@ -190,5 +190,5 @@ def included_folder(folder: str) -> Path:
     raise InputError(
         f"the folder {folder}/, which comes with decent, is missing: neither {homes[0]} nor "
         f"{homes[1]} exists",
-        remedy="install decent again",
+        remedy="install decent again from its repository",
     )

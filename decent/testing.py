@@ -5,7 +5,7 @@
 
 A `Cluster` runs the workers of a real run over a modelled network in virtual time. The same seed
 gives the same run, to the bit. Times are virtual seconds; a local step takes one, unless a `Pace`
-says otherwise. The strategies need hypothesis: `pip install decent[testing]`.
+says otherwise. The strategies need hypothesis: `pip install hypothesis`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import numpy as np
 from decent import schedule as schedule_
 from decent.dynamics import Dynamics, State, System
 from decent.errors import MissingExtra
+from decent.extras import install_hint
 from decent.schedule import Agenda, Schedule, View, stream
 from decent.schedule import get as get_schedule
 from decent.simulation.cluster import Cluster, Fault
@@ -353,5 +354,5 @@ def _hypothesis(module: str) -> Any:
     try:
         return importlib.import_module(f"hypothesis.{module}")
     except ImportError:
-        remedy = "pip install decent[testing]"
+        remedy = install_hint("testing")
         raise MissingExtra("hypothesis is not installed", remedy=remedy) from None

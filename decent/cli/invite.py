@@ -99,6 +99,7 @@ def launch_with_places(
     )
     click.echo("To train together, others run this line:\n", err=True)
     click.echo(f"  decent join {code}\n", err=True)
+    click.echo("They need your version of decent, from its repository (not from PyPI).", err=True)
     if offer.files:
         click.echo(f"They receive {', '.join(offer.files)}.", err=True)
     click.echo(f"They have to reach {' or '.join(code.addresses)}.\n", err=True)

@@ -60,6 +60,7 @@ def template(
         "processors": plan.config.runtime.threads + 1,
         "folder": str(Path.cwd()).replace("%", "%%"),  # only systemd's unit has these two
         "python": _in_systemd_unit([sys.executable]),
+        "source": json.dumps(_clone(), ensure_ascii=False),
         "words": shlex.join(words),
         "command": COMMANDS.get(cluster, shlex.join)(command),
     }
@@ -67,6 +68,14 @@ def template(
         copies = workers if "{{worker}}" in line else 1
         for worker in range(copies):
             click.echo(_filled(line, {**values, "worker": worker}))
+
+
+def _clone() -> str:
+    """Return the clone that decent runs from, or a placeholder if it was installed as a copy."""
+    root = included_folder("launch").parent
+    if (root / "pyproject.toml").is_file():
+        return str(root)
+    return "/YOUR-CLONE-OF-DECENT"
 
 
 def _filled(line: str, values: Mapping[str, object]) -> str:

@@ -27,7 +27,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 from decent.errors import InputWarning, TaskError
-from decent.extras import import_extra
+from decent.extras import import_extra, install_command
 from decent.finetune.packing import pack
 from decent.finetune.rows import Problems, describe_problems
 from decent.finetune.samples import Sample, is_held_out, read_samples
@@ -109,7 +109,7 @@ class Finetune:
     def status() -> str:
         if all(map(find_spec, LIBRARIES)):
             return "ready"
-        return "not installed: pip install 'decent[finetune]'"
+        return f"not installed: {install_command('finetune')}"
 
     def model(self) -> nn.Module:
         import peft

@@ -21,12 +21,13 @@ import math
 from typing import Any
 
 from decent.errors import ConfigError, MissingExtra
+from decent.extras import install_hint
 from decent.runtime import gossip
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer
 except ImportError:
-    remedy = "pip install decent[lightning]"
+    remedy = install_hint("lightning")
     raise MissingExtra("lightning is not installed", remedy=remedy) from None
 
 

@@ -29,13 +29,14 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from decent.errors import ConfigError, MissingExtra
+from decent.extras import install_hint
 from decent.runtime import gossip
 from decent.runtime.world import here
 
 try:
     from transformers import Trainer, TrainerCallback, TrainerState
 except ImportError:
-    remedy = "pip install decent[transformers]"
+    remedy = install_hint("transformers")
     raise MissingExtra("transformers is not installed", remedy=remedy) from None
 
 NOT_RESULTS = ("epoch", "_runtime", "_per_second", "_time")

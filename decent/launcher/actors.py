@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from decent.errors import ConfigError, describe_exception
+from decent.extras import install_hint
 from decent.launcher.hosts import send_line
 from decent.runtime.processes import FAILED, MISUSED
 from decent.transport.rendezvous_server import RendezvousServer
@@ -93,7 +94,7 @@ def _connected() -> Any:
         import ray
     except ImportError:
         raise ConfigError(
-            "--engine ray needs Ray, which is not installed", remedy="pip install 'decent[ray]'"
+            "--engine ray needs Ray, which is not installed", remedy=install_hint("ray")
         ) from None
     ray.init(logging_level=logging.WARNING)
     return ray

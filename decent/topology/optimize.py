@@ -38,6 +38,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decent.errors import MissingExtra, RuntimeFault, TopologyError
+from decent.extras import install_hint
 from decent.topology.edges import Edge, Pairs, as_pairs, connected
 from decent.topology.graph import Topology
 
@@ -284,6 +285,6 @@ def _cvxpy() -> Any:
     except ImportError:
         raise MissingExtra(
             "optimising rates needs cvxpy and clarabel, which are not installed",
-            remedy="install them: pip install 'decent[rates]'",
+            remedy=install_hint("rates"),
         ) from None
     return cvxpy

@@ -1,6 +1,6 @@
 # DECENT_TOKEN=$(decent keygen --token) docker compose -f THIS FILE up
 x-run: &run
-  image: YOUR-IMAGE               # with decent and what you train
+  image: YOUR-IMAGE               # build it yourself, with a clone of decent and what you train
   volumes: [.:/work]
   working_dir: /work
   restart: on-failure

@@ -26,7 +26,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: worker
-          image: YOUR-IMAGE       # with decent and what you train
+          image: YOUR-IMAGE       # build it yourself, with a clone of decent and what you train
           command: [bash, -c]
           args:
             - |

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -48,6 +50,22 @@ def test_a_service_for_each_worker() -> None:
     services = yaml.safe_load(template("compose"))["services"]
     assert [each["environment"]["DECENT_WORKER"] for each in services.values()] == ["0", "1", "2"]
     assert {tuple(each["command"]) for each in services.values()} == {("decent", *WORKER)}
+
+
+def test_nodes_of_skypilot_install_this_clone() -> None:
+    task = yaml.safe_load(template("skypilot"))
+    [(there, here)] = task["file_mounts"].items()
+    assert task["setup"] == f"pip install {there}"
+    assert Path(here) == Path(__file__).resolve().parents[2]
+
+
+def test_without_a_clone_skypilot_needs_its_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share = shutil.copytree(included_folder("launch"), tmp_path / "_share" / "launch")
+    monkeypatch.setattr(sys.modules["decent.cli.template"], "included_folder", lambda _: share)
+    mounted = yaml.safe_load(template("skypilot"))["file_mounts"]
+    assert [*mounted.values()] == ["/YOUR-CLONE-OF-DECENT"]
 
 
 def test_a_unit_for_any_worker() -> None:

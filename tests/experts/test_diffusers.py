@@ -103,7 +103,7 @@ def test_unknown_classes_are_refused() -> None:
 
 def test_without_diffusers_the_error_has_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "diffusers", None)
-    with pytest.raises(MissingExtra, match=r"decent\[diffusers\]"):
+    with pytest.raises(MissingExtra, match="pip install diffusers"):
         build_network("diffusers", (4, 8, 8))
 
 

@@ -247,7 +247,7 @@ def test_data_sets_of_hugging_face_are_read(tmp_path: Path) -> None:
         ("cut.tar", "cut.tar: unexpected end of data"),
         ("end.tar", "end.tar: unexpected end of data"),
         ("cut.safetensors", "cut.safetensors: "),
-        ("datasets:nothing/here", "'decent[datasets]'"),
+        ("datasets:nothing/here", "pip install datasets"),
     ],
 )
 def test_invalid_folders_exit_with_2(

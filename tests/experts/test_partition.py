@@ -348,7 +348,7 @@ def test_without_transformers_the_error_has_a_remedy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "transformers", None)
-    with pytest.raises(MissingExtra, match=r"pip install 'decent\[transformers\]'"):
+    with pytest.raises(MissingExtra, match="pip install accelerate transformers"):
         made(tmp_path, "partition.features=transformers:facebook/dinov2-small")
 
 

@@ -153,7 +153,7 @@ def test_missing_packages_are_named(
     base: Path, texts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(__import__("sys").modules, "peft", None)
-    with pytest.raises(MissingExtra, match=r"decent\[finetune\]"):
+    with pytest.raises(MissingExtra, match="pip install peft transformers"):
         make(base, texts)
     monkeypatch.setattr(module, "find_spec", lambda name: None)
     assert Finetune.status() != "ready"

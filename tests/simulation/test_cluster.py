@@ -123,5 +123,5 @@ def test_strategies_need_hypothesis(monkeypatch: pytest.MonkeyPatch) -> None:
         raise ImportError(name)
 
     monkeypatch.setattr(testing.importlib, "import_module", missing)
-    with pytest.raises(MissingExtra, match=r"[Pp]ip install decent\[testing\]"):
+    with pytest.raises(MissingExtra, match="pip install hypothesis"):
         testing.graphs()

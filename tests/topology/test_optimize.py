@@ -140,7 +140,7 @@ def test_invalid_budgets_and_large_graphs_are_refused(
 
 def test_without_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cvxpy", None)
-    with pytest.raises(MissingExtra, match=r"decent\[rates\]"):
+    with pytest.raises(MissingExtra, match="pip install clarabel cvxpy-base"):
         optimize(family("ring", 4))
 
 
