@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cli.conftest import process
+from decent.version import VERSION
 
 HEAVY = {"torch", "sklearn", "zmq", "networkx", "numpy", "rich", "msgspec", "cvxpy", "scipy"}
 COMMANDS = (
@@ -34,7 +35,7 @@ def test_help_imports_nothing_heavy(command: list[str]) -> None:
 
 
 def test_version() -> None:
-    assert process("--version").stdout == "decent, version 0.1.0\n"
+    assert process("--version").stdout == f"decent, version {VERSION}\n"
 
 
 def test_the_commands_are_listed() -> None:
