@@ -2,6 +2,7 @@
 
     seed, workers, steps, batch_size
     [task]  [optimizer]  or  [script]    what is trained
+    averaging                            over all workers, or in pairs
     [topology] [schedule] [dynamics] [merge]    who, when, how, into what
     [exchange]                           how values are encoded and sent
     [runtime]  [simulation]              real processes, or virtual time
@@ -10,7 +11,8 @@ Each key is declared here once: as a field with its type, its default and, in th
 its description. The flags of the command line and the tables in docs/configuration.md are made from
 these declarations (see `decent.cli.declarations`).
 
-A configuration is checked completely before anything starts.
+A `Config` is complete: `decent.averaging` fills in the method when it is created. It is checked
+before anything starts.
 """
 
 from __future__ import annotations
@@ -25,12 +27,15 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from decent import averaging as _averaging
 from decent import digests, finder, formats, numbers, toml, validation
 from decent import dynamics as _dynamics
 from decent import merge as _merge
+from decent import overrides as _overrides
 from decent import schedule as _schedule
 from decent import script as _script
 from decent import topology as _topology
+from decent.averaging import AUTO, Keys
 from decent.errors import ConfigError, TopologyError, closest_match
 from decent.folder import write_atomic
 from decent.formats import configuration
@@ -42,6 +47,8 @@ USUAL_RATE = 0.04
 """models that a worker sends per local step, unless the user or a short run asks for more"""
 LEAST_MODELS = 16
 """models that a worker sends in the whole run, however short"""
+OWN_OPTIMIZER = "own"
+"""the name of the optimizer that the task creates"""
 NAMED = ("task", "schedule", "dynamics", "merge", "optimizer", "method")
 """tables that have a name, and options next to it"""
 
@@ -66,19 +73,19 @@ class TaskTable(NamedChoice, frozen=True):
 
 
 class Optimizer(NamedChoice, frozen=True):
-    """A class of torch.optim with its arguments."""
+    """The optimizer of a task, and its options."""
 
-    name: str = "SGD"
-    """A class of torch.optim, such as "AdamW". Without the table [optimizer], the task's own
-    optimizer is used."""
+    name: str = "own"
+    """A class of torch.optim, such as "AdamW". "own": the task's own optimizer, with its settings
+    except those that are set here."""
 
 
 class TopologyTable(Strict, frozen=True):
     """Which workers exchange models, and how often."""
 
-    name: str = "ring"
+    name: str = "auto"
     """A family of graphs such as "ring", a topology that comes with decent such as "wan8", or a
-    file (.toml, .graphml or .json)."""
+    file (.toml, .graphml or .json). "auto": that of `averaging`."""
     rate: Positive | Literal["auto", "own"] = "auto"
     """Number of models that each worker sends per training step, on average. "auto": 0.04, and more
     in a short run, so that a worker sends 16 models in all. "own": use the rates in the topology's
@@ -94,17 +101,17 @@ class TopologyTable(Strict, frozen=True):
 class ScheduleTable(NamedChoice, frozen=True):
     """When workers exchange models."""
 
-    name: str = "poisson"
-    """The schedule: "poisson", "periodic", "one_peer", "window", "everyone", "never", or your
-    own."""
+    name: str = "auto"
+    """The schedule: "poisson", "periodic", "one_peer", "window", "everyone", "never", or your own.
+    "auto": that of `averaging`."""
 
 
 class DynamicsTable(NamedChoice, frozen=True):
     """How a gradient and an exchange change a worker's model."""
 
-    name: str = "a2cid2"
+    name: str = "auto"
     """The method: "gossip", "a2cid2", "dadao", "scaffnew", "diloco", "noloco", "gasloc", or your
-    own."""
+    own. "auto": that of `averaging`."""
 
 
 class Method(NamedChoice, frozen=True):
@@ -146,10 +153,10 @@ class MergeTable(Strict, frozen=True):
 class ExchangeTable(Strict, frozen=True):
     """How the values of a model are encoded and sent."""
 
-    codec: Literal["exact", "fp32", "bf16", "fp16", "int8", "topk"] = "exact"
+    codec: Literal["auto", "exact", "fp32", "bf16", "fp16", "int8", "topk"] = "auto"
     """Compression of the values that are sent. "exact": none. "fp32", "bf16", "fp16": fewer bits.
     "int8": 8-bit integers with a scale for each block. "topk": only the values that have changed
-    most."""
+    most. "auto": that of `averaging`."""
     share: Fraction = 0.1
     """For the codec "topk": fraction of the values that is sent, above 0 and at most 1."""
     bits: Annotated[int, Meta(ge=0, le=8)] = 0
@@ -279,6 +286,13 @@ class Config(Strict, frozen=True):
     """Number of samples in each batch of a worker."""
     init: Literal["common", "own"] = "common"
     """Initial parameters. "common": the same for all workers. "own": different for each worker."""
+    averaging: Literal["all", "pairs"] | None = None
+    """How workers average their models. "all": means over all workers. "pairs": exchanges between
+    two neighbours. If it is not set: "pairs" if you name a graph, a rate, or a schedule or dynamics
+    for pairs, and otherwise "all"."""
+    defaulted: tuple[str, ...] = ()
+    """Keys whose values are defaults, which another choice of `averaging` replaces. decent writes
+    this list into the `config.toml` of a run."""
     task: TaskTable = TaskTable()
     optimizer: Optimizer | None = None
     script: Script = _script.NONE
@@ -292,6 +306,9 @@ class Config(Strict, frozen=True):
     simulation: SimulationTable = SimulationTable()
 
     def __post_init__(self) -> None:
+        chosen = _averaging.complete(self._keys(), self.defaulted, self.workers, self.method.name)
+        for name, value in self._fields_with(*chosen).items():
+            msgspec.structs.force_setattr(self, name, value)
         if not (self.steps or self.script.is_set):
             message = "steps = 0 is only possible for a script"
             raise ConfigError(message, remedy="set steps = 1000", key="steps", value=0)
@@ -321,6 +338,42 @@ class Config(Strict, frozen=True):
             raise ConfigError(
                 message, remedy="remove one of them", key="runtime.insecure", value=True
             )
+
+    def _keys(self) -> Keys:
+        """Return the keys that say how workers average."""
+        names = (*_averaging.TABLES, "exchange")
+        tables = {name: msgspec.structs.asdict(getattr(self, name)) for name in names}
+        return _averaging.keys_in({"averaging": self.averaging, **tables})
+
+    def _fields_with(self, keys: Keys, defaulted: Collection[str]) -> dict[str, Any]:
+        """Return the fields of this configuration that hold the complete `keys`."""
+        tables: dict[str, dict[str, Any]] = {name: {} for name in _averaging.TABLES}
+        for key, value in keys.items():
+            table, _, option = key.partition(".")
+            if table in tables:
+                tables[table][option] = value
+        graph = tables["topology"]
+        schedule = tables["schedule"]
+        dynamics = tables["dynamics"]
+        return {
+            "averaging": keys["averaging"],
+            "defaulted": tuple(sorted(defaulted)),
+            "topology": TopologyTable(
+                name=graph.pop("name"),
+                rate=graph.pop("rate", AUTO),
+                models=graph.pop("models", None),
+                seed=self.topology.seed,
+                options=graph,
+            ),
+            "schedule": ScheduleTable(name=schedule.pop("name"), options=schedule),
+            "dynamics": DynamicsTable(name=dynamics.pop("name"), options=dynamics),
+            "exchange": msgspec.structs.replace(self.exchange, codec=keys["exchange.codec"]),
+        }
+
+    def with_arguments(self, arguments: Keys) -> Config:
+        """Return this configuration as the `arguments` of a script's `Gossip` change it."""
+        chosen = _averaging.with_arguments(self._keys(), self.defaulted, arguments)
+        return msgspec.structs.replace(self, **self._fields_with(*chosen))
 
     def _check_record(self) -> None:
         """Raise ConfigError for settings that a recorded run cannot have."""
@@ -394,7 +447,11 @@ class Config(Strict, frozen=True):
         dynamics = self.make_dynamics()
         if not getattr(dynamics, "needs_curvature", False):  # else the constants come from the task
             _dynamics.system_on(dynamics, graph)
-        _merge.are_workers_independent(self.make_merge(), self.make_schedule())
+        schedule = self.make_schedule()
+        if self.averaging is not None and "averaging" not in self.defaulted:
+            means = _schedule.takes_means(schedule)
+            _averaging.check_schedule(self.averaging, self.schedule.name, means)
+        _merge.are_workers_independent(self.make_merge(), schedule)
         if self.runtime.gpus_per_worker > 1 and not self.script.is_set:
             raise ConfigError(
                 f"runtime.gpus_per_worker = {self.runtime.gpus_per_worker} needs a script",
@@ -427,13 +484,17 @@ def load(
     overrides: Iterable[str] = (),
     script: Script = _script.NONE,
     task_options: Callable[[str], Collection[str]] | None = None,
+    chosen_by_user: bool = True,
 ) -> Config:
     """Return the configuration in a TOML file or in its tables, one that comes with decent, or the
     defaults.
 
     `overrides` are `KEY=VALUE`, with dotted keys and values as in TOML; bare words are strings. If
     `task_options` is given, which returns the names of a task's options, these need no "task." in
-    front. A `script` replaces the one in the file. Raises ConfigError, which names the key.
+    front. A `script` replaces the one in the file. A `source` that is not `chosen_by_user` does not
+    decide how workers average: its method is used only if the overrides ask for that averaging.
+
+    Raises ConfigError, which names the key.
     """
     data: dict[str, Any] = {}
     if isinstance(source, Mapping):
@@ -441,17 +502,41 @@ def load(
     elif source is not None:
         path = finder.find_file("configuration", source, "launch", ConfigError)
         data = _absolute(formats.upgrade_data("configuration", toml.read(path), path), path.parent)
+        if path in finder.included_files("launch").values():  # the user has not set its keys
+            data.setdefault("defaulted", [*_averaging.keys_in(data)])
     settings = []
     for override in overrides:
         key, equals, value = override.partition("=")
         settings.append(configuration.present_key(key.strip()) + equals + value)
     if task_options is not None and not script.is_set:
         settings = _with_task(settings, data, task_options)
-    for setting in settings:
-        toml.apply_setting(data, setting)
+    _remove_replaced_defaults(data, _overrides.as_tables(settings), chosen_by_user)
+    _overrides.apply(data, settings)
     if script.is_set:
         data["script"] = msgspec.to_builtins(script)
     return from_dict(_absolute(data, Path()))
+
+
+def _remove_replaced_defaults(
+    data: dict[str, Any], changes: Mapping[str, Any], chosen_by_user: bool
+) -> None:
+    """Remove the defaults in `data` if the tables `changes` choose the other averaging. The keys
+    that they set are no defaults any more."""
+    defaulted = data.get("defaulted")
+    if not isinstance(defaulted, list | tuple) or not all(isinstance(k, str) for k in defaulted):
+        return  # there are none, or the validation will say what is wrong
+    changed = _averaging.keys_in(changes)
+    wanted = changed.get("averaging")
+    if not chosen_by_user:
+        method = changes.get("method")
+        name = method.get("name", "network") if isinstance(method, dict) else "network"
+        wanted = _averaging.asked_for(changed, name) or "all"
+    asking = _averaging.keys_in(data)
+    if "topology.name" in defaulted:
+        asking.pop("topology.name", None)
+    if wanted is not None and _averaging.asked_for(asking) not in (None, wanted):
+        _overrides.remove(data, defaulted)
+    data["defaulted"] = [key for key in defaulted if key not in changed]
 
 
 def _with_task(
@@ -467,8 +552,7 @@ def _with_task(
     if known.issuperset(tables):
         return settings
     whole = deepcopy(dict(data))
-    for setting in settings:
-        toml.apply_setting(whole, setting)
+    _overrides.apply(whole, settings)
     task = whole.get("task")
     name = task.get("name") if isinstance(task, dict) else task
     own = {*task_options(str(name or TaskTable().name))} - known

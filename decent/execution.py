@@ -25,24 +25,20 @@ from typing import Any
 
 import msgspec
 
+from decent import averaging, digests, launcher, observe, simulation, toml, trust
 from decent import config as configs
-from decent import digests, launcher, observe, simulation, toml, trust
 from decent.config import Config
 from decent.errors import ConfigError, describe_exception
 from decent.folder import write_stored
 from decent.launcher import resume as resuming
 from decent.outputs import OutputFolder, check_folder, new_folder
-from decent.records import Outcome, Status, Summary
+from decent.records import MethodNames, Outcome, Status, Summary
 from decent.run_folder import RunFolder
 from decent.script import IN_WORKER, NONE, Script
 from decent.topology import Topology
 
 DEFAULT = "digits"
-"""the configuration of a run for which none is given"""
-FOR_SCRIPTS = "means"
-"""the same for a script, unless the user chooses how workers communicate"""
-MOST_CONNECTED = 16
-"""the largest run in which a script's workers are all connected to each other by default"""
+"""the configuration of a run for which none is given, except for how its workers average"""
 REPORT_AFTER_S = 20.0
 """A run of at least this length gets a report at its end. Drawing one takes a second or two."""
 STATUS_EVERY_S = 1.0
@@ -66,8 +62,6 @@ class Plan:
     """its folder; None: a new one, runs/NAME-TIME"""
     resumes: bool = False
     """whether the folder has the run already, which was interrupted"""
-    by_default: bool = False
-    """whether nothing says how the workers of a script communicate"""
 
     @property
     def ideal(self) -> bool:
@@ -76,16 +70,15 @@ class Plan:
 
     @property
     def title(self) -> str:
-        """The heading of a live view, such as "digits · 8 workers (graph: ring) · a2cid2,
-        poisson"."""
+        """The first line of a run, such as "digits · 8 workers (graph: complete) · averaging over
+        all workers (diloco, everyone)"."""
+        return self.title_with(observe.planned_method(self.config))
+
+    def title_with(self, method: MethodNames) -> str:
+        """Return the first line of this run if it uses `method`, which a script may choose."""
         workers = observe.format_count(self.topology.n, "worker")
-        if self.by_default:  # the script may still choose a method
-            return f"{self.name} · {workers}"
-        graph = Path(self.config.topology.name).stem
-        method = f"{self.config.dynamics.name}, {self.config.schedule.name}"
-        if self.config.method.name not in ("network", "ideal"):
-            method = self.config.method.name
-        return f"{self.name} · {workers} (graph: {graph}) · {method}"
+        how = observe.describe_method(method)
+        return f"{self.name} · {workers} (graph: {method['graph']}) · {how}"
 
 
 @dataclass(frozen=True)
@@ -122,7 +115,7 @@ def run(
     """Train the workers of a run, as `decent launch` does, and return its result.
 
     `config` is the name or the file of a configuration, its tables, a `Config`, or the file of a
-    script that uses `decent.Gossip`; by default it is "digits". A script gets the `arguments`.
+    script that uses `decent.Gossip`; by default the task "digits". A script gets the `arguments`.
     `settings` change keys of the configuration: {"topology.rate": 0.1} or ["topology.rate=0.1"].
 
     `out` is the folder for the results, which must be new or empty; by default runs/NAME-TIME.
@@ -205,7 +198,8 @@ def _as_words(settings: Mapping[str, Any] | Iterable[str]) -> list[str]:
             words += _as_words({f"{key}.{name}": each for name, each in value.items()})
         else:
             text = str(value) if isinstance(value, Path) else value
-            words += toml.dumps({key: text}).splitlines()
+            if text is not None:
+                words.append(f"{key}={toml.dumps_value(text)}")
     return words
 
 
@@ -226,29 +220,33 @@ def make_plan(
     out: str | Path | None = None,
     real: bool = True,
     scripts: bool = True,
+    has_places: bool = False,
 ) -> Plan:
     """Return the plan of the run that `source` describes, of a `script`, or of both.
 
     `source` and `arguments` are as in `run`, `settings` are KEY=VALUE. `real` is true if real
-    processes train, and `scripts` if they may run a script. Raises InputError if the run is not
-    possible.
+    processes train, and `scripts` if they may run a script. A run that `has_places` for workers
+    that may never come needs a graph that stays connected without them, also for pairs.
+
+    Raises InputError if the run is not possible.
     """
     if isinstance(source, str | Path) and Path(source).suffix == ".py":
         script = Script(file=str(source), arguments=tuple(map(str, arguments)))
         source = None
     elif arguments:
         raise ConfigError("only a script takes arguments", remedy="give a script, SCRIPT.py")
+    chosen_by_user = source is not None
     if source is None and not script.is_set:
         source = DEFAULT
     if isinstance(source, Config):
         source = toml.loads(source.to_toml())
     settings = [*settings]
-    by_default = source is None and script.is_set and not _choose_method(settings)
-    if by_default:
-        source = FOR_SCRIPTS
-    config = configs.load(source, settings, script, partial(_task_options, settings))
-    if by_default and (config.workers or 0) > MOST_CONNECTED:
-        config = configs.load(source, ["topology.name=exponential", *settings], script)
+    task_options = partial(_task_options, settings)
+    config = configs.load(source, settings, script, task_options, chosen_by_user)
+    if has_places and "topology.name" in config.defaulted:
+        name = averaging.default_graph("all", config.workers)
+        graph = msgspec.structs.replace(config.topology, name=name, options={})
+        config = msgspec.structs.replace(config, topology=graph)
     if real:
         launcher.check_not_simulated(config)
     if config.script.is_set and not scripts:
@@ -271,15 +269,7 @@ def make_plan(
         name = Path(source).stem
     else:
         name = config.task.name.rpartition(":")[2]
-    return Plan(name, config, topology, out, by_default=by_default)
-
-
-def _choose_method(settings: Iterable[str]) -> bool:
-    """Return whether one of the settings says with whom, when or how workers exchange models."""
-    chosen: dict[str, Any] = {}
-    for setting in settings:
-        toml.apply_setting(chosen, setting)
-    return not chosen.keys().isdisjoint({"topology", "schedule", "dynamics", "method"})
+    return Plan(name, config, topology, out)
 
 
 def _task_options(settings: Sequence[str], name: str) -> Collection[str]:

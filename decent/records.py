@@ -41,6 +41,17 @@ class Fault(TypedDict):
     what: str
 
 
+class MethodNames(TypedDict):
+    """How the workers of a run average their models, in the names of a configuration."""
+
+    averaging: str | None
+    """"all" or "pairs"; None if models are not averaged before the merge"""
+    graph: str
+    schedule: str
+    dynamics: str
+    codec: str
+
+
 class Status(TypedDict, total=False):
     """The state of a worker while it runs. Any key may be missing."""
 
@@ -78,6 +89,7 @@ class Status(TypedDict, total=False):
     """the process id of its communicator"""
     gossip: bool
     """whether it has created a `decent.Gossip`"""
+    method: MethodNames
     phase: int
     """which training of its script this is, counted from 1"""
     error: tuple[str, str]
@@ -106,6 +118,9 @@ class WorkerResult(TypedDict, total=False):
     ended: str
     phase: int
     """which training of its script this is; missing in the first"""
+    method: MethodNames
+    topology: TopologySummary
+    """the graph, if the script has given one to `Gossip`"""
     planned: int | None
     steps: int
     loss: float | None
@@ -156,6 +171,10 @@ class Outcome(TypedDict, total=False):
     """merged models that were not written"""
 
     # simulations
+    topology: TopologySummary
+    """the graph and the traffic of a round-based method"""
+    notices: list[str]
+    """warnings about the user's input"""
     held_out: HeldOut
     buffers: dict[str, dict[str, Any]]
     virtual_s: float
@@ -243,9 +262,13 @@ class Summary(TypedDict):
     steps: int | None
     task: str | None
     script: list[str] | None
+    averaging: str | None
+    method: str
     topology: TopologySummary
     schedule: str
     dynamics: str
+    codec: str | None
+    """None in files of earlier releases"""
     merge: str
     workers: list[WorkerSummary]
     local_mean: Figures

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import math
 import tomllib
 from datetime import date, time
 from pathlib import Path
 from typing import Any
+
+import tomli_w
 
 from decent import formats, text_files
 from decent.errors import ConfigError
@@ -94,36 +94,34 @@ def apply_setting(data: dict[str, Any], setting: str) -> None:
 
 
 def dumps(data: dict[str, Any]) -> str:
-    """Return `data` as TOML: values first, then one table after the other.
-
-    Options are written next to the name, tables inside tables inline. Values of None are left out.
-    """
-    values = ""
-    tables = ""
-    for key, value in data.items():
-        if isinstance(value, dict):
-            tables += f"\n[{key}]\n{_lines(value)}"
-        elif isinstance(value, list) and value and isinstance(value[0], dict):
-            for each in value:
-                tables += f"\n[[{key}]]\n{_lines(each)}"
-        else:
-            values += _lines({key: value})
-    return values + tables
+    """Return `data` as TOML. Options are written next to the name of their table, and values of
+    None are left out."""
+    tables = {key: _with_options_next_to_name(value) for key, value in data.items()}
+    return tomli_w.dumps(_without_none(tables))
 
 
-def _lines(table: dict[str, Any]) -> str:
-    if "name" in table:
-        options = table.get("options") or {}
-        table = {**table, **options, "options": None}
-    return "".join(f"{key} = {_value(each)}\n" for key, each in table.items() if each is not None)
-
-
-def _value(value: Any) -> str:
+def dumps_value(value: Any) -> str:
+    """Return a value as it is written after `KEY=`."""
     if isinstance(value, dict):
-        return "{ " + ", ".join(f"{k} = {_value(v)}" for k, v in value.items()) + " }"
-    if isinstance(value, (list, tuple)):
-        return "[" + ", ".join(map(_value, value)) + "]"
-    if isinstance(value, float) and not math.isfinite(value):
-        return str(value)
-    # TOML writes texts like JSON, except that it must escape the character DEL.
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+        pairs = [(key, each) for key, each in value.items() if each is not None]
+        return "{" + ", ".join(f"{dumps_value(k)} = {dumps_value(v)}" for k, v in pairs) + "}"
+    if isinstance(value, list | tuple):  # the library may write tables in a list as sections
+        return "[" + ", ".join(map(dumps_value, value)) + "]"
+    return tomli_w.dumps({"value": _without_none(value)}).removeprefix("value = ").rstrip("\n")
+
+
+def _with_options_next_to_name(table: Any) -> Any:
+    if not isinstance(table, dict) or "name" not in table:
+        return table
+    return table | (table.get("options") or {}) | {"options": None}
+
+
+def _without_none(value: Any) -> Any:
+    """Return `value` without the keys whose value is None, at any depth."""
+    if isinstance(value, dict):
+        return {key: _without_none(each) for key, each in value.items() if each is not None}
+    if isinstance(value, list | tuple):
+        return [_without_none(each) for each in value]
+    if isinstance(value, float):
+        return float(value)  # a number of numpy is written with its type otherwise
+    return value

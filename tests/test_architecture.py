@@ -18,10 +18,10 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
     {"errors", "version"},
-    {"extras", "formats", "text_files"},
+    {"averaging", "extras", "formats", "text_files"},
     {"folder", "keys", "numbers", "records", "run_folder", "script", "streams", "validation"},
     {"digests", "outputs", "toml", "trust"},
-    {"finder", "journal"},
+    {"finder", "journal", "overrides"},
     {"topology"},
     {"schedule"},
     {"dynamics", "merge"},

@@ -133,18 +133,20 @@ def test_make_targets_exist(place: str, command: str) -> None:
     assert {word for word in words if word != "make"} <= set(targets)
 
 
-SETTINGS = re.findall(r"--set ([\w.-]+=[^\s`)]+)", "\n".join(p.read_text() for p in PAGES))
+SETTINGS = re.findall(r"(?:--set [\w.-]+=[^\s`)]+ ?)+", "\n".join(p.read_text() for p in PAGES))
+"""options --set that follow each other"""
 
 
-@pytest.mark.parametrize("setting", sorted(set(SETTINGS) - {"KEY=VALUE"}))
-def test_settings_are_accepted(setting: str) -> None:
-    if setting.startswith(("data.", "expert.", "partition.")):
-        experts.load(None, [setting])
+@pytest.mark.parametrize("words", sorted({*map(str.strip, SETTINGS)} - {"--set KEY=VALUE"}))
+def test_settings_are_accepted(words: str) -> None:
+    given = words.split()[1::2]
+    if given[0].startswith(("data.", "expert.", "partition.")):
+        experts.load(None, given)
     else:
-        task = "fashion-mnist" if "path" in setting else "digits"
-        if setting.startswith(("model=", "data=")):
+        task = "fashion-mnist" if "path" in words else "digits"
+        if given[0].startswith(("model=", "data=")):
             task = "finetune"
-        load(task, [setting], task_options=option_names)
+        load(task, given, task_options=option_names, chosen_by_user=False)
 
 
 @pytest.mark.parametrize("page", tables.PAGES, ids=lambda page: page.stem)

@@ -246,28 +246,3 @@ def test_workers_see_the_present_environment(monkeypatch: pytest.MonkeyPatch) ->
         assert RunFolder(result.folder).worker(0).log.read_text() == f"{value}\n"
         assert not result.ok  # it has created no Gossip
     assert "DECENT_RUN" not in os.environ
-
-
-@pytest.mark.parametrize(
-    ("settings", "schedule", "topology"),
-    [
-        ([], "everyone", "complete"),
-        (["workers=24"], "everyone", "exponential"),
-        (["runtime.restarts=2", "exchange.codec=exact"], "everyone", "complete"),
-        (["topology.rate=0.1"], "poisson", "ring"),
-        (["topology=line"], "poisson", "line"),
-        (["dynamics=gossip"], "poisson", "ring"),
-        (["schedule.name=periodic"], "periodic", "ring"),
-    ],
-)
-def test_scripts_average_all_models_unless_told_otherwise(
-    tmp_path: Path, settings: list[str], schedule: str, topology: str
-) -> None:
-    script = tmp_path / "train.py"
-    script.touch()
-    plan = make_plan(script, settings)
-    assert (plan.config.schedule.name, plan.config.topology.name) == (schedule, topology)
-    assert plan.by_default == (schedule == "everyone")
-    assert plan.by_default == (schedule not in plan.title)
-    if "exchange.codec=exact" in settings:
-        assert plan.config.exchange.codec == "exact"

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from decent.launcher.invitation import Code
     from decent.script import Script
 
-MOST_CONNECTED = 16
-"""the largest number of workers of which each is connected to all others"""
 RUN_FOLDERS = "runs/*/run.json", "*/run.json", "run.json"
 """where `decent invite` looks for a run"""
 
@@ -79,15 +77,11 @@ def launch_with_places(
     from decent.runtime.rendezvous import RendezvousAddress
 
     workers = own.workers or 1
-    settings = own.settings
-    if target is None or not Path(target).is_file():  # else the file has a topology
-        graph = "complete" if workers + places <= MOST_CONNECTED else "exponential"
-        settings = (f"topology.name={graph}", *settings)
     own = replace(
         own,
         workers=workers + places,
         min_workers=own.min_workers or workers,
-        settings=settings,
+        has_places=True,
     )
     here = tuple(range(workers))
     plan = run.plan_to_take_part(target, own, script, here)

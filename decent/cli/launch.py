@@ -97,13 +97,15 @@ def launch(
     """Train with real processes, one for each worker.
 
     Give a configuration file, the name of an included configuration, or your own script that uses
-    decent.Gossip. You can also combine a configuration and a script. The default is `digits`.
+    decent.Gossip. You can also combine a configuration and a script. By default the
+    task is `digits`, and all workers average together.
     Options go before the script; everything after it is passed to the script.
 
     \b
       decent launch
       decent launch digits -n 4 --set topology.rate=0.1 --compare
       decent launch -n 4 train.py --epochs 3
+      decent launch -n 4 --averaging pairs train.py
       decent launch run.toml -m package.train --epochs 3
       decent launch --resume runs/digits-20260101-120000
       decent launch --invite 3 train.py

@@ -79,6 +79,7 @@ def _worker_numbers(
 
 workers = flag_for("workers", "-n", "--workers", type=int, metavar="N")
 seed = flag_for("seed", metavar="N")
+averaging = flag_for("averaging", type=click.Choice(["all", "pairs"]))
 steps = flag_for("expert.steps", settings="Settings", metavar="N")
 batch_size = click.option(
     "--batch-size",
@@ -194,6 +195,7 @@ class Options:
     seed: int | None = None
     batch_size: int | None = None
     bandwidth: str | None = None
+    averaging: str | None = None
     codec: str | None = None
     method: str | None = None
     insecure: bool = False
@@ -204,6 +206,8 @@ class Options:
     gpus_per_worker: int | None = None
     metrics_port: int | None = None
     announce: str | None = None
+    has_places: bool = False
+    """whether the run keeps places for other machines, by --invite"""
 
     def overrides(self) -> list[str]:
         """Return KEY=VALUE for each key that the options set. The last one counts, so an option
@@ -220,6 +224,7 @@ KEYS = (
     "workers",
     "seed",
     "batch_size",
+    "averaging",
     "exchange.bandwidth",
     "exchange.codec",
     "method.name",
@@ -237,6 +242,7 @@ run = option_group(
     workers,
     folder,
     settings,
+    averaging,
     seed,
     flag_for("batch_size", metavar="N"),
     flag_for("exchange.bandwidth", metavar="RATE"),

@@ -17,16 +17,13 @@ if TYPE_CHECKING:
 
 SCRIPT_STEPS = 1000
 """the length of a run for which its script does not plan one"""
-BY_DEFAULT = (
-    "All workers average their models together, and no worker waits for that: this is how a script "
-    "is trained unless a topology, a schedule or dynamics are set."
-)
 
 
 @click.command(short_help="Estimate what a run needs, or check this machine.")
 @click.argument("target", required=False, metavar="[CONFIG.toml | NAME | SCRIPT.py]")
 @options.workers
 @options.settings
+@options.averaging
 @options.seed
 @click.option(
     "--step", type=POSITIVE, metavar="S", help="Seconds of one training step.  [measured here]"
@@ -77,6 +74,7 @@ def plan(
         raise click.UsageError("--place and --interface work only with --check")
     from msgspec.structs import replace
     from rich.console import Group
+    from rich.text import Text
 
     from decent.bench.forecast import forecast
     from decent.bench.script import measure_script
@@ -108,9 +106,7 @@ def plan(
         shown = [render_forecast(found)]
         if not found["means"]:
             shown = [render_models_sent(sent, config.steps, topology), "", *shown]
-        if planned.by_default:
-            shown += ["", BY_DEFAULT]
-        options.print_result(Group(*shown), as_json)
+        options.print_result(Group(Text(planned.title), "", *shown), as_json)
 
 
 def check_machine(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shlex
 import textwrap
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -17,6 +18,7 @@ from pathlib import Path
 from signal import SIGINT
 
 import click
+from rich.console import Console
 
 from decent import execution, observe
 from decent.cli.options import Options, print_result
@@ -29,6 +31,8 @@ from decent.run_folder import RunFolder
 from decent.script import NONE, Script
 
 CommandFor = Callable[[Path], Sequence[str]]
+TITLE_WAIT_S = 10.0
+"""how long the first line of a log waits for a script to say which method it uses"""
 
 
 def command_to_resume(folder: Path) -> Sequence[str]:
@@ -48,9 +52,14 @@ def make_plan(
     `real` is true if real processes train, false for a simulation. `scripts` says whether the
     command can run a script. Raises InputError if the run is not possible.
     """
-    settings = options.overrides()
     plan = execution.make_plan(
-        target, settings, script, out=options.out, real=real, scripts=scripts
+        target,
+        options.overrides(),
+        script,
+        out=options.out,
+        real=real,
+        scripts=scripts,
+        has_places=options.has_places,
     )
     if options.compare:
         execution.check_comparable(plan.config)
@@ -81,8 +90,8 @@ def plan_to_resume(folder: Path, options: Options) -> Plan:
     kept = Options(**{name: getattr(options, name) for name in changeable})
     if kept.overrides() != options.overrides() or options.out:
         raise click.UsageError(
-            "--resume uses the configuration and the folder of that run, so -n, --set, --seed and "
-            "-o cannot be given"
+            "--resume uses the configuration and the folder of that run, so -n, --set, --seed, "
+            "--averaging and -o cannot be given"
         )
     return execution.plan_to_resume(folder, options.overrides())
 
@@ -122,6 +131,37 @@ def _report(result: Result) -> str:
         return f"{reason}; to try again, run: {command}"
 
 
+class Title:
+    """Shows the first line of a run: above the live view of a terminal, and else as a line.
+
+    The arguments of a script's `Gossip` may change the method. So in a log, the line waits a little
+    for the first worker to report, and is repeated if a later report differs from it.
+    """
+
+    def __init__(self, plan: Plan, view: observe.View, console: Console) -> None:
+        self._plan = plan
+        self._view = view
+        self._console = console
+        self._printed = ""
+        self._due_s = time.monotonic() + TITLE_WAIT_S
+        if not plan.config.script.is_set:
+            self.update([], may_wait=False)
+
+    def update(self, statuses: Sequence[Status], may_wait: bool) -> bool:
+        """Take the method from the workers' `statuses`; return whether the line has been shown."""
+        method = next((each["method"] for each in statuses if "method" in each), None)
+        if method is not None:
+            self._view.title = self._plan.title_with(method)
+        if self._console.is_terminal:
+            return True
+        if method is None and may_wait and time.monotonic() < self._due_s:
+            return bool(self._printed)
+        if self._view.title != self._printed:
+            self._printed = self._view.title
+            self._console.print(self._printed, soft_wrap=True)
+        return True
+
+
 @contextmanager
 def display(plan: Plan, options: Options, folder: Path) -> Iterator[Callable[..., None]]:
     """Show the run in `folder`: its progress, and what the workers print.
@@ -139,12 +179,15 @@ def display(plan: Plan, options: Options, folder: Path) -> Iterator[Callable[...
     console = make_console(stderr=True)
     view = observe.View(console, plan.title, [plan.topology.name(me) for me in workers])
     output = observe.Output(console, folder, printed)
+    title = Title(plan, view, console)
     with observe.serve_metrics(options.metrics_port) as update_metrics, view, output:
 
         def show(statuses: list[Status], note: str = "") -> None:
             view.note = note
+            is_shown = title.update(statuses, may_wait=not note)
             output()
-            view(statuses)
+            if is_shown:
+                view(statuses)
             update_metrics(statuses)
 
         yield show

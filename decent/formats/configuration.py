@@ -12,6 +12,8 @@ from decent.formats.aliases import KEYS
 
 DEFAULTS = {"simulation.fidelity": "network", "topology.rounds": "static"}
 """what format 1 wrote into every configuration, whether or not the user had asked for it"""
+STORED_BY_3 = {"announce", "chunk_kib", "dead_s", "gpus_per_worker", "ranks", "shared_memory"}
+"""keys of [runtime] that tell a `config.toml` of format 3 from a file that a person has written"""
 
 
 def present_key(old_key: str) -> str:
@@ -47,3 +49,23 @@ def _put(tables: dict[str, Any], dotted: str, value: Any) -> None:
     if table == "method" and name in inner:
         return
     tables[table] = inner | {name: value}
+
+
+def from_3(data: dict[str, Any]) -> dict[str, Any]:
+    """Mark the keys of a stored run of a script with means that the script could replace.
+
+    If such a script chose a schedule or dynamics for pairs, the other one and the codec were those
+    of pairs, whatever the configuration said. Any other configuration has its former meaning
+    without a change: a stored one names its graph, schedule, dynamics, codec and optimizer.
+    """
+    names = ("script", "runtime", "schedule", "dynamics")
+    if "defaulted" in data or not all(isinstance(data.get(name), dict) for name in names):
+        return data
+    was_stored = data["runtime"].keys() >= STORED_BY_3
+    schedule = data["schedule"]
+    base = schedule.get("base") if schedule.get("name") == "window" else schedule
+    takes_means = (base.get("name") if isinstance(base, dict) else base) == "everyone"
+    if "averaging" in data or not (was_stored and takes_means):
+        return data
+    keys = [f"{name}.{key}" for name in ("schedule", "dynamics") for key in data[name]]
+    return data | {"averaging": "all", "defaulted": ["averaging", "exchange.codec", *keys]}

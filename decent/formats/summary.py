@@ -1,7 +1,7 @@
 """`summary.json`: what every worker of a run did, and its outcome.
 
 Format 2 added `environment`, `buffers` and `notices`, and to each worker `ended`, `notes` and the
-total of `wait_ms`. Format 3 added `how_to_merge`.
+total of `wait_ms`. Format 3 added `how_to_merge`. Format 4 added `averaging`, `method` and `codec`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,16 @@ def from_1(summary: Dict) -> Dict:
 def from_2(summary: Dict) -> Dict:
     """Return a summary with the key that format 3 added."""
     return {"how_to_merge": None, **summary}
+
+
+def from_3(summary: Dict) -> Dict:
+    """Return a summary with the keys that format 4 added, as far as they follow from the rest.
+
+    The method of an ideal simulation may have been a round-based one, which was not recorded.
+    """
+    averaging = {"everyone": "all", "never": None}.get(summary["schedule"], "pairs")
+    method = "ideal" if summary.get("ideal") else "network"
+    return {"averaging": averaging, "method": method, "codec": None, **summary}
 
 
 def _worker(worker: Dict, summary: Dict) -> Dict:

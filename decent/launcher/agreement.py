@@ -123,6 +123,8 @@ class Terms(msgspec.Struct, frozen=True):
         for key in sorted({*self.settings, *other.settings}):
             if not same_version and not (key in self.settings and key in other.settings):
                 continue  # only one of the versions has this setting
+            if key == "defaulted":
+                continue  # it does not matter whether an equal value was set or is the default
             ours = self.settings.get(key)
             theirs = other.settings.get(key)
             if (ours or None) != (theirs or None):

@@ -350,11 +350,13 @@ def _changes(out: Path, config: Config) -> list[str]:
     run = read_run_file(out)
     if run.config is None:
         return []
+    with DamagedFile.about(RunFolder(out).identity):
+        began_with = msgspec.convert(run.config, Config)  # with the keys that were added since
     now = dict(flatten_settings(msgspec.to_builtins(config)))
-    before = dict(flatten_settings(run.config))
+    before = dict(flatten_settings(msgspec.to_builtins(began_with)))
     changed = []
     for key in sorted({*now, *before}):
-        may_change = key.startswith(CHANGEABLE) and key not in FIXED
+        may_change = key == "defaulted" or (key.startswith(CHANGEABLE) and key not in FIXED)
         if now.get(key) != before.get(key) and not may_change:
             changed.append(f"{key} is now {now.get(key)!r}, and was {before.get(key)!r}")
     if not changed and run.graph and digest_of(config.make_topology()) != run.graph:

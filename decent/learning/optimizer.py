@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from decent.config import NamedChoice
+from decent.config import OWN_OPTIMIZER, NamedChoice
 from decent.dynamics import Dynamics
 from decent.errors import ConfigError, ModelError, did_you_mean
 
@@ -26,12 +26,24 @@ WRAPPER_DEPTH = 5
 """how many wrappers to look into, one inside the other"""
 
 
-def make_optimizer(choice: NamedChoice, model: nn.Module) -> torch.optim.Optimizer:
-    """Return `torch.optim.<name>(model.parameters(), **options)`.
+def default_optimizer(model: nn.Module) -> torch.optim.Optimizer:
+    """Return the optimizer for tasks that do not have one."""
+    return torch.optim.SGD(model.parameters(), lr=0.1)
+
+
+def make_optimizer(
+    choice: NamedChoice,
+    model: nn.Module,
+    own: Callable[[nn.Module], torch.optim.Optimizer] = default_optimizer,
+) -> torch.optim.Optimizer:
+    """Return `torch.optim.<name>(model.parameters(), **options)` or, for the name "own", the task's
+    `own` optimizer with these options.
 
     Raises ConfigError if there is no such optimizer, or if it does not accept the options.
     """
     name, options = choice.name, choice.options
+    if name == OWN_OPTIMIZER:
+        return _with_options(own(model), options)
     kind = getattr(torch.optim, name, None)
     if not (isinstance(kind, type) and issubclass(kind, torch.optim.Optimizer)):
         classes = [each for each in dir(torch.optim) if each[0].isupper()]
@@ -47,6 +59,31 @@ def make_optimizer(choice: NamedChoice, model: nn.Module) -> torch.optim.Optimiz
         if name == "Muon":
             return Muon(model, **options)
         return kind(model.parameters(), **options)
+
+
+def _with_options(
+    optimizer: torch.optim.Optimizer, options: dict[str, Any]
+) -> torch.optim.Optimizer:
+    """Set `options` in all parameter groups of a new `optimizer`, and return it."""
+    kind = type(optimizer)
+    known = optimizer.param_groups[0].keys() - {"params"}
+    for option in options:
+        if option not in known:
+            others = f"use one of its options ({', '.join(sorted(known))}), or set optimizer.name"
+            raise ConfigError(
+                f"the task's optimizer {kind.__name__} has no option {option!r}",
+                remedy=did_you_mean(option, known, others),
+                key=f"optimizer.{option}",
+            )
+    if options and getattr(torch.optim, kind.__name__, None) is kind:
+        # torch checks the values only when it creates an optimizer
+        accepted = inspect.signature(kind).parameters
+        values = {k: v for k, v in (optimizer.defaults | options).items() if k in accepted}
+        with ConfigError.about(f"optimizer {kind.__name__} with {options}"):
+            kind(optimizer.param_groups[0]["params"], **values)
+    for settings in (optimizer.defaults, *optimizer.param_groups):
+        settings.update(options)
+    return optimizer
 
 
 class Muon(torch.optim.Optimizer):

@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 
 from decent import finder, trust, validation
-from decent.config import Config, Optimizer, write_config
+from decent.config import OWN_OPTIMIZER, Config, Optimizer, write_config
 from decent.errors import TaskError
 
 if TYPE_CHECKING:
@@ -186,8 +186,9 @@ def complete_config(config: Config, workers: int, out: Path | None = None) -> Co
         named = msgspec.structs.replace(config.dynamics, options=known)
         config = msgspec.structs.replace(config, dynamics=named)
     L = getattr(config.make_dynamics(), "L", None)
-    if L is not None and config.optimizer is None:
-        step = Optimizer(name="SGD", options={"lr": 1 / (4 * L)})
+    optimizer = config.optimizer or Optimizer()
+    if L is not None and optimizer.name == OWN_OPTIMIZER:
+        step = Optimizer(name="SGD", options={"lr": 1 / (4 * L)} | optimizer.options)
         config = msgspec.structs.replace(config, optimizer=step)
     if out is not None and config is not given:
         write_config(config, out)

@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from decent.config import Config
 from decent.errors import RuntimeFault
 from decent.learning.devices import find_devices
-from decent.learning.optimizer import make_optimizer
+from decent.learning.optimizer import default_optimizer, make_optimizer
 from decent.learning.recipe import (
     BFloat16Module,
     Recipe,
@@ -259,7 +259,8 @@ class Trainer:
         recipe = None
         if config.optimizer is not None:
             chosen, recipe = split_options(config.optimizer, config.steps)
-            make = partial(make_optimizer, chosen)
+            own = getattr(task, "optimizer", default_optimizer)
+            make = partial(make_optimizer, chosen, own=own)
         return cls(
             task, worker, workers, config.seed, config.batch_size, config.init, make, recipe, device
         )
@@ -274,8 +275,3 @@ def torch_seed(seed: int, *names: str | int) -> int:
 def _copy(values: Sequence[Tensor], to: Sequence[Tensor]) -> None:
     """Copy `values` into other tensors."""
     torch._foreach_copy_(list(to), list(values))
-
-
-def default_optimizer(model: nn.Module) -> torch.optim.Optimizer:
-    """Return the optimizer for tasks that do not have one."""
-    return torch.optim.SGD(model.parameters(), lr=0.1)

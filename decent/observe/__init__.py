@@ -13,6 +13,7 @@ from decent.observe.experts import (
     render_modules,
 )
 from decent.observe.live import Output, View, describe_statuses, progress_line, show_busy
+from decent.observe.method import describe_method, planned_method
 from decent.observe.metrics import fetch_statuses, serve_metrics
 from decent.observe.summary import find_faults, find_warnings, has_failed, summarise
 from decent.observe.table import format_count
@@ -25,6 +26,7 @@ __all__ = [
     "View",
     "code_to_load",
     "describe_faults",
+    "describe_method",
     "describe_statuses",
     "ensemble",
     "fetch_statuses",
@@ -32,6 +34,7 @@ __all__ = [
     "find_warnings",
     "format_count",
     "has_failed",
+    "planned_method",
     "progress_line",
     "render_calibration",
     "render_clusters",

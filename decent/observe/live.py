@@ -117,7 +117,7 @@ class View:
     ) -> None:
         self.note = ""
         self._console = console
-        self._title = title
+        self.title = title
         self._names = names
         self._clock = clock
         self._start_s = clock()
@@ -185,7 +185,7 @@ class View:
         if len(statuses) > rows:
             more.append(Text(f"  … and {len(statuses) - rows} more", style="dim"))
         elapsed = time.strftime("%H:%M:%S", time.gmtime(self._clock() - self._start_s))
-        title = Text.assemble((self._title, "bold"), (f" · {elapsed}", "dim"))
+        title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
         return Group(title, "", table, *more, "", Text(self._line(), style="dim"))
 
     def _row(self, status: Status) -> list[RenderableType]:

@@ -36,12 +36,14 @@ from decent.errors import DamagedFile
 from decent.folder import read_stored
 from decent.merge import sets
 from decent.observe import contribution
+from decent.observe.method import planned_method
 from decent.observe.table import format_count, format_workers
 from decent.observe.unmerged import how_to_merge
 from decent.records import (
     Exchanges,
     Fault,
     Figures,
+    MethodNames,
     Outcome,
     Summary,
     TopologySummary,
@@ -49,10 +51,9 @@ from decent.records import (
     WorkerSummary,
 )
 from decent.topology import Topology
+from decent.topology.summary import summarise_topology
 from decent.version import VERSION
 
-MOST_FOR_CHI_2 = 2000
-"""χ₂ of a larger topology takes too long to compute"""
 ENOUGH_DUE = 10
 """If so many exchanges were due and none was made, that is not a coincidence."""
 
@@ -84,6 +85,8 @@ def summarise(
     if not buffers:  # each worker has reported them
         buffers = next((each["buffers"] for each in results.values() if each.get("buffers")), {})
     held_out = [outcome.get("held_out"), *(each.get("held_out") for each in results.values())]
+    method, graph = _method_and_graph(config, topology, outcome)
+    notices = [*outcome.get("notices", []), *find_warnings(outcome, config.apart)]
     summary: Summary = {
         "decent": VERSION,
         "environment": environment(),
@@ -91,9 +94,12 @@ def summarise(
         "steps": config.planned,
         "task": None if script else config.task.name,
         "script": script,
-        "topology": _topology(Path(config.topology.name).stem, topology),
-        "schedule": config.schedule.name,
-        "dynamics": config.dynamics.name,
+        "averaging": method["averaging"],
+        "method": config.method.name,
+        "topology": graph,
+        "schedule": method["schedule"],
+        "dynamics": method["dynamics"],
+        "codec": method["codec"],
         "merge": config.merge.name,
         "workers": members,
         "local_mean": _mean([each.get("metrics") or {} for each in results.values()]),
@@ -103,7 +109,7 @@ def summarise(
         "buffers": dict(buffers),
         "wall_s": outcome.get("wall_s"),
         "faults": faults,
-        "notices": find_warnings(outcome, config.apart) + _rate_warning(outcome, topology),
+        "notices": notices + _rate_warning(outcome, graph),
         "how_to_merge": how_to_merge(outcome, config.apart),
         "restarts": list(outcome.get("restarts") or []),
         "interrupted": bool(outcome.get("interrupted")),
@@ -152,16 +158,16 @@ def without_non_finite(value: Any) -> Any:
     return json.loads(text, parse_constant=lambda name: None)
 
 
-def _topology(name: str, topology: Topology) -> TopologySummary:
-    return {
-        "name": name,
-        "family": topology.family,
-        "n": topology.n,
-        "edges": len(topology.edges),
-        "chi_1": topology.chi_1,
-        "chi_2": topology.chi_2 if topology.n <= MOST_FOR_CHI_2 else None,
-        "models_per_step": topology.models_per_worker(),
-    }
+def _method_and_graph(
+    config: Config, topology: Topology, outcome: Outcome
+) -> tuple[MethodNames, TopologySummary]:
+    """Return the method and the graph that have run. A script or a round-based method may have
+    replaced those of the configuration."""
+    reports: list[Outcome | WorkerResult] = [outcome, *_results(outcome)]
+    method = next((each["method"] for each in _results(outcome) if "method" in each), None)
+    method = method or planned_method(config)
+    graph = next((each["topology"] for each in reports if "topology" in each), None)
+    return method, graph or summarise_topology(method["graph"], topology)
 
 
 def _worker(me: int, name: str, alive: bool, result: WorkerResult) -> WorkerSummary:
@@ -383,23 +389,23 @@ def _describe_departure(result: WorkerResult) -> str:
     return f"{text}, but could not exchange with any neighbour before that"
 
 
-def _rate_warning(outcome: Outcome, topology: Topology) -> list[str]:
+def _rate_warning(outcome: Outcome, graph: TopologySummary) -> list[str]:
     """Return a warning if the schedule has asked for more or fewer exchanges than the topology's
     rates: by more than a fifth, and by more than chance explains."""
     results = _results(outcome)
-    complete = len(results) == topology.n
+    complete = len(results) == graph["n"]
     if not complete or outcome.get("faults") or outcome.get("restarts"):
         return []
     if any((each.get("stats") or {}).get("means") for each in results):
         return []
     steps = fmean(each.get("steps") or 0 for each in results)
     due = sum(_due(each.get("stats") or {}) for each in results)
-    expected = steps * sum(topology.rates)
+    expected = steps * graph["models_per_step"] * graph["n"] / 2
     by_chance = 4 * expected**0.5  # four standard deviations of a Poisson variable
     if not (due and steps) or abs(due - expected) <= max(0.2 * expected, by_chance):
         return []
-    asked = 2 * due / topology.n / steps
-    planned = 2 * expected / topology.n / steps
+    asked = 2 * due / graph["n"] / steps
+    planned = graph["models_per_step"]
     return [
         f"the schedule asked each worker to send {asked:.2g} models per step, but the topology's "
         f"rates are for {planned:.2g}"

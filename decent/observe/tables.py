@@ -133,7 +133,7 @@ def headline(summary: Summary) -> str:
     if topology["n"] > 1:
         workers += f" (graph: {topology['name']})"
     text = f"{what} · {workers} · {summary['dynamics']}, {summary['schedule']}"
-    if summary["schedule"] == "everyone":  # which does not follow the topology's rates
+    if summary["averaging"] != "pairs":  # only pairs follow the topology's rates
         return text
     return f"{text} · {topology['models_per_step']:.3g} models sent per step"
 

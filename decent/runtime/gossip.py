@@ -20,7 +20,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decent import merge as merge_package
-from decent import schedule as schedule_package
+from decent.averaging import Averaging
 from decent.dynamics import Dynamics
 from decent.errors import ModelError, RuntimeFault
 from decent.learning import Layout, check_no_shared_memory, check_savable, learnable, unfrozen
@@ -34,13 +34,14 @@ from decent.records import Status
 from decent.runtime import initial, phases, tracker
 from decent.runtime.checkpointer import Checkpointer, Stateful
 from decent.runtime.first_batch import FirstBatch
-from decent.runtime.method import choose_method
+from decent.runtime.method import Method, choose_method
 from decent.runtime.metrics import Metrics
 from decent.runtime.schedulers import Schedulers
 from decent.runtime.session import PeerSession, Session, spec_of
 from decent.runtime.worker_group import group_of
 from decent.runtime.world import World, resolve
 from decent.topology import Topology
+from decent.topology.summary import summarise_topology
 
 Vector = np.ndarray[Any, Any]
 LEAVE_S = 60.0
@@ -54,13 +55,14 @@ class Gossip:
 
     `optimizer` is an optimizer of torch.optim, a list of them, or an object that wraps one.
 
-    The topology, schedule, dynamics and merge come from `decent launch`, unless they are given
-    here: a `Topology`; a schedule as a name, an object or a generator function; dynamics and merge
-    as a name or an object. `steps` is the planned number of local steps, for schedules that depend
-    on progress. `samples` is the weight of this worker if the merge weighs by samples.
+    The averaging, topology, schedule, dynamics and merge come from `decent launch`, unless they are
+    given here: "all" or "pairs"; a `Topology`; a schedule as a name, an object or a generator
+    function; dynamics and merge as a name or an object. `steps` is the planned number of local
+    steps, for schedules that depend on progress. `samples` is the weight of this worker if the
+    merge weighs by samples.
 
-    Without other choices, the workers average their models all together from time to time. If you
-    give a schedule or dynamics for exchanges of two workers, the other is the usual one for these.
+    By default, all workers average their models together from time to time. Unless `averaging` is
+    set, a topology, or a schedule or dynamics for pairs, makes them average in pairs.
 
     Use it as a context manager: the end of the block merges, unless merge() was called before or an
     exception ends the block. A worker that ends without a merge saves its own model in its folder.
@@ -76,6 +78,7 @@ class Gossip:
         model: nn.Module,
         optimizer: Optimizer | Sequence[Optimizer] | Any,
         *,
+        averaging: Averaging | None = None,
         topology: Topology | None = None,
         schedule: Any = None,
         dynamics: str | Dynamics | None = None,
@@ -97,8 +100,8 @@ class Gossip:
         own_merge = merge_package.get(merge) if isinstance(merge, str) else merge
         self._merge = own_merge or config.make_merge()
         merge_package.check_live(self._merge)
-        chosen_schedule, chosen_dynamics = choose_method(config, schedule, dynamics)
-        self._apart = self.world.keeps_apart(self._merge, chosen_schedule)
+        method = choose_method(config, averaging, topology, schedule, dynamics)
+        self._apart = self.world.keeps_apart(self._merge, method.schedule)
         workers = 1 if self._apart else self.topology.n
         """how many exchange with each other"""
         self.world = phases.begin(self.world, self._phase.number, workers)
@@ -131,7 +134,11 @@ class Gossip:
             "gossip": True,
             "parameters": layout.numel,
             "dtype": layout.dtype,
+            "method": method.names,
         }
+        self._result.note(method=method.names)
+        if topology is not None:
+            self._result.note(topology=summarise_topology(method.names["graph"], topology))
         if self.world.phase > 1:
             self._status["phase"] = self.world.phase
             self._result.note(phase=self.world.phase)
@@ -148,7 +155,7 @@ class Gossip:
 
         self._checkpointer.restore()
         if workers > 1 and self._group.is_first:
-            self._join(chosen_dynamics, chosen_schedule, optimizers)
+            self._join(method, optimizers)
         self._synchronise_group()
         found = self._checkpointer.found
         read = found.get("read") if found else None
@@ -164,16 +171,14 @@ class Gossip:
         self._report(state="training")
         self.world.stop.patient = True
 
-    def _join(
-        self, dynamics: Dynamics, schedule: schedule_package.Schedule, optimizers: list[Optimizer]
-    ) -> None:
+    def _join(self, method: Method, optimizers: list[Optimizer]) -> None:
         """Start the communicator, and wait until all workers can begin."""
         layout = Layout.of(self._model)
         self._result.note(parameters=layout.numel)
         if self.world.config.runtime.record:
             self._result.note(arithmetic=arithmetic_environment())
         weight = self._merge.weight(self._samples)
-        spec = spec_of(self.world, self.topology, dynamics, schedule, layout, self._planned, weight)
+        spec = spec_of(self.world, self.topology, method, layout, self._planned, weight)
         self._session = session = PeerSession(
             self.world,
             spec,

@@ -1,50 +1,116 @@
-"""When and how the workers of a script exchange models: what the script says, or else the
-configuration."""
+"""The method by which a worker trains: that of the configuration, as the arguments of a script's
+`Gossip` change it. `decent.averaging` has the rules."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from decent import averaging as rules
 from decent import dynamics as dynamics_package
 from decent import schedule as schedule_package
-from decent.config import Config
+from decent.averaging import Averaging, Keys
+from decent.config import Config, NamedChoice
 from decent.dynamics import Diloco, Dynamics
-from decent.schedule import Schedule, takes_means
+from decent.errors import ConfigError
+from decent.records import MethodNames
+from decent.schedule import SCHEDULES, Modulated, Never, Schedule, takes_means
+from decent.topology import Topology
 from decent.worker.exchange import codecs
 from decent.worker.exchange.codecs import Codec
 
 
-def choose_method(config: Config, schedule: Any, dynamics: Any) -> tuple[Schedule, Dynamics]:
-    """Return the schedule and the dynamics. Those of the script may be names, objects or None.
+@dataclass(frozen=True)
+class Method:
+    """When and how a worker exchanges models, and the names of these parts for people."""
 
-    The schedule and dynamics of a configuration with means over all workers belong together. If the
-    script replaces one by something for exchanges of two workers, the other one is too.
+    schedule: Schedule
+    dynamics: Dynamics
+    codec: Codec
+    names: MethodNames
+
+
+def choose_method(
+    config: Config,
+    averaging: Averaging | None = None,
+    topology: Topology | None = None,
+    schedule: Any = None,
+    dynamics: str | Dynamics | None = None,
+) -> Method:
+    """Return the method of `config` with these arguments of `Gossip`.
+
+    Raises ConfigError if they contradict each other, or the `averaging` that the user has set.
     """
-    configured = config
-    if takes_means(config.make_schedule()):
-        own_schedule = schedule and not takes_means(schedule_package.get(schedule))
-        own_dynamics = dynamics and not isinstance(_dynamics(dynamics), Diloco)
-        if own_schedule or (own_dynamics and not schedule):
-            configured = Config()
-    return (
-        schedule_package.get(schedule) if schedule else configured.make_schedule(),
-        _dynamics(dynamics) if dynamics else configured.make_dynamics(),
-    )
+    arguments: Keys = {}
+    own_schedule = None
+    own_dynamics = None
+    if averaging is not None:
+        if averaging not in rules.DEFAULTS:
+            message = f"there is no averaging {averaging!r}"
+            raise ConfigError(message, remedy='choose "all" or "pairs"', key="averaging")
+        arguments["averaging"] = averaging
+    if topology is not None:
+        arguments["topology.name"] = topology.family or "own"
+    if schedule:
+        options = _options_of_user(config, "schedule", schedule)
+        own_schedule = schedule_package.get(schedule, **options)
+        arguments["schedule.name"] = _name_for_rules(own_schedule)
+    if dynamics:
+        if isinstance(dynamics, str):
+            options = _options_of_user(config, "dynamics", dynamics)
+            dynamics = dynamics_package.get(dynamics, **options)
+        own_dynamics = dynamics
+        arguments["dynamics.name"] = "diloco" if isinstance(dynamics, Diloco) else dynamics.name
+    if arguments:
+        config = config.with_arguments(arguments)
+
+    chosen = own_schedule or config.make_schedule()
+    schedule_name = config.schedule.name
+    if own_schedule is not None:
+        schedule_name = schedule if isinstance(schedule, str) else _name_of(own_schedule)
+    names: MethodNames = {
+        "averaging": _averaging_of(chosen),
+        "graph": Path(config.topology.name).stem,
+        "schedule": schedule_name,
+        "dynamics": own_dynamics.name if own_dynamics else config.dynamics.name,
+        "codec": config.exchange.codec,
+    }
+    codec = codecs.get(**msgspec.structs.asdict(config.exchange))
+    return Method(chosen, own_dynamics or config.make_dynamics(), codec, names)
 
 
-def choose_codec(config: Config, schedule: Schedule) -> Codec:
-    """Return the codec for this schedule.
-
-    That of a configuration with means is for means. If the script has exchanges of two workers
-    instead, they are exact.
-    """
-    if takes_means(config.make_schedule()) and not takes_means(schedule):
-        return Codec()
-    return codecs.get(**msgspec.structs.asdict(config.exchange))
+def _options_of_user(config: Config, table: str, given: Any) -> dict[str, Any]:
+    """Return the options that the user has set in a table, if the script has `given` its name."""
+    choice: NamedChoice = getattr(config, table)
+    if not isinstance(given, str) or given != choice.name:
+        return {}
+    options = choice.options.items()
+    return {key: value for key, value in options if f"{table}.{key}" not in config.defaulted}
 
 
-def _dynamics(given: Any) -> Dynamics:
-    found: Dynamics = dynamics_package.get(given) if isinstance(given, str) else given
-    return found
+def _name_of(schedule: Schedule) -> str:
+    """Return the name that a schedule has in configurations, or else its own."""
+    kind = type(schedule)
+    for name, reference in SCHEDULES.items():
+        if reference == f"{kind.__module__}:{kind.__name__}":
+            return name
+    if isinstance(schedule, Modulated):
+        return _name_of(schedule_package.get(schedule.base))
+    return str(getattr(schedule, "name", kind.__name__))
+
+
+def _name_for_rules(schedule: Schedule) -> str:
+    """Return a name of the schedule from which the rules can tell whether it takes means."""
+    if takes_means(schedule):
+        return "everyone"
+    name = _name_of(schedule)
+    return f"{name}()" if name == "everyone" else name  # a function that is only called so
+
+
+def _averaging_of(schedule: Schedule) -> Averaging | None:
+    if isinstance(schedule, Never):
+        return None
+    return "all" if takes_means(schedule) else "pairs"

@@ -34,6 +34,7 @@ from decent.run_folder import RunFolder
 from decent.runtime.communicator import Communicator
 from decent.runtime.locks import ChunkLock
 from decent.runtime.mailbox import Mailbox, ReplayEnded
+from decent.runtime.method import choose_method
 from decent.runtime.network import Network
 from decent.runtime.recording import Line, Tape, described, same_message
 from decent.runtime.retraining import Training, Values, distance, first_difference
@@ -159,11 +160,11 @@ class Replayed(Communicator):
         exact: bool,
     ) -> None:
         topology = config.make_topology()
-        dynamics = config.make_dynamics()
-        schedule = config.make_schedule()
+        method = choose_method(config)
+        dynamics = method.dynamics
         weight = config.make_merge().weight(training.trainer.samples)
         world = World(me, topology.n, config=config, folder=run)
-        spec = spec_of(world, topology, dynamics, schedule, training.layout, config.steps, weight)
+        spec = spec_of(world, topology, method, training.layout, config.steps, weight)
         self.tape = Tape(RunFolder(run).worker(me).tape)
         spec = replace(self.tape.as_recorded(spec), trace=False, record=False)
         shared = spec.shared_state()

@@ -20,7 +20,7 @@ import torch
 from torch import distributed, nn
 from torch.optim import Optimizer
 
-from decent.dynamics import Dynamics, system_on
+from decent.dynamics import system_on
 from decent.dynamics.outer import ANCHOR
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.learning import Layout, load_vector, to_vector
@@ -32,11 +32,10 @@ from decent.runtime.async_model_sync import AsyncModelSync
 from decent.runtime.communicator_process import CommunicatorProcess, Spec
 from decent.runtime.contacts import Contacts
 from decent.runtime.locks import TrainingLock, TurnCounter
-from decent.runtime.method import choose_codec
+from decent.runtime.method import Method
 from decent.runtime.model_sync import ModelSync, ParameterAccess
 from decent.runtime.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
-from decent.schedule import Schedule
 from decent.topology import Topology
 from decent.transport import configured
 from decent.worker import Span
@@ -430,8 +429,7 @@ class PeerSession(Session):
 def spec_of(
     world: World,
     topology: Topology,
-    dynamics: Dynamics,
-    schedule: Schedule,
+    method: Method,
     layout: Layout,
     steps: int | None,
     weight: float,
@@ -448,8 +446,8 @@ def spec_of(
     return Spec(
         me=world.me,
         topology=topology,
-        dynamics=dynamics,
-        schedule=schedule,
+        dynamics=method.dynamics,
+        schedule=method.schedule,
         limits=configured.limits(config, layout.numel, np.dtype(layout.dtype).itemsize, apart),
         values=layout.numel,
         dtype=layout.dtype,
@@ -465,7 +463,7 @@ def spec_of(
         announced=announced,
         shared_memory=runtime.shared_memory and not runtime.record,
         encrypt=configured.uses_encryption(config, topology),
-        codec=choose_codec(config, schedule),
+        codec=method.codec,
         key_file=configured.find_key_file(config, topology, world.me),
         at_rest=config.merge.of == "rest",
         ledger=False if runtime.record else runtime.ledger,

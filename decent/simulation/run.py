@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from decent import finder
-from decent.config import Config, NamedChoice
+from decent.config import Config, ScheduleTable
 from decent.errors import ConfigError, RuntimeFault
 from decent.learning import Trainer
 from decent.learning.devices import torch_threads
@@ -85,7 +85,8 @@ def compare(config: Config) -> dict[str, Any]:
     `isolated` has no exchanges before the merge. `all-reduce` is synchronous data-parallel SGD at
     the best of several learning rates.
     """
-    isolated = simulate(msgspec.structs.replace(config, schedule=NamedChoice(name="never")))
+    never = ScheduleTable(name="never")
+    isolated = simulate(msgspec.structs.replace(config, averaging=None, schedule=never))
     workers = config.make_topology().n
     metrics = [result["metrics"] for result in isolated["results"]]
     mean = {name: float(np.mean([each[name] for each in metrics])) for name in metrics[0]}

@@ -25,12 +25,12 @@ from decent.journal import Journal
 from decent.learning.buffers import Replica
 from decent.learning.local_optimizer import LocalOptimizer, make_local_optimizer
 from decent.learning.objective import BatchedTask, Objective, consensus_distance, starting_points
-from decent.learning.optimizer import check_step_size, make_optimizer
+from decent.learning.optimizer import check_step_size, default_optimizer, make_optimizer
 from decent.learning.recipe import split_options
 from decent.learning.result import ResultWriter
 from decent.learning.run_adapters import has_adapters, merge_adapters
 from decent.learning.task import load
-from decent.learning.trainer import default_optimizer, torch_seed
+from decent.learning.trainer import torch_seed
 from decent.learning.vector import Layout
 from decent.merge import average
 from decent.merge.joint import Joint, merge_vectors
@@ -304,11 +304,12 @@ class StackedRun(ABC):
         """Return the optimizer of the workers' local steps, as in a real run."""
         model = self.task.model()
         recipe = None
+        own = getattr(self.task, "optimizer", default_optimizer)
         if self.config.optimizer is None:
-            optimizer = getattr(self.task, "optimizer", default_optimizer)(model)
+            optimizer = own(model)
         else:
             table, recipe = split_options(self.config.optimizer, self.config.steps)
-            optimizer = make_optimizer(table, model)
+            optimizer = make_optimizer(table, model, own)
         if self.config.method.name == "ideal":
             check_step_size(self.config.make_dynamics(), [optimizer])
         return make_local_optimizer(optimizer, len(points), points, recipe)

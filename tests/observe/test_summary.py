@@ -32,8 +32,9 @@ def test_the_summary_of_a_complete_run() -> None:
 
 
 def test_the_topology_is_that_of_the_run() -> None:
-    topology = summary_of(outcome())["topology"]
-    graph = Config().make_topology()
+    config = Config(averaging="pairs")
+    topology = summary_of(outcome(), config)["topology"]
+    graph = config.make_topology()
     assert (topology["name"], topology["family"]) == ("ring", "ring")
     assert (topology["n"], topology["edges"]) == (8, 8)
     assert topology["models_per_step"] == pytest.approx(0.04)

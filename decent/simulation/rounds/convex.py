@@ -69,14 +69,14 @@ class GradientTracking:
 
     def _safe_step(self, problem: Problem) -> float:
         """Return half of the bound above; raises ConfigError where it does not apply."""
-        L = problem.constants(self.name)[1]
+        L = problem.constants(self.name, "set its step size, such as method.step=0.1")[1]
         W = problem.mixing.weights(0)
         next_W = problem.mixing.weights(1)
         if not (np.allclose(W, W.T) and np.allclose(W, next_W)):
             raise ConfigError(
                 "gradient tracking has no default step if the mixing matrix W is not symmetric or "
                 "changes from round to round",
-                remedy="give step, 0.1/L to begin with",
+                remedy="set method.step, 0.1/L to begin with",
             )
         return float((1 + np.linalg.eigvalsh(W)[0]) ** 2) / (4 * L)
 

@@ -107,16 +107,18 @@ class Problem:
         """Return a new optimizer for local steps: the problem's, or SGD with step `part`/L."""
         if self.optimizer is not None:
             return self.optimizer()
-        return SGD(lr=part / self.constants("a local step")[1])
+        return SGD(lr=part / self.constants("a local step", "give an optimizer")[1])
 
     def local_step(self, optimizer: LocalOptimizer, points: Tensor) -> Tensor:
         """Take one gradient at each worker's point and return the optimizer's steps, [n, d]."""
         return optimizer.displacement(self.gradient(points), self.workers, points)
 
-    def constants(self, method: str) -> tuple[float, float]:
+    def constants(
+        self, method: str, remedy: str = "choose a method that takes local steps"
+    ) -> tuple[float, float]:
         """Return μ and L, the strong convexity and smoothness of every f_i.
 
-        Raises ConfigError, which names `method`, if the objective does not have them.
+        Raises ConfigError, which names `method` and the `remedy`, if the objective has none.
         """
         mu = getattr(self.objective, "mu", None)
         L = getattr(self.objective, "L", None)
@@ -124,7 +126,7 @@ class Problem:
             raise ConfigError(
                 f"{method} needs strongly convex f_i whose constants are known, but the objective "
                 "has no mu and L",
-                remedy="give a step or an optimizer, or choose a method that takes local steps",
+                remedy=f"{remedy}, or use a convex task such as ridge",
             )
         return float(mu), float(L)
 

@@ -9,8 +9,9 @@ from torch import Tensor
 
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.records import WorkerResult
-from decent.simulation import rounds
+from decent.learning.local_optimizer import LocalOptimizer
+from decent.records import Outcome, TopologySummary, WorkerResult
+from decent.simulation import round_names, rounds
 from decent.simulation.rounds.problem import Problem, Round, rounds_to_record
 from decent.simulation.stacked_run import Costs, StackedRun, Watch
 from decent.topology import varying
@@ -30,24 +31,39 @@ class RoundsRun(StackedRun):
                 f"simulation.replicas = {self.replicas} is not possible with a round-based method",
                 remedy="run it with several seeds instead",
             )
-        if self.objective.without_gradients:
-            raise ConfigError(
-                f"task {config.task.name!r} has no gradients, but round-based methods need them",
-                remedy="choose another task",
-            )
+        self._check_averaging()
         self.method = rounds.get(config.method.name, **config.method.options)
         points = self.initial_points().contiguous()
         step_from_theory = hasattr(self.objective, "mu") and config.optimizer is None
         all_equal = bool((self.weights == self.weights[0]).all())
+        self._uses_optimizer = False
         self.problem = Problem(
             self.objective,
             self._mixing(),
             self.topology,
             points,
-            optimizer=None if step_from_theory else lambda: self.optimizer(points),
+            optimizer=None if step_from_theory else lambda: self._local_optimizer(points),
             weights=None if all_equal else self.weights,
         )
         self.latest = Round(points, 0, 0)
+
+    def _check_averaging(self) -> None:
+        """Raise ConfigError if the user has set an averaging that the method does not have."""
+        config = self.config
+        averaging = round_names.names_of(config)["averaging"]
+        is_set = "averaging" not in config.defaulted
+        if is_set and config.method.name in rounds.METHODS and config.averaging != averaging:
+            raise ConfigError(
+                f'averaging = "{config.averaging}", but the method {config.method.name!r} has the '
+                f'averaging "{averaging}"',
+                remedy="remove averaging",
+                key="averaging",
+                value=config.averaging,
+            )
+
+    def _local_optimizer(self, points: Tensor) -> LocalOptimizer:
+        self._uses_optimizer = True
+        return self.optimizer(points)
 
     def _mixing(self) -> Varying:
         """Return the mixing matrices that `method.rounds` names."""
@@ -66,6 +82,46 @@ class RoundsRun(StackedRun):
             self.latest = latest
             self.record()
             watch([self.status()])
+
+    def details(self) -> Outcome:
+        """Return the entries of the outcome, with the graph that the method has used."""
+        return {**super().details(), "topology": self._graph(), "notices": self._unused_keys()}
+
+    def _graph(self) -> TopologySummary:
+        """Return the graph that the method has used, and what it has sent. It has no χ's, because
+        these belong to the rates of a topology, which no round-based method follows."""
+        name = round_names.graph_of_method(self.config)
+        if name is None:
+            edges = len(self.topology.edges)
+        elif name == "one_peer_exponential":
+            period = range(self.n.bit_length())
+            edges = len({edge for k in period for edge in self.problem.mixing.edges(k)})
+        else:
+            edges = self.n * (self.n - 1) // 2
+        return {
+            "name": round_names.names_of(self.config)["graph"],
+            "family": name or self.topology.family,
+            "n": self.n,
+            "edges": edges,
+            "chi_1": None,
+            "chi_2": None,
+            "models_per_step": 2 * self.latest.messages / self.n / (self.latest.gradients or 1),
+        }
+
+    def _unused_keys(self) -> list[str]:
+        """Return a warning if the user has set keys that have no effect on the method."""
+        config = self.config
+        unused = [key for key in ("schedule.name", "dynamics.name") if key not in config.defaulted]
+        graph = round_names.graph_of_method(config)
+        if graph not in (None, config.topology.name) and "topology.name" not in config.defaulted:
+            unused.append("topology.name")
+        if config.method.rounds != "static" and not round_names.uses_rounds_key(config):
+            unused.append("method.rounds")
+        if config.optimizer is not None and not self._uses_optimizer:
+            unused.append("[optimizer]")
+        if not unused:
+            return []
+        return [f"the method {config.method.name} has not used {', '.join(unused)}"]
 
     def costs(self) -> Costs:
         """Return the costs so far."""

@@ -1,0 +1,234 @@
+"""Decide how the workers of a run average their models. No other module has a default for this.
+
+    averaging   topology            schedule              dynamics               codec
+    "all"       complete, or        everyone, every = 10  diloco, momentum 0.5   int8
+                exponential > 16
+    "pairs"     ring                poisson               a2cid2                 exact
+
+A key that is set keeps its value. The others come from the row that `averaging` names or, without
+it, from the row that the other keys ask for (`asked_for`). If they ask for none, that is "all".
+
+The functions here work on `Keys`, the dotted keys of a configuration that concern this choice. A
+complete configuration lists in `defaulted` the keys that the user has not set. So it can be stored
+or sent to another machine, and a script can still replace these keys there, and only these.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, Literal
+
+from decent.errors import ConfigError
+
+Averaging = Literal["all", "pairs"]
+Keys = dict[str, Any]
+"""dotted key → value, such as {"schedule.name": "everyone", "schedule.every": 10}"""
+
+AUTO = "auto"
+"""the value of a key that is not set"""
+TABLES = ("topology", "schedule", "dynamics")
+DEFAULTS: dict[Averaging, Keys] = {
+    "all": {"schedule.name": "everyone", "dynamics.name": "diloco", "exchange.codec": "int8"},
+    "pairs": {"schedule.name": "poisson", "dynamics.name": "a2cid2", "exchange.codec": "exact"},
+}
+OPTIONS_FOR_ALL: Keys = {"schedule.every": 10, "dynamics.momentum": 0.5}
+"""options of the default schedule and dynamics of "all\""""
+MOST_CONNECTED = 16
+"""the largest run in which all workers are connected to each other by default"""
+
+RATES = ("topology.rate", "topology.models")
+OPTIONS_OF_MEANS = ("schedule.every", "schedule.base", "dynamics.lr", "dynamics.momentum")
+OPTIONS_OF_PAIRS = ("schedule.redistribute", "schedule.intensity", "dynamics.safety")
+"""options that ask for one kind of averaging if their table has no name"""
+DYNAMICS_FOR_PAIRS = ("a2cid2", "dadao", "noloco", "gasloc")
+"""dynamics that are made for exchanges in pairs only"""
+
+
+def keys_in(tables: Mapping[str, Any]) -> Keys:
+    """Return the keys that are set in the nested tables of a configuration, and that a choice of
+    the averaging can replace."""
+    keys = {"averaging": tables.get("averaging")}
+    for name in TABLES:
+        keys |= {f"{name}.{key}": value for key, value in _table(tables.get(name)).items()}
+    keys["exchange.codec"] = _table(tables.get("exchange")).get("codec")
+    keys.pop("topology.seed", None)
+    return {key: value for key, value in keys.items() if _is_set(key, value)}
+
+
+def _table(value: Any) -> dict[str, Any]:
+    """Return a table with its options next to its name; an empty one for an invalid value."""
+    if isinstance(value, str):
+        return {"name": value}
+    if not isinstance(value, Mapping):
+        return {}
+    table = dict(value)
+    options = table.pop("options", None)
+    return table | dict(options) if isinstance(options, Mapping) else table
+
+
+def _is_set(key: str, value: Any) -> bool:
+    may_be_auto = key.endswith(".name") or key in ("topology.rate", "exchange.codec")
+    return value is not None and not (may_be_auto and value == AUTO)
+
+
+def asked_for(keys: Keys, method: str = "network") -> Averaging | None:
+    """Return the averaging whose defaults these keys ask for, or None if they fit both.
+
+    `method` is that of a simulation. Ideal and round-based ones are about graphs, so they ask for
+    pairs, as a graph does.
+    """
+    if keys.get("averaging") in ("all", "pairs"):
+        chosen: Averaging = keys["averaging"]
+        return chosen
+    if keys.get("schedule.name", "everyone") != "everyone":
+        return "pairs"
+    without_name = {key for key in keys if f"{_table_of(key)}.name" not in keys}
+    if without_name.intersection(OPTIONS_OF_MEANS):
+        return "all"
+    # With means, the outer step of diloco follows each mean, and `every` is not used.
+    own_outer_steps = "dynamics.name" in keys and "dynamics.every" in keys
+    if keys.get("dynamics.name", "diloco") != "diloco" or own_outer_steps:
+        return "pairs"
+    if without_name.intersection(OPTIONS_OF_PAIRS) or method != "network":
+        return "pairs"
+    if any(_table_of(key) == "topology" for key in keys):
+        return "pairs"
+    return "all" if "schedule.name" in keys else None
+
+
+def complete(
+    keys: Keys, defaulted: Collection[str], workers: int | None, method: str
+) -> tuple[Keys, set[str]]:
+    """Return `keys` with defaults for those that are missing, and the keys that are defaults now.
+
+    `defaulted` are those of `keys` that the user has not set. Raises ConfigError if keys contradict
+    each other.
+    """
+    defaulted = {*defaulted} & keys.keys()
+    keys = dict(keys)
+    if method != "network" and "exchange.codec" in defaulted:
+        del keys["exchange.codec"]
+    asking = {k: v for k, v in keys.items() if not (k == "topology.name" and k in defaulted)}
+    averaging = asked_for(asking, method) or "all"
+    defaults = DEFAULTS[averaging] | {"topology.name": default_graph(averaging, workers)}
+    if method != "network":  # there are no messages to encode
+        defaults["exchange.codec"] = "exact"
+
+    is_chosen = "averaging" in keys and "averaging" not in defaulted
+    was_complete = defaults.keys() <= keys.keys() and not is_chosen
+    if averaging == "all" and not was_complete:
+        for key, value in OPTIONS_FOR_ALL.items():
+            name = f"{_table_of(key)}.name"
+            if keys.get(name, defaults[name]) == defaults[name]:
+                defaults[key] = value
+    defaulted |= defaults.keys() - keys.keys()
+    keys = defaults | keys
+    if not is_chosen:
+        keys["averaging"] = _averaging_of_schedule(keys) or "pairs"
+        defaulted.add("averaging")
+    _check(keys, defaulted)
+    return keys, defaulted
+
+
+def default_graph(averaging: Averaging, workers: int | None) -> str:
+    """Return the name of the graph for a run that names none."""
+    if averaging == "pairs":
+        return "ring"
+    return "complete" if (workers or 0) <= MOST_CONNECTED else "exponential"
+
+
+def with_arguments(
+    keys: Keys, defaulted: Collection[str], arguments: Keys
+) -> tuple[Keys, set[str]]:
+    """Return the complete `keys` of a run as the `arguments` of a script's `Gossip` change them,
+    and the keys that are still defaults.
+
+    If the script chooses the other averaging, the defaults of that one replace the defaults here.
+    The run keeps its graph, unless the script has one. Raises ConfigError if the arguments
+    contradict a key that the user has set.
+    """
+    replaced = {_table_of(key) for key in arguments}
+    kept = {key: value for key, value in keys.items() if _table_of(key) not in replaced}
+    own = {key: value for key, value in kept.items() if key not in defaulted}
+
+    # The user's graph and dynamics have had their effect on the choice already.
+    settled = {"topology", "dynamics"} if "dynamics.name" in own else {"topology"}
+    asking = {key: value for key, value in own.items() if _table_of(key) not in settled} | arguments
+    if "topology.name" not in defaulted:  # another graph in place of the user's asks for nothing
+        asking.pop("topology.name", None)
+    wanted = asking.get("averaging") or _averaging_of_schedule(asking) or asked_for(asking)
+
+    # As on the command line, a schedule of means alone does not undo a choice of pairs.
+    changes = wanted == "pairs" or "averaging" in arguments
+    if changes and wanted != keys["averaging"]:
+        adjusted = {_table_of(key) for key in own if _table_of(key) in TABLES} | {"topology"}
+        kept = {k: v for k, v in kept.items() if k in own or _table_of(k) in adjusted}
+        kept["averaging"] = wanted
+    defaulted = kept.keys() - own.keys() - arguments.keys()
+    return complete(kept | arguments, defaulted, None, "network")
+
+
+def _table_of(key: str) -> str:
+    return key.partition(".")[0]
+
+
+def _averaging_of_schedule(keys: Keys) -> Averaging | None:
+    """Return how the schedule averages. None if there is no schedule, or one of the user's own,
+    whose code must not run while a configuration is read."""
+    name = keys.get("schedule.name")
+    if name == "window":
+        name = _table(keys.get("schedule.base")).get("name", "poisson")
+    if not isinstance(name, str) or ":" in name:
+        return None
+    return "all" if name == "everyone" else "pairs"
+
+
+# contradictions
+
+
+def _check(keys: Keys, defaulted: Collection[str]) -> None:
+    """Raise ConfigError if a key does not fit the averaging."""
+    schedule = keys["schedule.name"]
+    averaging = _averaging_of_schedule(keys)
+    if "averaging" not in defaulted and averaging is not None:
+        check_schedule(keys["averaging"], schedule, averaging == "all")
+    if schedule == "poisson" and "schedule.every" in keys:
+        raise ConfigError(
+            "schedule.every is the number of steps between two means over all workers, but this "
+            "run averages in pairs",
+            remedy='set averaging = "all", or use topology.rate to say how often pairs exchange',
+            key="schedule.every",
+            value=keys["schedule.every"],
+        )
+    if schedule != "everyone" or "schedule.name" not in defaulted or "schedule.base" in keys:
+        return
+    for key in (*RATES, "dynamics.name"):
+        is_for_pairs = key in RATES or keys[key] in DYNAMICS_FOR_PAIRS
+        if is_for_pairs and key in keys and key not in defaulted:
+            raise ConfigError(
+                f"{key} = {keys[key]!r} is for averaging in pairs, but this run averages over all "
+                "workers",
+                remedy=f'remove {key}, or set averaging = "pairs"',
+                key=key,
+                value=keys[key],
+            )
+    if "dynamics.every" in keys and "dynamics.name" in defaulted:
+        raise ConfigError(
+            "dynamics.every has no effect, because an outer step follows each mean",
+            remedy="set schedule.every instead",
+            key="dynamics.every",
+            value=keys["dynamics.every"],
+        )
+
+
+def check_schedule(averaging: Averaging, schedule: str, takes_means: bool) -> None:
+    """Raise ConfigError if the schedule with this name does not fit the chosen `averaging`."""
+    if takes_means == (averaging == "all"):
+        return
+    does = "takes means over all workers" if takes_means else "takes no means over all workers"
+    raise ConfigError(
+        f'averaging = "{averaging}", but the schedule {schedule!r} {does}',
+        remedy="remove either averaging or the choice of the schedule",
+        key="averaging",
+        value=averaging,
+    )

@@ -1,0 +1,26 @@
+"""Say in words how the workers of a run average their models."""
+
+from __future__ import annotations
+
+from decent.config import Config
+from decent.records import MethodNames
+from decent.runtime.method import choose_method
+from decent.simulation import round_names
+
+AVERAGING = {
+    "all": "averaging over all workers",
+    "pairs": "averaging in pairs",
+    None: "no averaging during training",
+}
+
+
+def planned_method(config: Config) -> MethodNames:
+    """Return the method that `config` describes. A script may still choose another one."""
+    if round_names.is_round_based(config):
+        return round_names.names_of(config)
+    return choose_method(config).names
+
+
+def describe_method(method: MethodNames) -> str:
+    """Return a text such as "averaging in pairs (a2cid2, poisson)"."""
+    return f"{AVERAGING[method['averaging']]} ({method['dynamics']}, {method['schedule']})"

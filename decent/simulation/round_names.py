@@ -1,0 +1,51 @@
+"""What the first line and the summary of a run say about a round-based method.
+
+Such a method replaces the schedule and the dynamics of its configuration, and many do not use the
+topology either. This module is outside of `rounds`, which needs torch.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from decent.config import Config
+from decent.records import MethodNames
+
+ROUNDS = "rounds"
+"""the name of the schedule of these methods"""
+WITH_MEANS = ("all_reduce", "local_sgd", "diloco", "gossip_pga")
+"""methods that take means over all workers"""
+WITHOUT_GRAPH = ("all_reduce", "local_sgd", "diloco", "noloco")
+"""methods in which any worker may meet any other"""
+ON_TOPOLOGY = ("gossip", "msda", "adom", "continuized")
+"""methods that use the edges of the topology; all others mix as `method.rounds` says"""
+
+
+def is_round_based(config: Config) -> bool:
+    """Return whether `config` describes the simulation of a round-based method."""
+    return config.method.name not in ("network", "ideal")
+
+
+def uses_rounds_key(config: Config) -> bool:
+    """Return whether `method.rounds` has an effect on the method."""
+    return config.method.name not in (*WITHOUT_GRAPH, *ON_TOPOLOGY)
+
+
+def graph_of_method(config: Config) -> str | None:
+    """Return the name of the graph that takes the place of the topology; None if there is none."""
+    if config.method.name in WITHOUT_GRAPH:
+        return "complete"
+    if uses_rounds_key(config) and config.method.rounds != "static":
+        return config.method.rounds
+    return None
+
+
+def names_of(config: Config) -> MethodNames:
+    """Return the names of the round-based method of `config`."""
+    return {
+        "averaging": "all" if config.method.name in WITH_MEANS else "pairs",
+        "graph": graph_of_method(config) or Path(config.topology.name).stem,
+        "schedule": ROUNDS,
+        "dynamics": config.method.name,
+        "codec": config.exchange.codec,
+    }

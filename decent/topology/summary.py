@@ -1,0 +1,22 @@
+"""What the summary of a run says about its graph."""
+
+from __future__ import annotations
+
+from decent.records import TopologySummary
+from decent.topology.graph import Topology
+
+MOST_FOR_CHI_2 = 2000
+"""χ₂ of a larger topology takes too long to compute"""
+
+
+def summarise_topology(name: str, topology: Topology) -> TopologySummary:
+    """Return the size, the χ's and the traffic of the `topology`, which the run calls `name`."""
+    return {
+        "name": name,
+        "family": topology.family,
+        "n": topology.n,
+        "edges": len(topology.edges),
+        "chi_1": topology.chi_1,
+        "chi_2": topology.chi_2 if topology.n <= MOST_FOR_CHI_2 else None,
+        "models_per_step": topology.models_per_worker(),
+    }

@@ -1,0 +1,356 @@
+"""Which method a run gets: by each way to start it, and with each key that is set."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import decent
+from decent import config as configs
+from decent import execution
+from decent.cli import main
+from decent.config import Config, ScheduleTable, TopologyTable
+from decent.errors import ConfigError
+from decent.launcher import invitation
+from decent.launcher.agreement import Terms
+from decent.launcher.resume import flatten_settings
+from decent.runtime.world import World
+from decent.script import Script
+
+
+class Method(NamedTuple):
+    averaging: str | None
+    graph: str
+    schedule: dict[str, Any]
+    dynamics: dict[str, Any]
+    codec: str
+
+
+EVERYONE = {"name": "everyone", "every": 10}
+DILOCO = {"name": "diloco", "momentum": 0.5}
+ALL = Method("all", "complete", EVERYONE, DILOCO, "int8")
+PAIRS = Method("pairs", "ring", {"name": "poisson"}, {"name": "a2cid2"}, "exact")
+
+
+def method_of(config: Config) -> Method:
+    schedule = {"name": config.schedule.name, **config.schedule.options}
+    dynamics = {"name": config.dynamics.name, **config.dynamics.options}
+    return Method(config.averaging, config.topology.name, schedule, dynamics, config.exchange.codec)
+
+
+def stored(config: Config) -> dict[str, Any]:
+    return tomllib.loads(config.to_toml())
+
+
+# ways to start
+
+
+class Planned(BaseException):
+    """Ends a command when it has made its plan, before anything starts."""
+
+
+@pytest.fixture
+def planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Config]:
+    """A function that returns the configuration with which a way to start would train."""
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    Path("empty.toml").touch()
+    Path("run.toml").write_text('steps = 50\n[task]\nname = "text"\n')
+    make_plan = execution.make_plan
+
+    def stop(*arguments: Any, **options: Any) -> None:
+        raise Planned(make_plan(*arguments, **options).config)
+
+    monkeypatch.setattr(execution, "make_plan", stop)
+    monkeypatch.setattr("decent.runtime.processes.prepare_early", lambda: None)
+
+    def start(way: str | dict[str, Any], words: Sequence[str]) -> Config:
+        def run() -> None:
+            if isinstance(way, dict):
+                decent.run(**way, settings=words)
+                return
+            command, *rest = way.split()
+            options = [part for word in words for part in ("--set", word)]
+            result = CliRunner().invoke(main, [command, *options, *rest])
+            raise AssertionError(result.output)
+
+        with pytest.raises(Planned) as stopped:
+            run()
+        return stopped.value.args[0]
+
+    return start
+
+
+WAYS: list[Any] = [
+    "launch",
+    "launch train.py",
+    "launch -m json",
+    "launch --set task=text",
+    "launch finetune",
+    "launch run.toml",
+    "launch empty.toml",
+    "launch empty.toml train.py",
+    "launch --invite 2 train.py",
+    "launch --invite 2 finetune",
+    "launch --hosts a:1,b:2 train.py",
+    "launch --engine slurm -n 3 train.py",
+    "launch --engine ray -n 3 train.py",
+    "worker --place 0 -n 2 --rendezvous 127.0.0.1:1 train.py",
+    "simulate",
+    "simulate empty.toml",
+    "plan train.py",
+    {},
+    {"config": "train.py"},
+    {"config": {}},
+    {"config": "empty.toml", "simulate": True},
+    {"config": Config()},
+]
+ADJUSTED = {
+    "seed=3": ALL,
+    "averaging=all": ALL,
+    "merge.name=weighted": ALL,
+    "schedule.every=50": ALL._replace(schedule=EVERYONE | {"every": 50}),
+    "dynamics.momentum=0": ALL._replace(dynamics=DILOCO | {"momentum": 0}),
+    "exchange.codec=bf16": ALL._replace(codec="bf16"),
+}
+
+
+@pytest.mark.parametrize("way", WAYS, ids=lambda way: str(way)[:60])
+def test_every_way_to_start_has_the_same_default(planned: Callable[..., Config], way: Any) -> None:
+    assert method_of(planned(way, [])) == ALL
+    for setting, expected in ADJUSTED.items():
+        assert method_of(planned(way, [setting])) == expected, setting
+    # Empty places would cut a ring, and the configuration `finetune` has a graph of its own.
+    graph = "complete" if "--invite" in way or "finetune" in way else "ring"
+    assert method_of(planned(way, ["averaging=pairs"])) == PAIRS._replace(graph=graph)
+
+
+@pytest.mark.parametrize(
+    ("way", "expected"),
+    [
+        ("launch --averaging pairs train.py", PAIRS),
+        ("launch --set averaging=pairs --averaging all train.py", ALL),
+        ("launch -n 17 train.py", ALL._replace(graph="exponential")),
+        ("launch --invite 16 train.py", ALL._replace(graph="exponential")),
+        ("launch --invite 2 digits", PAIRS._replace(graph="complete")),
+        ("launch --invite 2 --set topology=star train.py", PAIRS._replace(graph="star")),
+        ("launch digits", PAIRS),
+        ("launch digits --averaging all", ALL),
+        ("launch text --averaging all", ALL),
+        ("launch means train.py", ALL),
+        ("launch means --averaging pairs train.py", PAIRS._replace(graph="complete")),
+        ("launch means --set topology=ring train.py", ALL._replace(graph="ring")),
+        ("launch means --set dynamics=gossip train.py", ALL._replace(dynamics={"name": "gossip"})),
+        ("simulate --method ideal", PAIRS),
+        ("simulate --method dpsgd empty.toml", PAIRS),
+        ("simulate --method ideal --averaging all", ALL._replace(codec="exact")),
+        ("simulate --method ideal means", ALL._replace(codec="exact")),
+    ],
+)
+def test_flags_and_included_files(planned: Callable[..., Config], way: str, expected: Any) -> None:
+    assert method_of(planned(way, [])) == expected
+
+
+def test_a_configuration_that_is_made_in_python_follows_the_same_rules() -> None:
+    assert method_of(World().config) == ALL
+    assert method_of(Config(averaging="pairs")) == PAIRS
+    assert method_of(Config(topology=TopologyTable(rate=0.1))) == PAIRS
+    adjusted = Config(schedule=ScheduleTable(options={"every": 3}))
+    assert method_of(adjusted) == ALL._replace(schedule=EVERYONE | {"every": 3})
+
+
+# what follows from the keys that are set
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("topology=star", PAIRS._replace(graph="star")),
+        ("topology.rate=0.1", PAIRS),
+        ("topology.models=20", PAIRS),
+        ("topology.seed=1", ALL),
+        ("schedule=periodic", PAIRS._replace(schedule={"name": "periodic"})),
+        ("schedule=own.py:late", PAIRS._replace(schedule={"name": "own.py:late"})),
+        ("dynamics=gossip", PAIRS._replace(dynamics={"name": "gossip"})),
+        ("dynamics.safety=2", PAIRS._replace(dynamics={"name": "a2cid2", "safety": 2})),
+        (
+            "schedule.intensity=late",
+            PAIRS._replace(schedule={"name": "poisson", "intensity": "late"}),
+        ),
+        (
+            "dynamics=diloco dynamics.every=50",
+            PAIRS._replace(dynamics={"name": "diloco", "every": 50}),
+        ),
+        (
+            "schedule=everyone dynamics=scaffnew",
+            Method("all", "ring", {"name": "everyone"}, {"name": "scaffnew"}, "exact"),
+        ),
+        ("schedule=everyone", ALL),
+        ("dynamics=diloco", ALL),
+        ("averaging=all topology=ring", ALL._replace(graph="ring")),
+        ("averaging=all dynamics=gossip", ALL._replace(dynamics={"name": "gossip"})),
+        ("schedule.every=10 topology=ring", ALL._replace(graph="ring")),
+        ("averaging=pairs dynamics=diloco", PAIRS._replace(dynamics={"name": "diloco"})),
+    ],
+)
+def test_the_averaging_follows_from_what_is_named(words: str, expected: Method) -> None:
+    config = configs.load(None, words.split())
+    assert method_of(config) == expected
+    assert configs.load(stored(config)) == config
+
+
+@pytest.mark.parametrize(
+    ("source", "words", "message"),
+    [
+        (None, "averaging=all schedule=poisson", "the schedule 'poisson' takes no means"),
+        ({"averaging": "all"}, "schedule=never", "the schedule 'never' takes no means"),
+        ({"schedule": "everyone"}, "averaging=pairs", "the schedule 'everyone' takes means"),
+        (None, "averaging=all dynamics=a2cid2", "'a2cid2' is for averaging in pairs"),
+        (None, "averaging=all topology.rate=0.1", "0.1 is for averaging in pairs"),
+        (None, "averaging=pairs schedule.every=5", "this run averages in pairs"),
+        ("digits", "schedule.every=5", "this run averages in pairs"),
+        (None, "dynamics.every=5", "Set schedule.every instead"),
+        (None, "averaging=pair", "Did you mean pairs"),
+    ],
+)
+def test_a_contradiction_is_an_error(source: Any, words: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        configs.load(source, words.split())
+
+
+def test_a_schedule_of_ones_own_has_to_fit_the_averaging(tmp_path: Path) -> None:
+    (tmp_path / "own.py").write_text("def late(view):\n    yield 1.0, None\n")
+    setting = f"schedule={tmp_path / 'own.py'}:late"
+    configs.load(None, ["averaging=pairs", setting]).check()
+    with pytest.raises(ConfigError, match="takes no means"):
+        configs.load(None, ["averaging=all", setting]).check()
+
+
+# one key
+
+VALUES: dict[str, list[Any]] = {
+    "seed": [1, 2],
+    "workers": [2, 16],
+    "steps": [5, 500],
+    "batch_size": [2],
+    "init": ["own"],
+    "task.lr": [0.5],
+    "optimizer.lr": [0.01, 0.02],
+    "optimizer.warmup": [2],
+    "optimizer.precision": ["bfloat16"],
+    "topology.seed": [7],
+    "merge.name": ["mean", "weighted"],
+    "merge.buffers": ["local"],
+    "exchange.codec": ["exact", "topk"],
+    "exchange.clip": [1.5],
+    "exchange.bandwidth": ["2MB"],
+    "runtime.restarts": [1],
+    "simulation.loss": [0.1],
+}
+OF_ALL = {
+    "averaging": ["all"],
+    "schedule.name": ["everyone"],
+    "schedule.every": [1, 50],
+    "dynamics.name": ["diloco"],
+    "dynamics.momentum": [0, 0.9],
+    "dynamics.lr": [1.0],
+}
+OF_PAIRS = {
+    "averaging": ["pairs"],
+    "topology.name": ["ring", "star"],
+    "topology.rate": [0.5],
+    "schedule.name": ["poisson", "periodic"],
+    "dynamics.name": ["a2cid2", "gossip"],
+}
+SOURCES = [
+    *((source, VALUES | OF_ALL) for source in (None, "means", "finetune", stored(Config()))),
+    *((source, VALUES | OF_PAIRS) for source in ("digits", {"averaging": "pairs"})),
+    (stored(configs.load("digits")), VALUES | OF_PAIRS),
+]
+
+
+def keys_of(config: Config) -> dict[str, Any]:
+    """Return all keys of a configuration with their values, as `--set` names them."""
+    tables = stored(config)
+    tables.setdefault("optimizer", {"name": "own"})
+    del tables["defaulted"]
+    return dict(flatten_settings(tables))
+
+
+@settings(max_examples=150, deadline=None)
+@given(st.data())
+def test_setting_one_key_changes_no_other(data: st.DataObject) -> None:
+    source, values = data.draw(st.sampled_from(SOURCES))
+    pairs = st.sampled_from([(key, value) for key in values for value in values[key]])
+    before = [f"{key}={value}" for key, value in data.draw(st.lists(pairs, max_size=4))]
+    key, value = data.draw(pairs)
+    if key.endswith(".name") and data.draw(st.booleans()):
+        setting = f"{key.removesuffix('.name')}={value}"
+    else:
+        setting = f"{key}={value}"
+    changed = configs.load(source, [*before, setting])
+    assert keys_of(changed) == keys_of(configs.load(source, before)) | {key: value}
+    assert configs.load(stored(changed)) == changed
+
+
+@pytest.mark.parametrize("spelling", ["{}={}", "{}.name={}"])
+@pytest.mark.parametrize(
+    ("table", "before", "name", "kept"),
+    [
+        ("task", {"name": "digits", "hidden": 3}, "text", {}),
+        ("optimizer", {"name": "AdamW", "eps": 0.1, "warmup": 5}, "SGD", {"warmup": 5}),
+        ("topology", {"name": "random_regular", "degree": 3, "rate": 0.5}, "ring", {"rate": 0.5}),
+        ("schedule", {"name": "everyone", "every": 5}, "one_peer", {}),
+        ("schedule", {"name": "poisson", "intensity": "late"}, "periodic", {"intensity": "late"}),
+        ("dynamics", {"name": "diloco", "momentum": 0.1}, "noloco", {}),
+        ("dynamics", {"name": "noloco", "momentum": 0.1}, "noloco", {"momentum": 0.1}),
+        ("merge", {"name": "trimmed", "share": 0.1, "of": "rest"}, "mean", {"of": "rest"}),
+        ("method", {"name": "local_sgd", "period": 4}, "dpsgd", {}),
+    ],
+)
+def test_a_new_name_does_not_get_the_options_of_the_former(
+    table: str, before: dict[str, Any], name: str, kept: dict[str, Any], spelling: str
+) -> None:
+    changed = configs.load({table: before}, [spelling.format(table, name)])
+    assert changed == configs.load({table: {"name": name, **kept}})
+
+
+def test_the_order_of_a_name_and_its_options_does_not_matter() -> None:
+    words = ["schedule.every=5", "schedule=one_peer"]
+    for order in (words, words[::-1]):
+        assert configs.load("digits", order).schedule.options == {"every": 5}
+
+
+def test_a_rate_replaces_the_number_of_models_in_the_file() -> None:
+    config = configs.load({"topology": {"models": 5.0}}, ["topology.rate=0.5"])
+    assert config.make_topology().models_per_worker() == pytest.approx(0.5)
+
+
+# other machines
+
+
+@pytest.mark.parametrize("words", ["", "schedule.every=5", "averaging=pairs", "topology=star"])
+def test_a_friend_gets_the_method_of_the_run(words: str, tmp_path: Path) -> None:
+    config = execution.make_plan(None, ["workers=3", *words.split()], has_places=True).config
+    terms = msgspec.json.decode(msgspec.json.encode(Terms.of(config, [0])), type=Terms)
+    tables = invitation.received_tables(terms.settings, invitation.Offer.of(config), tmp_path)
+    received = execution.make_plan(tables, ["runtime.threads=2"]).config
+    assert (method_of(received), received.defaulted) == (method_of(config), config.defaulted)
+    Terms.of(received, [1]).check(terms, "the first machine")
+
+
+def test_machines_agree_whether_a_value_is_set_or_the_default() -> None:
+    def terms(*words: str) -> Terms:
+        return Terms.of(configs.load(None, words, Script(module="json")), [0])
+
+    terms("averaging=all", "schedule.every=10").check(terms(), "the first machine")
+    with pytest.raises(ConfigError, match="Add --set averaging=all"):
+        terms("averaging=pairs").check(terms(), "the first machine")
