@@ -1,11 +1,14 @@
 """Tools to test schedules and dynamics: virtual time, faults on request, random cases.
 
     cluster(family("ring", 8), Gossip(), MySchedule(), values=100, faults=[kill(3, at_s=5)])
+    cluster(graph, Diloco(), Everyone(10), steps=50, learner=step, faults=[poison(3, step=20)])
     contacts(MySchedule(), family("ring", 8), until=100)
 
 A `Cluster` runs the workers of a real run over a modelled network in virtual time. The same seed
 gives the same run, to the bit. Times are virtual seconds; a local step takes one, unless a `Pace`
-says otherwise. The strategies need hypothesis: `pip install hypothesis`.
+says otherwise. Workers average in pairs or all together, as the schedule says.
+
+The strategies need hypothesis: `pip install hypothesis`.
 """
 
 from __future__ import annotations
@@ -14,17 +17,17 @@ import importlib
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from decent import schedule as schedule_
-from decent.dynamics import Dynamics, State, System
-from decent.errors import MissingExtra
+from decent.dynamics import Acid, Diloco, Dynamics, Gossip, State, System
+from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
 from decent.schedule import Agenda, Schedule, View, stream
 from decent.schedule import get as get_schedule
-from decent.simulation.cluster import Cluster, Fault
+from decent.simulation.cluster import Cluster, Fault, Learner
 from decent.simulation.cluster import Pace as Pace
 from decent.simulation.network import Network
 from decent.topology import Topology
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
 SLOTS = ("x", "x̃", "y", "ỹ", "z", "z̃")
 LIMITS = Limits(chunk=4, window=2, start_s=20.0)
 """the limits of a real run, but with chunks so small that even small vectors have several"""
+Averaging = Literal["all", "pairs"]
 
 
 class SameMachine(LocalPeers):
@@ -162,27 +166,27 @@ def contacts(
     return found
 
 
-def kill(worker: int, at_s: float) -> Fault:
+def kill(worker: int, at_s: float = 0.0) -> Fault:
     """Kill a worker's process for good."""
     return Fault(at_s, f"worker {worker} is killed", lambda cluster: cluster.kill(worker))
 
 
-def restart(worker: int, at_s: float) -> Fault:
+def restart(worker: int, at_s: float = 0.0) -> Fault:
     """Replace a worker by a new process without the state of the old one."""
     return Fault(at_s, f"worker {worker} restarts", lambda cluster: cluster.restart(worker))
 
 
-def rejoin(worker: int, at_s: float) -> Fault:
+def rejoin(worker: int, at_s: float = 0.0) -> Fault:
     """Replace a worker by a process that starts from its checkpoint or a neighbour's model."""
     return Fault(at_s, f"worker {worker} rejoins", lambda cluster: cluster.rejoin(worker))
 
 
-def resume(at_s: float) -> Fault:
+def resume(at_s: float = 0.0) -> Fault:
     """Kill all processes, and resume them from their newest checkpoints if all have one."""
     return Fault(at_s, "all resume from checkpoints", lambda cluster: cluster.resume_all())
 
 
-def pause(worker: int, at_s: float, for_s: float) -> Fault:
+def pause(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Pause a worker, like a laptop that sleeps; its messages wait."""
 
     def act(cluster: Cluster, on: bool) -> None:
@@ -194,7 +198,7 @@ def pause(worker: int, at_s: float, for_s: float) -> Fault:
     return _temporary(f"worker {worker} pauses", at_s, for_s, act)
 
 
-def occupy(worker: int, at_s: float, for_s: float) -> Fault:
+def occupy(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Let a worker's optimizer hold the state for one long step."""
 
     def act(cluster: Cluster, on: bool) -> None:
@@ -214,7 +218,7 @@ def slow(worker: int, factor: float, at_s: float = 0.0, for_s: float = math.inf)
     return _temporary(f"worker {worker} is {factor} times slower", at_s, for_s, act)
 
 
-def cut(i: int, j: int, at_s: float, for_s: float = math.inf) -> Fault:
+def cut(i: int, j: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Cut the link between two workers, in both directions."""
 
     def act(cluster: Cluster, on: bool) -> None:
@@ -265,6 +269,76 @@ def _temporary(
     return Fault(at_s, f"{what} for {for_s} s", act)
 
 
+def after_step(worker: int, step: int, fault: Fault) -> Fault:
+    """Begin `fault` when `worker` has made its step number `step`, counted from 1.
+
+    The fault's own `at_s` counts from then. It happens once, even if the worker repeats the step
+    after a restart, and also if the worker resumes at a later step.
+    """
+
+    def act(cluster: Cluster) -> None:
+        pending = True
+
+        def make_step(learner: Learner, stepping: Worker, number: int) -> None:
+            nonlocal pending
+            learner(stepping)
+            if pending and number >= step:
+                pending = False
+                cluster.at(cluster.now_s + fault.at_s, begin)
+
+        def begin() -> None:
+            fault.act(cluster)
+
+        _replace_steps(cluster, worker, make_step)
+
+    return Fault(0.0, f"after step {step} of worker {worker}: {fault.what}", act)
+
+
+def poison(worker: int, step: int, value: float = math.nan) -> Fault:
+    """Let step number `step` of the worker's first process set one parameter to `value`."""
+
+    def make_step(learner: Learner, stepping: Worker, number: int) -> None:
+        learner(stepping)
+        if number == step and stepping.context.epoch == 0:
+            stepping.slots.array[0, step % stepping.slots.values] = value
+
+    what = f"step {step} of worker {worker} writes {value}"
+    return Fault(0.0, what, lambda cluster: _replace_steps(cluster, worker, make_step))
+
+
+def magnify(worker: int, step: int, factor: float, for_steps: int = 1) -> Fault:
+    """Multiply a worker's updates by `factor` from step number `step` on, as a far too high
+    learning rate does."""
+
+    def make_step(learner: Learner, stepping: Worker, number: int) -> None:
+        parameters = stepping.slots.array[0]
+        before = parameters.copy()
+        learner(stepping)
+        if step <= number < step + for_steps:
+            parameters += (factor - 1) * (parameters - before)
+
+    what = f"{for_steps} updates of worker {worker} from step {step} on are {factor} times as large"
+    return Fault(0.0, what, lambda cluster: _replace_steps(cluster, worker, make_step))
+
+
+def _replace_steps(
+    cluster: Cluster, me: int, make_step: Callable[[Learner, Worker, int], None]
+) -> None:
+    """Let `make_step(learner, worker, number of the step)` make the steps of worker `me`."""
+    learner = cluster.learner
+    if learner is None:
+        remedy = "pass learner=… and steps=… to cluster()"
+        raise ConfigError("a fault at a step needs workers that make steps", remedy=remedy)
+
+    def step(worker: Worker) -> None:
+        if worker.me == me:
+            make_step(learner, worker, worker.context.clock.steps + 1)
+        else:
+            learner(worker)
+
+    cluster.learner = step
+
+
 def graphs(largest: int = 10) -> SearchStrategy[Topology]:
     """Generate connected graphs: a random tree plus some edges, with rates over three decades."""
     st = _hypothesis("strategies")
@@ -307,8 +381,12 @@ def systems(max_slots: int = len(SLOTS)) -> SearchStrategy[System]:
     return st.composite(system)()  # type: ignore[no-any-return]
 
 
-def schedules() -> SearchStrategy[Schedule]:
-    """Generate schedules of all kinds. Those with a window need a planned number of steps."""
+def schedules(averaging: Averaging = "pairs") -> SearchStrategy[Schedule]:
+    """Generate schedules of exchanges in "pairs", or of means over "all" workers.
+
+    Some of the latter have exchanges between the means. Those with a window need a planned number
+    of steps.
+    """
     st = _hypothesis("strategies")
     s = schedule_
     periods = st.none() | st.floats(0.1, 4)
@@ -319,7 +397,20 @@ def schedules() -> SearchStrategy[Schedule]:
         return s.Window(ends[0] / 10, ends[1] / 10, keep, base)
 
     windows = st.builds(window, bounds, st.booleans(), plain)
+    if averaging == "all":
+        return st.builds(s.Everyone, st.floats(1, 8), st.builds(s.Never) | plain)  # type: ignore[no-any-return]
     return plain | windows | st.builds(s.Never)  # type: ignore[no-any-return]
+
+
+def methods(averaging: Averaging | None = None) -> SearchStrategy[tuple[Dynamics, Schedule]]:
+    """Generate dynamics with a schedule for them; by default of both ways to average."""
+    st = _hypothesis("strategies")
+    diloco = st.builds(Diloco, momentum=st.sampled_from([0.5, 0.0]))
+    ways = {
+        "all": st.tuples(diloco | st.just(Gossip()), schedules("all")),
+        "pairs": st.tuples(st.sampled_from([Acid(), Gossip()]), schedules("pairs")),
+    }
+    return ways[averaging] if averaging else ways["all"] | ways["pairs"]  # type: ignore[no-any-return]
 
 
 def fault_scripts(
@@ -348,6 +439,50 @@ def fault_scripts(
     if restarts:
         makers.append(st.builds(restart, worker, time))
     return st.lists(st.one_of(makers), max_size=most)  # type: ignore[no-any-return]
+
+
+def step_faults(
+    workers: int, steps: int, most: int = 4, *, deaths: bool = False, damage: bool = False
+) -> SearchStrategy[list[Fault]]:
+    """Generate lists of faults that each begin at one of the `steps` of a worker.
+
+    Those of links, and pauses, last two seconds at most. With `deaths`, workers are killed, and
+    some rejoin. With `damage`, workers get values that are not finite, and the last worker makes
+    huge updates.
+    """
+    st = _hypothesis("strategies")
+    worker = st.integers(0, workers - 1)
+    step = st.integers(1, steps)
+    span_s = st.floats(0, 2)
+    share = st.floats(0, 0.4)
+    passing = st.one_of(
+        st.builds(pause, worker, for_s=span_s),
+        st.builds(occupy, worker, for_s=span_s),
+        st.builds(slow, worker, st.floats(1, 5), for_s=span_s),
+        st.builds(cut, worker, worker, for_s=span_s),
+        *(st.builds(fault, share, for_s=span_s) for fault in (lose, duplicate, corrupt)),
+    )
+    makers = [st.builds(after_step, worker, step, passing)]
+    if deaths:
+        down_s = st.just(math.inf) | st.floats(0, 10)
+        makers.append(st.builds(_kill_at_step, worker, step, down_s))
+    if damage:
+        makers.append(st.builds(poison, worker, step, st.sampled_from([math.nan, math.inf])))
+        factor = st.sampled_from([1e3, 1e6])
+        makers.append(st.builds(magnify, st.just(workers - 1), step, factor, st.integers(1, 5)))
+    return st.lists(st.one_of(makers), max_size=most)  # type: ignore[no-any-return]
+
+
+def _kill_at_step(worker: int, step: int, down_s: float) -> Fault:
+    """Kill a worker after one of its steps, and let it rejoin after `down_s`."""
+
+    def switch(cluster: Cluster, down: bool) -> None:
+        if down:
+            cluster.kill(worker)
+        else:
+            cluster.rejoin(worker)
+
+    return after_step(worker, step, _temporary(f"worker {worker} is down", 0.0, down_s, switch))
 
 
 def _hypothesis(module: str) -> Any:
