@@ -18,6 +18,8 @@ from decent.errors import DynamicsError
 
 ANCHOR = "a"
 """the slot with the result of the last outer step"""
+MOMENTUM = "m"
+"""the slot with the momentum of the outer steps"""
 
 
 @dataclass(frozen=True)
@@ -43,7 +45,7 @@ class Outer:
         [3]."""
         x = np.eye(3)[0]
         return System(
-            slots=("x", ANCHOR, "m"),
+            slots=("x", ANCHOR, MOMENTUM),
             flow=np.zeros((3, 3)),
             probe=x,
             residual=np.zeros(3),

@@ -7,6 +7,8 @@ is `*.gossip.npz`, and the tree is laid out by the parts of a worker.
 The accounts of the ledger are not carried over from format 1: they are sums over other random signs
 than today's. A resumed worker begins a new ledger, and `answered` tells them what it has mixed
 already.
+
+Since format 4, means have the reports of their worker and the verdict on them.
 """
 
 from __future__ import annotations
@@ -49,6 +51,14 @@ def _with_arrays(value: Any, arrays: Tree) -> Any:
     if ARRAY in value:
         return arrays[value[ARRAY]]
     return {key: _with_arrays(each, arrays) for key, each in value.items()}
+
+
+def from_3(tree: Tree) -> Tree:
+    """Add that no worker has reported on its changes, so that all count in the open means."""
+    if "means" not in tree:
+        return tree
+    parts = [{"report": None, "verdict": {}, **each} for each in tree["means"]["parts"]]
+    return {**tree, "means": {"changes": None, **tree["means"], "parts": parts}}
 
 
 def from_1(tree: Tree) -> Tree:

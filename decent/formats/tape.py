@@ -61,7 +61,7 @@ _FIELDS_2 = {
 }
 _FIELDS_3 = _FIELDS_2 | {kind: (*_FIELDS_2[kind], "reference") for kind in ("partial", "result")}
 
-_LIMITS_3: dict[str, Any] = {}
+_LIMITS_3: dict[str, Any] = {"screens": False, "skips_silent": False}
 _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1}
 
 PROTOCOLS = {

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from decent.errors import RuntimeFault
 from decent.worker.bandwidth import TokenBucket
 from decent.worker.checkpointed import Checkpointed
 from decent.worker.deferred import DeferredWork
@@ -55,6 +56,10 @@ class Limits:
     """minimum time beyond the mean round trip before a chunk is sent again; doubles every time"""
     retry_most_s: float = 8.0
     """maximum time before a chunk is sent again, unless replies take longer"""
+    screens: bool = True
+    """whether workers report their changes before a mean, so that some may be left out"""
+    skips_silent: bool = True
+    """whether means during the run continue without a peer that is silent, and not yet dead"""
     alone: bool = False
     """whether one worker of several may end with a merge of its own model only"""
 
@@ -85,6 +90,7 @@ class Stats(Checkpointed):
     answered: float = 0.0
     abandoned: int = 0
     means: int = 0  # over all workers, during the run
+    means_due: int = 0  # how many of these the schedule has asked for
     models_sent: float = 0.0
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -102,6 +108,11 @@ class Stats(Checkpointed):
     round_trips_s: dict[str, float] = field(default_factory=dict)  # peer → of heartbeats
     relayed: list[int] = field(default_factory=list)  # peers that are connected through a relay
     relays: int = 0  # how many these are
+    left_out: dict[str, int] = field(default_factory=dict)
+    """worker → the parts of means that left it out, because its change was far too large"""
+    suspect: dict[str, int] = field(default_factory=dict)
+    """worker → the parts in which its change was far larger than the others', but counted"""
+    outdated: list[int] = field(default_factory=list)  # workers that ended too early for the merge
     skipped: Counter[str] = field(default_factory=Counter)  # reason → contacts that were skipped
 
     def as_dict(self) -> dict[str, Any]:
@@ -135,6 +146,9 @@ class Context:
     before_use: Callable[[int, bool], None] = lambda chunk, wait: None
     """is called before the parameters of a chunk are sent or mixed, so that the driver can get the
     latest ones. If `wait` is true, it may raise Busy to be called again later"""
+    take_written: Callable[[range], bool] = lambda chunks: False
+    """returns whether a script has written to these chunks, apart from optimizer steps, since the
+    last call"""
 
     def __post_init__(self) -> None:
         self.bucket = TokenBucket(self.limits.bandwidth)
@@ -182,3 +196,8 @@ class Context:
     def fail(self, error: Exception) -> None:
         """Stop this worker with `error`, unless an earlier error has stopped it already."""
         self.fatal = self.fatal or error
+
+    def fail_diverged(self) -> None:
+        """Stop this worker because its own parameters are not finite."""
+        problem = f"worker {self.me}'s parameters are not finite at step {self.clock.steps}"
+        self.fail(RuntimeFault(f"{problem}: training has diverged; try a lower learning rate"))

@@ -39,6 +39,9 @@ class Instrument:
         `size` is the norm of the difference, and `mix` refers to the slots of the paper.
         """
 
+    def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
+        """Handle that this worker changes one `slot` of `chunk` by `difference`, on its own."""
+
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]
     ) -> None:

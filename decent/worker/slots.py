@@ -233,6 +233,31 @@ class Slots:
         self._resting[chunk] = False
         return size * size
 
+    def read(self, chunk: int, slot: str) -> Array:
+        """Return the values of `chunk` in a slot of the paper, without a copy if possible."""
+        number = self.system.slots.index(slot)
+        rows = self.array[:, self.span(chunk)]
+        coefficients = self.systems[chunk].inverse[number]
+        if np.array_equal(coefficients, np.eye(len(rows))[number]):
+            values: Array = rows[number]
+            return values
+        combined = _combine(coefficients, rows)
+        assert combined is not None
+        return combined
+
+    def overwrite(self, chunk: int, time: float, slot: str, values: Array) -> None:
+        """Give `chunk` these `values` in one slot of the paper. The other slots stay."""
+        self.drift(chunk, time)
+        number = self.system.slots.index(slot)
+        difference = values - self.read(chunk, slot)
+        self.instrument.on_overwrite(chunk, number, difference)
+        if number == 0:
+            self.before_change(chunk, True)
+        _Multiples(self.system.basis[:, number]).add(
+            1.0, difference, self.array[:, self.span(chunk)]
+        )
+        self._resting[chunk] = False
+
     def plain(self) -> Array:
         """Return a copy of the state in the slots of the paper."""
         result = self.array.copy()

@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 
 from decent.dynamics import Dynamics, system_on, with_schedule
-from decent.schedule import EVERYONE, Agenda, Never, Schedule, View
+from decent.schedule import EVERYONE, Agenda, Never, Schedule, View, takes_means
 from decent.topology import Topology
 from decent.worker.checkpoint import CheckpointCoordinator, Part, Tree
 from decent.worker.context import Context
@@ -111,6 +111,8 @@ class Worker:
             codec=codec,
             slots=slots,
         )
+        if takes_means(schedule) and context.limits.screens:
+            self.means.begin_reporting()
         self.reductions = Reductions(
             context,
             topology,
@@ -292,7 +294,7 @@ class Worker:
         elif isinstance(message, m.Beat):
             self.membership.on_heartbeat(peer, message)
         elif isinstance(message, m.Show) and self.download is None:
-            send_parameters(self.context, self.slots, message)
+            send_parameters(self.context, self.slots, message, self.means.values_to_show)
         elif isinstance(message, m.Shown) and self.download is not None:
             assert packet.payload is not None
             self.download.receive(message, packet.payload)
@@ -363,7 +365,7 @@ class Worker:
             self.start_download()
         else:
             self.checkpoints.restore(tree, new_epoch=True)
-            self.means.return_late()
+            self.means.return_late(up_to_date=False)
             self._report_restart()
 
     def start_download(self) -> None:
@@ -379,7 +381,7 @@ class Worker:
         self.momentum.meter.start(time)
         for _ in self.agenda.due(time, self.progress):
             pass  # contacts that were due before this worker came
-        self.means.return_late()
+        self.means.return_late(up_to_date=True)
         self.download = None
         self._report_restart()
 
@@ -399,7 +401,8 @@ class Worker:
         """Begin to leave the run on purpose; see `departure`. There are no more local steps."""
         self.finished = True
         self.context.now_s = now_s
-        self.departure.begin(within_s)
+        is_refused = self.means.changes is not None and self.means.changes.refused
+        self.departure.begin(0.0 if is_refused else within_s)  # it would spoil its neighbours
         self.poll(now_s)
 
     def leave(self, reason: str) -> None:

@@ -12,6 +12,7 @@ from random import Random
 from typing import Any
 
 import numpy as np
+from msgspec import UNSET
 
 from decent.worker import Packet, Worker
 from decent.worker.wire import messages as m
@@ -124,6 +125,35 @@ class Liar:
         unknown = UNKNOWN[: self.random.choice([0] * 20 + [1, 1, len(UNKNOWN)])]
         believed = self.src < n and self.src != self.victim.me
         return tuple(each for each in some if not believed or each == self.src) + unknown
+
+    def reports(self) -> Any:
+        """Return any reports, also of workers that do not exist, or none."""
+        count = self.random.choice([0, 0, 1, 3, m.MAX_REPORTS])
+        return tuple(self._report() for _ in range(count)) or UNSET
+
+    def _report(self) -> m.Report:
+        sizes = [0.0, 1e-320, 1.0, 1e300]
+        counts = [0, 1, 20, *HUGE]
+        choice = self.random.choice
+        return m.Report(
+            worker=choice([self.src, *UNKNOWN[:3]]),
+            step=choice(counts),
+            change=choice(sizes),
+            usual=choice(sizes),
+            degree=choice([*m.Degree]),
+            written=choice([False, True]),
+            delayed=choice([False, True]),
+            means=choice([None, *counts]),
+            held_at=choice([None, *counts]),
+            unshared=choice(counts),
+        )
+
+    def verdict(self) -> Any:
+        """Return any verdict, or none."""
+        if self.random.random() < 0.7:
+            return UNSET
+        workers = (self.dead()[:10] for _ in range(4))
+        return m.Verdict(*workers, plain=self.random.random() < 0.5)
 
     def mix(self) -> tuple[float, ...]:
         right = tuple(map(float, self.victim.slots.system.mix))

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import UNSET, UnsetType
 
 from decent.errors import PeerRefused, ProtocolError
 from decent.worker import Limits, Packet, StepClock
@@ -23,8 +24,16 @@ LIMIT = 64
 MIX = get_type_hints(m.Request, include_extras=True)["mix"]
 KINDS = m.message_classes()
 REALS = st.floats(-1e300, 1e300)
+COUNTS = st.integers(0, 2**53 - 1)
+WORKERS = st.lists(st.integers(0, 500), max_size=20).map(tuple)
+REPORTS = st.builds(
+    m.Report, COUNTS, COUNTS, st.floats(0, 1e300), means=st.none() | COUNTS, degree=...
+)
+VERDICTS = st.builds(m.Verdict, WORKERS, WORKERS, WORKERS, WORKERS, st.booleans())
 FIELDS = {
-    m.Count: st.integers(0, 2**53 - 1),
+    m.Reports | UnsetType: st.just(UNSET) | st.lists(REPORTS, max_size=5).map(tuple),
+    m.Verdict | UnsetType: st.just(UNSET) | VERDICTS,
+    m.Count: COUNTS,
     m.Known: st.integers(-1, 2**53 - 1),
     m.Check: st.integers(0, 2**64 - 1),
     m.Real: REALS,
@@ -33,7 +42,7 @@ FIELDS = {
     str: st.text(max_size=20),
     bool: st.booleans(),
     dict[str, m.Count | str]: st.dictionaries(st.text(max_size=20), st.text(max_size=20)),
-    tuple[m.Count, ...]: st.lists(st.integers(0, 500), max_size=20).map(tuple),
+    tuple[m.Count, ...]: WORKERS,
     MIX: st.lists(REALS, max_size=6).map(tuple),
 }
 

@@ -228,11 +228,7 @@ class Mixing(Checkpointed):
         for start in range(0, values.size, SLICE):
             self.context.keep_alive()
             if not np.isfinite(values[start : start + SLICE]).all():
-                me = self.context.me
-                steps = self.context.clock.steps
-                problem = f"worker {me}'s parameters are not finite at step {steps}"
-                remedy = "training has diverged; try a lower learning rate"
-                self.context.fail(RuntimeFault(f"{problem}: {remedy}"))
+                self.context.fail_diverged()
                 return
 
     def diagnose(self, chunk: int, sent: EncodedChunk | None) -> None:

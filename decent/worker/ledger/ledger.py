@@ -6,6 +6,7 @@ linear, so for a probe p and a chunk c the sums ⟨p, slot_s[c]⟩ follow the sa
 
     local step      row 0 moves by ⟨p, x_after − x_before⟩, measured during the optimizer's step
     exchange        slot s moves by b[s]·⟨p, m_peer − m_own⟩
+    overwriting     one slot moves by ⟨p, new − old⟩, which counts as a local step
     drift, rebase   the same small matrix that is applied to the rows
 
 So the sums that are *expected* are known in double precision without the state, for any constants,
@@ -143,7 +144,16 @@ class Accounts(Checkpointed):
         if chunk in self.kept:
             moved = sign * self._probes(chunk, difference)
             self._move(chunk, lambda _: np.outer(self._slots.system.basis @ mix, moved))
+            row = self.kept[chunk]  # a far larger change than the state is rounded more coarsely
+            self._now.sizes[row] = max(self._now.sizes[row], size / 2)
         self.latest[chunk] = Mixed(moved, size, mix)
+
+    def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
+        """Count the change of one slot as a local step; see `Instrument.on_overwrite`."""
+        if chunk in self.kept:
+            moved = self._probes(chunk, difference)
+            self._move(chunk, lambda _: np.outer(self._slots.system.basis[:, slot], moved))
+            self._now.steps[self.kept[chunk], slot] += moved
 
     def _move(self, chunk: int, change: Callable[[Sums], Sums]) -> None:
         """Add `change(expected)` to what is expected of `chunk`."""
@@ -262,6 +272,9 @@ class Ledger(Instrument):
         self, chunk: int, difference: Array, size: float, mix: Array, sign: float = 1.0
     ) -> None:
         self._accounts.on_mix(chunk, difference, size, mix, sign)
+
+    def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
+        self._accounts.on_overwrite(chunk, slot, difference)
 
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]

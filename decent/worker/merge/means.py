@@ -11,29 +11,35 @@ the difference of an exchange. So steps and exchanges that were made meanwhile r
 over all workers does not change. If the dynamics have an outer step, it is made then (see
 `Slots.step_outwards`).
 
+Not every contribution counts: see `screening`. A worker whose own values are not finite stops
+before it contributes them.
+
 With the codec `int8`, values are sent in 16 bits. If a mean is not done when the next one is due,
 the links are too slow for that. Then workers send the difference to the latest mean of the same
 part, in 8 bits, if all of them have that mean. The final merge is sent as such differences too.
 
 Parts are numbered through the run. A worker leaves out those that begin before it has joined or
-after its training ends; the others continue without it.
+after its training ends; the others continue without it. They also do while it is silent.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+import msgspec
 import numpy as np
 
-from decent.errors import RuntimeFault
+from decent.dynamics.outer import ANCHOR, MOMENTUM
 from decent.worker.exchange.codecs import Codec
+from decent.worker.merge.changes import Changes
 from decent.worker.merge.encoding import Encoding
 from decent.worker.merge.reduction import Reduction
 from decent.worker.merge.reductions import FIRST_MEAN, Reductions
+from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array, Slots, copy_in_slices
 from decent.worker.wire import messages as m
 
@@ -60,6 +66,7 @@ class Means(Reductions):
     slots: Slots
     codec: Codec = field(default_factory=Codec)
     weight: float = 1.0
+    changes: Changes | None = None  # set by `begin_reporting`
     begun: int = 0  # the number of the next part
     over: bool = False  # no further part is begun
     _called: int = 0  # the parts before this number are due
@@ -83,6 +90,11 @@ class Means(Reductions):
         for_differences, for_values = self.codec.for_means
         self._sends_differences = for_differences != for_values
 
+    def begin_reporting(self) -> None:
+        """Report this worker's changes, so that they can be compared with the others'."""
+        parts = [self._chunks(number) for number in range(self.parts)]
+        self.changes = Changes(self.context, self.slots, parts, self.codec.clip)
+
     @property
     def open(self) -> bool:
         return bool(self._open)
@@ -93,6 +105,7 @@ class Means(Reductions):
         time = self.context.time
         recent = (time + self._asked) / 2
         self._asked = time
+        self.context.stats.means_due += 1
         if self._returned:  # another worker may know which part is next
             self._returned = False
         elif self._began <= recent:
@@ -103,10 +116,18 @@ class Means(Reductions):
         self._called = max(self._called, (number // self.parts + 1) * self.parts)
         self._begin_next()
 
-    def return_late(self) -> None:
+    def return_late(self, up_to_date: bool) -> None:
         """Leave out the present parts, to which this worker may have contributed before it
-        restarted."""
+        restarted. Parameters from a neighbour are `up_to_date`, those of a checkpoint are not."""
         self._returned = True
+        if self.changes is not None:
+            self.changes.start_again(up_to_date)
+
+    def values_to_show(self, chunk: int) -> Array:
+        """Return a copy of the parameters in `chunk`, for a worker that joins."""
+        if self.changes is not None:
+            return self.changes.trusted_values(chunk)
+        return self.slots.array[0, self.slots.span(chunk)].copy()
 
     def end(self) -> None:
         self.over = True
@@ -126,6 +147,9 @@ class Means(Reductions):
     def _may_begin(self, number: int) -> bool:
         is_next = number == self.begun < self._called
         return is_next and len(self._open) < AHEAD and not self.over
+
+    def _is_absent(self, peer: Peer) -> bool:
+        return peer.state == "dead" or (peer.state == "silent" and self.context.limits.skips_silent)
 
     def _chunks(self, number: int) -> range:
         """Return the chunks of the model in this part."""
@@ -150,6 +174,14 @@ class Means(Reductions):
         for chunk in chunks:
             self.context.before_use(chunk, True)
         time = self.context.time
+        vector = self._copy_part(number, time)
+        if not self._is_usable(vector):
+            self.context.fail_diverged()
+            return
+        report = None
+        share = 1.0
+        if self.changes is not None:
+            report, share = self.changes.report_on_part(number % self.parts)
         round = FIRST_MEAN + number
         self.begun = number + 1
         self._returned = False
@@ -158,17 +190,10 @@ class Means(Reductions):
             self._slow = self._was_slow(time)
             self._began = time
         self._open[round] = self.context.clock.steps
-        start = self._span(number).start
-        vector = np.empty_like(self.slots.array[0, self._span(number)])
-        for chunk in chunks:
-            span = self.slots.span(chunk)
-            part = vector[span.start - start : span.stop - start]
-            message = self.slots.snapshot(chunk, time, out=part)
-            if message is not part:
-                part[:] = message
         latest = self._latest.get(number % self.parts) if self._slow else None
         encoding = self._encoding(latest)
-        reduction = self.begin(round, vector, self.weight, self._first_tree(number), encoding)
+        first_tree = self._first_tree(number)
+        reduction = self.begin(round, vector, share * self.weight, first_tree, encoding, report)
         if number % self.parts == 0:  # the other parts follow at all workers
             reduction.send_heartbeats()
         closed = [round for round, reduction in self.items() if reduction.closed]
@@ -176,14 +201,43 @@ class Means(Reductions):
             del self[round]
         self._begin_next()
 
+    def _in_part(self, number: int) -> Iterator[tuple[int, slice]]:
+        """Yield each chunk of a part, and where it is in the part's values."""
+        start = self._span(number).start
+        for chunk in self._chunks(number):
+            span = self.slots.span(chunk)
+            yield chunk, slice(span.start - start, span.stop - start)
+
+    def _copy_part(self, number: int, time: float) -> Array:
+        vector = np.empty_like(self.slots.array[0, self._span(number)])
+        for chunk, where in self._in_part(number):
+            out = vector[where]
+            message = self.slots.snapshot(chunk, time, out=out)
+            if message is not out:
+                out[:] = message
+        return vector
+
+    def _is_usable(self, values: Array) -> bool:
+        """Return whether `values` are finite, and so are the squares of their differences."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            return bool(np.dot(values, values) < np.finfo(values.dtype).max / 16)
+
     def _encoding(self, reference: Array | None) -> Encoding:
         """Return how to send a part. `reference` is an earlier mean of it, or None."""
         on_one_machine = all(map(self.context.local_peers.sees, self.peers))
         return Encoding(*self.codec.for_means, reference, unchanged=on_one_machine)
 
-    def encoding_of_merge(self) -> Encoding:
+    def prepare_merge(self, merge: Reduction) -> None:
+        """Give the final `merge` its encoding and report. Call this once, when no part is open any
+        more."""
+        merge.encoding = self._encoding_of_merge()
+        if self.changes is not None:
+            merge.report, share = self.changes.report_on_model()
+            merge.offered *= share
+
+    def _encoding_of_merge(self) -> Encoding:
         """Return how to send the final merge: as differences to the last mean of all workers, if
-        there is one. Call this once, when no part is open any more."""
+        there is one."""
         self._latest.clear()
         if len(self._common) < self.parts:
             return Encoding()
@@ -211,15 +265,19 @@ class Means(Reductions):
         if reduction.round not in self._open:
             return
         number = reduction.round - FIRST_MEAN
-        chunks = self._chunks(number)
-        start = self._span(number).start
-        for chunk in chunks:
-            span = self.slots.span(chunk)
-            part = slice(span.start - start, span.stop - start)
-            if self._move(chunk, ours[part], mean[part]) is None:
-                problem = f"worker {self.context.me}: a mean over all workers is not finite"
-                self.context.fail(RuntimeFault(f"{problem}. Lower the learning rate"))
+        if reduction.void or not self._is_usable(mean):  # all workers have it, and skip it
+            self.context.trace("fault", what="mean not usable", number=number // self.parts)
+            del self._open[reduction.round]
+            self._begin_next()
+            return
+        for chunk, where in self._in_part(number):
+            if self._move(chunk, ours[where], mean[where], reduction.verdict) is None:
+                self.context.fail_diverged()
                 return
+        if self.changes is not None and reduction.report is not None:
+            means, part = divmod(number, self.parts)
+            self.changes.on_mean(part, means + 1, mean, reduction.report, reduction.verdict)
+        self._count_verdict(reduction)
         among = reduction.among
         if self._sends_differences and not reduction.encoding.unchanged:
             self._latest[number % self.parts] = mean
@@ -230,23 +288,33 @@ class Means(Reductions):
         stats.models_sent += reduction.models_sent() * len(ours) / self.slots.values
         copied_after = self._open.pop(reduction.round)
         if len(among) > 1:
-            stats.shared_steps = max(stats.shared_steps, copied_after)
+            if not reduction.verdict.leaves_out(self.context.me):
+                stats.shared_steps = max(stats.shared_steps, copied_after)
             others = [str(peer) for peer in among if peer != self.context.me]
             stats.exchanged_s |= dict.fromkeys(others, round(self.context.now_s, 3))
         if number % self.parts == self.parts - 1:
             self._ended = self.context.time
             stats.means += 1
             self.context.trace("mean", number=number // self.parts, among=list(among))
-        self.context.instrument.on_mean(number, among, reduction.weight, chunks)
+        self.context.instrument.on_mean(number, among, reduction.weight, self._chunks(number))
         self._begin_next()
 
-    def _move(self, chunk: int, ours: Array, mean: Array) -> float | None:
+    def _move(self, chunk: int, ours: Array, mean: Array, verdict: m.Verdict) -> float | None:
         """Apply the mean of one chunk, as `Slots.add` does."""
+        me = self.context.me
         time = self.context.time
-        system = self.slots.system
-        if system.at_means:
-            return self.slots.step_outwards(chunk, time, ours, mean)
-        return self.slots.add(chunk, time, mean - ours, 2 * system.mix)
+        slots = self.slots
+        kept = slots.array[0, slots.span(chunk)].copy() if me in verdict.held else None
+        if not slots.system.at_means:
+            moved = slots.add(chunk, time, mean - ours, 2 * slots.system.mix)
+        else:
+            if verdict.plain or me in verdict.outdated:  # the outer steps begin again at the mean
+                slots.overwrite(chunk, time, ANCHOR, mean)
+                slots.overwrite(chunk, time, MOMENTUM, np.zeros_like(mean))
+            moved = slots.step_outwards(chunk, time, ours, mean)
+        if kept is not None:
+            slots.overwrite(chunk, time, slots.system.slots[0], kept)
+        return moved
 
     # messages of other workers
 
@@ -288,7 +356,9 @@ class Means(Reductions):
             {
                 "round": reduction.round,
                 "vector": reduction.vector,
-                "weight": reduction.weight,
+                "weight": reduction.offered,
+                "report": msgspec.to_builtins(reduction.report),
+                "verdict": msgspec.to_builtins(reduction.verdict),
                 "result": reduction.result,
                 "among": reduction.among,
                 "total": reduction.total,
@@ -299,20 +369,27 @@ class Means(Reductions):
             if not reduction.closed
         ]
         stored = {name: getattr(self, name) for name in STORED}
-        return {**stored, "parts": parts}
+        changes = None if self.changes is None else self.changes.state()
+        return {**stored, "parts": parts, "changes": changes}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue with the means of a checkpoint."""
         for name in STORED:
             setattr(self, name, state[name])
+        if self.changes is not None:
+            self.changes.start_again(up_to_date=True)
+            if state["changes"] is not None:
+                self.changes.restore(state["changes"])
         for each in state["parts"]:
             first = self._first_tree(each["round"] - FIRST_MEAN)
             encoding = self._encoding(each["reference"])
             reduction = self.begin(each["round"], each["vector"], each["weight"], first, encoding)
+            reduction.report = msgspec.convert(each["report"], m.Report | None)
             if each["steps"] is not None:
                 self._open[reduction.round] = each["steps"]
             if each["result"] is not None:
-                reduction.hold(each["result"], each["among"], each["total"])
+                verdict = msgspec.convert(each["verdict"], m.Verdict)
+                reduction.hold(each["result"], each["among"], each["total"], verdict)
 
     def send_heartbeats(self) -> None:
         for reduction in self.values():

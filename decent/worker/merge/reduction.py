@@ -5,8 +5,9 @@ the set of dead workers, so the workers do not have to agree on them. Chunks use
 different roots in turn, so that no worker sends much more than the others. Messages without a chunk
 use the tree of the lowest worker.
 
-    up     Ready     my subtree has finished training, and has no open exchange
-    down   Begin     all workers have: from now on, contributions do not change
+    up     Ready     my subtree has finished training, and has no open exchange; its reports
+    down   Begin     all workers have: from now on, contributions do not change; the verdict on the
+                     reports, which says whose weight is 0 (see `screening`)
     up     Partial   the mean of a chunk over the subtree, when all children have sent theirs
     down   Result    the mean of a chunk, as soon as it is known
     up     Done      my subtree has the whole result
@@ -31,10 +32,12 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
+from msgspec import UNSET, UnsetType
 
 from decent.topology import Topology
 from decent.worker.context import Context, Limits
 from decent.worker.flow import Stream
+from decent.worker.merge import screening
 from decent.worker.merge.encoding import Encoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -106,12 +109,14 @@ class Reduction:
     topology: Topology
     round: int
     vector: Array
-    weight: float
+    offered: float  # the weight of this worker, unless the verdict leaves it out
     stream: Callable[[int], Stream]
     dead: tuple[int, ...]  # in ascending order
     freeze: Callable[[], object]
     first_tree: int = 0  # number of the tree that the first chunk uses, counted in a circle
     encoding: Encoding = field(default_factory=Encoding)  # may be replaced until the first poll
+    report: m.Report | None = None  # this too
+    verdict: m.Verdict = field(default_factory=m.Verdict)  # final when the result is
     result: Array | None = None  # set when it is complete; does not change afterwards
     among: tuple[int, ...] = ()  # the workers in the result
     total: float | None = None  # the sum of all weights, when a result has it
@@ -137,7 +142,7 @@ class Reduction:
         self.parent, self.children = self._places[0]
         self._begun = False
         self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
-        self._ready: dict[int, int] = {}  # child → the same for its subtree
+        self._ready: dict[int, m.Ready] = {}  # by child
         self._done: set[int] = set()  # children
         self._from_earlier_tree = self.result is not None
         self._expect_result(self._result_dead if self._from_earlier_tree else dead)
@@ -147,8 +152,8 @@ class Reduction:
         the peer `source` has."""
         self._result_dead = dead
         self._source = source
-        self._weights = [{self.me: self.weight} for _ in self._places]
-        """for each tree: the weights of this worker, and of the subtrees below it"""
+        self._weights: list[dict[int, float]] = [{} for _ in self._places]
+        """for each tree: the weights of the subtrees below this worker"""
         self._missing: dict[int, set[int]] = {}  # chunk → children whose means have not arrived
         self._averaged: set[int] = set()  # chunks with the mean of this subtree
         self._encoded: dict[int, Array] = {}  # chunk → its bytes, if its values were encoded
@@ -158,6 +163,15 @@ class Reduction:
         self._streams: dict[int, Stream] = {}
         self._fetching: set[int] = set()  # peers that get the whole result from this worker
         self._repeat_at_s = -np.inf
+
+    @property
+    def weight(self) -> float:
+        """The weight of this worker in the mean."""
+        return 0.0 if self.verdict.leaves_out(self.me) else self.offered
+
+    @property
+    def _sent_verdict(self) -> m.Verdict | UnsetType:
+        return UNSET if self.verdict == m.Verdict() else self.verdict
 
     @property
     def _expected(self) -> tuple[tuple[int, ...], bool]:
@@ -194,8 +208,9 @@ class Reduction:
             return list(self.children)
         return [*self.children, self.parent]
 
-    def hold(self, result: Array, among: Iterable[int], total: float) -> None:
+    def hold(self, result: Array, among: Iterable[int], total: float, verdict: m.Verdict) -> None:
         """Continue with a result that this worker had at a checkpoint. The others ask for it."""
+        self.verdict = verdict
         self.among = tuple(among)
         self.total = total
         self._values[:] = result
@@ -260,17 +275,27 @@ class Reduction:
         elif self._source is not None:
             self._send(self._source, m.Fetch)
         elif not self._begun and len(self._ready) == len(self.children):
-            own = self.encoding.checksum
-            reference = own if all(each == own for each in self._ready.values()) else 0
-            if self.parent is None:
-                self._begin(reference)
-            else:
-                self._send(self.parent, m.Ready, reference=reference)
+            self._on_subtree_ready()
         if len(self._have) == self.chunks and len(self._done) == len(self.children):
             if self.parent is None:
                 self._close()
             else:
                 self._send(self.parent, m.Done)
+
+    def _on_subtree_ready(self) -> None:
+        """Pass on what this subtree has said. At the root, decide how the mean is taken."""
+        own = self.encoding.checksum
+        reference = own if all(each.reference == own for each in self._ready.values()) else 0
+        reports = [report for each in self._ready.values() for report in each.reports or ()]
+        if self.report is not None and self.offered:
+            reports.append(self.report)
+        if self.parent is not None:
+            sent = screening.most_important(reports) or UNSET
+            self._send(self.parent, m.Ready, reference=reference, reports=sent)
+        elif self.round == 0:
+            self._begin(reference, screening.judge_merge(reports))
+        else:
+            self._begin(reference, screening.judge_mean(reports))
 
     def _send_chunk(self, peer: int, chunk: int) -> None:
         """Send the mean of a chunk to a receiver, or that of this subtree to the parent."""
@@ -278,6 +303,7 @@ class Reduction:
             "chunk": chunk,
             "asked_s": self.context.now_s,
             "reference": self._agreed,
+            "verdict": self._sent_verdict,
         }
         if peer in self._receivers(chunk):
             payload = self._payload(chunk)
@@ -326,12 +352,13 @@ class Reduction:
         """Return whether the neighbours have to learn about our progress now."""
         match message:
             case m.Ready():
-                self._ready[message.src] = message.reference
+                self._ready[message.src] = message
                 if self._begun:
-                    self._send(message.src, m.Begin, reference=self._agreed)
+                    verdict = self._sent_verdict
+                    self._send(message.src, m.Begin, reference=self._agreed, verdict=verdict)
                 return not self._begun
             case m.Begin() if message.src == self.parent and not self._begun:
-                self._begin(message.reference)
+                self._begin(message.reference, message.verdict or m.Verdict())
             case m.Partial() | m.Result():
                 return self._on_chunk(message, payload)
             case m.Taken():
@@ -359,7 +386,7 @@ class Reduction:
         self._send(message.src, m.Taken, chunk=chunk, asked_s=message.asked_s)
         if isinstance(message, m.Partial):
             if not self._begun:  # the sender has heard of it before this worker
-                self._begin(message.reference)
+                self._begin(message.reference, message.verdict or m.Verdict())
             missing = self._start_sum(chunk)
             if message.src in missing:
                 missing.discard(message.src)
@@ -375,6 +402,7 @@ class Reduction:
             if payload.nbytes < values.nbytes and message.reference == self._agreed:
                 self._encoded[chunk] = payload
             self.total = message.weight
+            self.verdict = message.verdict or m.Verdict()
             parent = self._place(chunk).parent
             if parent in self._streams:  # it has our sum, even if its `Taken` was lost
                 self._streams[parent].in_flight.pop(chunk, None)
@@ -383,17 +411,18 @@ class Reduction:
 
     # sums and means
 
-    def _begin(self, reference: int) -> None:
+    def _begin(self, reference: int, verdict: m.Verdict) -> None:
         """Fix this worker's contribution, because all workers have finished training. `reference`
         is the checksum of the mean that all of them have, or 0."""
         if not self.started:
             self.started = True
             self.freeze()
         self._begun = True
+        self.verdict = verdict
         self._agreed = reference if reference == self.encoding.checksum else 0
         self.rounded = None
         for child in self.children:
-            self._send(child, m.Begin, reference=reference)
+            self._send(child, m.Begin, reference=reference, verdict=self._sent_verdict)
         for chunk in range(self.chunks):
             if not self._place(chunk).children:
                 self._on_sum(chunk)
@@ -419,7 +448,7 @@ class Reduction:
 
     def _average(self, chunk: int) -> float:
         """Turn the complete sum of a chunk into a mean, which may be rounded. Return its weight."""
-        total = sum(self._weights[self._tree(chunk)].values())
+        total = sum(self._weights[self._tree(chunk)].values(), self.weight)
         if chunk in self._averaged:
             return total
         self._averaged.add(chunk)
@@ -429,9 +458,12 @@ class Reduction:
             values /= values.dtype.type(total or 1.0)
         else:
             values[:] = self.vector[span]
-        encoded = self.encoding.encode(values, span, self._agreed) if self.weight else None
+        # only a worker with a weight can count what is rounded off, unless the values do not count
+        may_round = self.weight or (self.verdict.leaves_out(self.me) and not total)
+        encoded = self.encoding.encode(values, span, self._agreed) if may_round else None
         if encoded is not None:
-            self._count_as_own(chunk, encoded.values, total)
+            if self.weight:
+                self._count_as_own(chunk, encoded.values, total)
             values[:] = encoded.values
             self._encoded[chunk] = encoded.payload
         return total

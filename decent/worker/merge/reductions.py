@@ -62,9 +62,11 @@ class Reductions(dict[int, Reduction]):
         weight: float,
         first_tree: int = 0,
         encoding: Encoding | None = None,
+        report: m.Report | None = None,
     ) -> Reduction:
         """Contribute `vector` with `weight` to the mean of this round. Its first chunk uses the
-        tree number `first_tree`. Without an `encoding`, values are sent unchanged."""
+        tree number `first_tree`. Without an `encoding`, values are sent unchanged. Without a
+        `report`, the contribution always counts."""
         if not 0 <= weight <= MAX_WEIGHT:
             allowed = f"a number from 0 to {MAX_WEIGHT:g}"
             raise ModelError(f"a worker's weight in a merge must be {allowed}, not {weight}")
@@ -77,10 +79,11 @@ class Reductions(dict[int, Reduction]):
             vector,
             weight,
             stream=self._stream,
-            dead=tuple(sorted(peer.id for peer in self.peers.values() if peer.state == "dead")),
+            dead=tuple(sorted(peer.id for peer in self.peers.values() if self._is_absent(peer))),
             freeze=self.freeze if round == 0 else lambda: None,
             first_tree=first_tree,
             encoding=encoding or Encoding(),
+            report=report,
         )
         self[round] = reduction
         self._watch_tree(reduction)
@@ -88,6 +91,10 @@ class Reductions(dict[int, Reduction]):
             del self._early[early.src, round]
             self.receive(early, None)
         return reduction
+
+    def _is_absent(self, peer: Peer) -> bool:
+        """Return whether a mean begins without `peer`."""
+        return peer.state == "dead"
 
     def poll(self, exchanging: bool = False) -> None:
         """Send what is due. A merge waits while this worker has an open exchange or mean."""
@@ -98,7 +105,7 @@ class Reductions(dict[int, Reduction]):
             return
         for reduction in list(self.values()):
             if reduction.round == 0 and not reduction.polled and self.means is not None:
-                reduction.encoding = self.means.encoding_of_merge()
+                self.means.prepare_merge(reduction)
             reduction.poll()
             self._check_result(reduction)
 
@@ -110,9 +117,8 @@ class Reductions(dict[int, Reduction]):
     def end(self) -> None:
         """Note that training is over."""
 
-    def encoding_of_merge(self) -> Encoding:
-        """Return how to send the final merge, which follows these means."""
-        return Encoding()
+    def prepare_merge(self, merge: Reduction) -> None:
+        """Give the final `merge`, which follows these means, its encoding and report."""
 
     def next_s(self, exchanging: bool = False) -> float:
         """Return when `poll` has something to do."""
@@ -218,16 +224,33 @@ class Reductions(dict[int, Reduction]):
         among = reduction.among
         self.context.trace("merge", round=reduction.round, among=list(among))
         if reduction.round == 0:
+            self._count_verdict(reduction)
+            self.context.stats.outdated = [*reduction.verdict.outdated]
             own = reduction.vector
             instrument = self.context.instrument
             instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, among)
             self._check_alone(among)
 
+    def _count_verdict(self, reduction: Reduction) -> None:
+        """Count the workers whose changes were far larger than the others' in this mean."""
+        stats = self.context.stats
+        verdict = reduction.verdict
+        for what, workers, counts in (
+            ("change left out", verdict.dropped, stats.left_out),
+            ("change suspect", verdict.suspect, stats.suspect),
+        ):
+            for worker in workers:
+                if worker < self.topology.n:
+                    counts[str(worker)] = counts.get(str(worker), 0) + 1
+                    self.context.trace("fault", what=what, peer=worker)
+
     def _check_alone(self, among: tuple[int, ...]) -> None:
-        """Stop this worker if it was merged with no other, unless that is allowed."""
+        """Stop this worker if it was merged with no other, because the others may have merged
+        without it. That is impossible if all of them are known to have ended."""
         me = self.context.me
         n = self.topology.n
-        if among == (me,) and n > 1 and not self.context.limits.alone:
+        have_ended = sum(peer.gone for peer in self.peers.values())
+        if among == (me,) and have_ended < n - 1 and not self.context.limits.alone:
             problem = f"worker {me} of {n} has no other worker to merge with: it hears from none"
             remedy = "To let a worker end alone, set merge.alone = true"
             self.context.fail(NoOtherWorker(f"{problem}. {remedy}"))

@@ -19,15 +19,17 @@ MUTE = 3
 """times `retry_s` that a neighbour may send nothing before another one is asked"""
 
 
-def send_parameters(context: Context, slots: Slots, request: m.Show) -> None:
-    """Send the requested chunk of the parameters."""
+def send_parameters(
+    context: Context, slots: Slots, request: m.Show, copy: Callable[[int], Array]
+) -> None:
+    """Send the requested chunk of the parameters. `copy` returns the values of a chunk."""
     if 0 <= request.chunk < slots.chunks:
         context.before_use(request.chunk, True)
         slots.drift(request.chunk, context.time)
         context.send(
             request.src,
             m.Shown,
-            slots.array[0, slots.span(request.chunk)].copy(),
+            copy(request.chunk),
             chunk=request.chunk,
             asked_s=request.asked_s,
             steps=context.clock.steps,

@@ -4,6 +4,7 @@ vector. `frames` has their format on the wire, and docs/protocol.md the specific
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -15,6 +16,9 @@ SLOTS = 64
 
 MAX_REASON = 1000
 """maximum number of characters in a reason"""
+
+MAX_REPORTS = 256
+"""maximum number of reports in a message"""
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 Known = Annotated[int, msgspec.Meta(ge=-1, lt=2**53)]  # −1: not known
@@ -141,6 +145,57 @@ class ReduceMessage(Message, frozen=True):
     dead: tuple[Count, ...]
 
 
+class Degree(IntEnum):
+    """How large a worker's change of the common model is, regardless of other workers."""
+
+    SLIGHT = 0
+    ORDINARY = 1
+    ABRUPT = 2
+    """larger than the parameters themselves, or far larger than its earlier changes"""
+    SUSPENDED = 3
+    """more than slight, and its worker's previous change was dropped"""
+
+
+class Report(msgspec.Struct, frozen=True, array_like=True):
+    """What a `worker` is about to contribute to a mean, after `step` local steps."""
+
+    worker: Count
+    step: Count
+    change: Weight
+    """the size of its change of the common model (see `merge.changes`)"""
+    usual: Weight = 0.0
+    """the largest size that was accepted from it before"""
+    degree: Degree = Degree.ORDINARY
+    written: bool = False
+    """whether its script has written any of these values, apart from optimizer steps"""
+    delayed: bool = False
+    """whether the change has far more local steps than the one before"""
+    means: Count | None = None
+    """how many means its values have had; None if it gets the others' changes in another way"""
+    held_at: Count | None = None
+    """the step from which on it was left out"""
+    unshared: Count = 0
+    """in the final merge: its local steps since its last mean"""
+
+
+class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The workers that do not simply count in a mean (see `merge.screening`). No outer step
+    follows a `plain` mean."""
+
+    held: tuple[Count, ...] = ()
+    dropped: tuple[Count, ...] = ()
+    suspect: tuple[Count, ...] = ()
+    outdated: tuple[Count, ...] = ()
+    plain: bool = False
+
+    def leaves_out(self, worker: int) -> bool:
+        """Return whether `worker` has the weight 0."""
+        return worker in (*self.held, *self.dropped, *self.outdated)
+
+
+Reports = Annotated[tuple[Report, ...], msgspec.Meta(max_length=MAX_REPORTS)]
+
+
 class WithReference(ReduceMessage, frozen=True, kw_only=True):
     """Base: if workers send the differences of their values to an earlier mean, `reference` is the
     checksum of that mean. It is 0 if they send the values themselves."""
@@ -148,15 +203,24 @@ class WithReference(ReduceMessage, frozen=True, kw_only=True):
     reference: Check = 0
 
 
+class WithVerdict(WithReference, frozen=True, kw_only=True):
+    """Base: the root's `verdict` on the reports of all workers, if it affects any of them."""
+
+    verdict: Verdict | msgspec.UnsetType = msgspec.UNSET
+
+
 class Ready(WithReference, frozen=True):
-    """The sender and all workers below it in the tree have finished training."""
+    """The sender and all workers below it in the tree have finished training. `reports` are theirs,
+    if any has one."""
+
+    reports: Reports | msgspec.UnsetType = msgspec.UNSET
 
 
-class Begin(WithReference, frozen=True):
+class Begin(WithVerdict, frozen=True):
     """All workers have finished training, so what each contributes does not change any more."""
 
 
-class Partial(WithReference, frozen=True):
+class Partial(WithVerdict, frozen=True):
     """The weighted mean of one chunk over a subtree, and the weight of the subtree."""
 
     chunk: Count
@@ -164,7 +228,7 @@ class Partial(WithReference, frozen=True):
     weight: Weight
 
 
-class Result(WithReference, frozen=True):
+class Result(WithVerdict, frozen=True):
     """One chunk of the weighted mean, and the weight of all workers. `of` has the workers that this
     mean leaves out."""
 

@@ -1,0 +1,218 @@
+"""Measure how much a worker has changed the common model, for its reports (see `screening`).
+
+The common model is the result of the latest mean: the anchor if the dynamics make outer steps, and
+otherwise a copy that is kept here. The size of a change d of n values, made in k local steps, is
+
+    ‖d‖ / √(n·k)
+
+so it depends little on the size of a part or on the speed of a worker.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decent.dynamics.outer import ANCHOR
+from decent.worker.context import Context
+from decent.worker.merge.screening import FAR
+from decent.worker.slots import Array, Slots
+from decent.worker.wire.messages import Degree, Report, Verdict
+
+SLIGHT = 0.01
+"""a change below this share of the parameters' norm does no harm, and may come from rounding"""
+DELAYED = 4
+"""a change is delayed if it has so many times the local steps of the one before"""
+FEW_STEPS = 10
+"""the least number of steps that this is compared with, as small counts vary by chance"""
+LARGEST = 1e300
+"""the largest size that a report can have"""
+
+
+class Change(NamedTuple):
+    """The change of some chunks. `distance` is ‖d‖, and `norm` that of the common model."""
+
+    size: float
+    distance: float
+    norm: float
+
+
+@dataclass
+class PartState:
+    """What a worker knows about one part of the model."""
+
+    step: int = 0
+    """the local step up to which the common model has this worker's changes"""
+    interval: int = 0
+    """the local steps in the latest of these changes"""
+    means: int | None = 0
+    """the number of means that this part has had, or None if it was read from a neighbour"""
+    held_at: int | None = None
+    """the step from which on this worker was left out; None if it is not"""
+    dropped: bool = False
+    """whether its latest change was dropped"""
+    written: bool = False
+    """whether the values that it holds back have some that its script has written"""
+
+
+class Changes:
+    """The changes of worker `context.me` to the `parts` of its model, each a range of chunks.
+
+    `clip` is the largest distance from the common model with which a model has its whole weight; 0
+    is no limit.
+    """
+
+    def __init__(self, context: Context, slots: Slots, parts: Sequence[range], clip: float) -> None:
+        self._context = context
+        self._slots = slots
+        self._chunks = parts
+        self._clip = clip
+        self._parts = [PartState() for _ in parts]
+        self._usual = 0.0  # the largest size of a change that was accepted
+        self._degree = Degree.SLIGHT  # the highest degree of such a change
+        self._common = None if slots.system.at_means else slots.array[0].copy()
+
+    @property
+    def refused(self) -> bool:
+        """Whether the others have left this worker out of their latest mean of any part."""
+        return any(part.held_at is not None for part in self._parts)
+
+    def start_again(self, up_to_date: bool) -> None:
+        """Begin with parameters from a neighbour, which are `up_to_date`, or from a checkpoint."""
+        steps = self._context.clock.steps
+        self._parts = [PartState(steps, means=None if up_to_date else 0) for _ in self._parts]
+        if self._common is not None:
+            self._common[:] = self._slots.array[0]
+
+    def report_on_part(self, number: int) -> tuple[Report, float]:
+        """Return the report on a part, and the share of its weight that `clip` leaves it."""
+        part = self._parts[number]
+        chunks = self._chunks[number]
+        change = self._measure(chunks, part)
+        interval = self._context.clock.steps - part.step
+        report = Report(
+            worker=self._context.me,
+            step=self._context.clock.steps,
+            change=change.size,
+            usual=self._usual,
+            degree=self._degree_of(change, part),
+            written=self._context.take_written(chunks) or part.written,
+            delayed=part.interval > 0 and interval > DELAYED * max(FEW_STEPS, part.interval),
+            means=self._means(part),
+            held_at=part.held_at,
+        )
+        values = sum(map(self._slots.size, chunks))
+        return report, self._unclipped(change.distance / math.sqrt(values / self._slots.values))
+
+    def report_on_model(self) -> tuple[Report, float]:
+        """Return the same for the final merge. Changes that were accepted count too, because the
+        workers that had finished have not seen them."""
+        changes = list(map(self._measure, self._chunks, self._parts))
+        steps = self._context.clock.steps
+        last = self._parts[-1]
+        report = Report(
+            worker=self._context.me,
+            step=steps,
+            change=min(LARGEST, max(self._usual, *(each.size for each in changes))),
+            usual=self._usual,
+            degree=max(self._degree, *map(self._degree_of, changes, self._parts)),
+            means=self._means(last),
+            unshared=max(0, steps - last.step),
+        )
+        return report, self._unclipped(math.hypot(*(each.distance for each in changes)))
+
+    def on_mean(self, number: int, means: int, mean: Array, own: Report, verdict: Verdict) -> None:
+        """Note that part `number` has had so many `means`, of which the last was `mean`."""
+        part = self._parts[number]
+        part.means = means
+        if self._common is not None:
+            start = self._slots.span(self._chunks[number][0]).start
+            self._common[start : start + len(mean)] = mean
+        part.dropped = own.worker in verdict.dropped
+        part.written = own.written and own.worker in verdict.held
+        if own.worker not in verdict.held:
+            part.interval = own.step - part.step
+            part.step = own.step
+        if own.worker in (*verdict.held, *verdict.dropped):
+            if part.held_at is None:
+                part.held_at = own.step
+            return
+        part.held_at = None
+        is_loaded = own.written and own.degree >= Degree.ABRUPT  # such as by load_state_dict
+        if not is_loaded:
+            self._usual = max(self._usual, own.change)
+            self._degree = max(self._degree, min(own.degree, Degree.ABRUPT))
+
+    def trusted_values(self, chunk: int) -> Array:
+        """Return a copy of `chunk` for a worker that joins: the present parameters, or the common
+        model if they might not be accepted."""
+        number = next(k for k, chunks in enumerate(self._chunks) if chunk in chunks)
+        change = self._measure(range(chunk, chunk + 1), self._parts[number])
+        if self.refused or self._is_sudden(change) or math.isinf(change.size):
+            return self._common_values(chunk).copy()
+        return self._slots.array[0, self._slots.span(chunk)].copy()
+
+    def _measure(self, chunks: range, part: PartState) -> Change:
+        """Return the change of these chunks of `part`. It is infinite if a value is not finite."""
+        squared = 0.0
+        squared_norm = 0.0
+        with np.errstate(over="ignore", invalid="ignore"):
+            for chunk in chunks:
+                self._context.keep_alive()
+                common = self._common_values(chunk)
+                difference = self._slots.array[0, self._slots.span(chunk)] - common
+                squared += float(np.dot(difference, difference))
+                squared_norm += float(np.dot(common, common))
+        distance = math.sqrt(squared) if math.isfinite(squared) else math.inf
+        steps = self._context.clock.steps - part.step
+        size = distance / math.sqrt(sum(map(self._slots.size, chunks)) * max(1, steps))
+        if steps <= 0 and not self._usual and math.isfinite(size):
+            size = 0.0  # what rounding has left says nothing about this worker's steps
+        return Change(size, distance, math.sqrt(squared_norm))
+
+    def _common_values(self, chunk: int) -> Array:
+        if self._common is None:
+            return self._slots.read(chunk, ANCHOR)
+        values: Array = self._common[self._slots.span(chunk)]
+        return values
+
+    def _degree_of(self, change: Change, part: PartState) -> Degree:
+        if change.distance <= SLIGHT * change.norm:
+            return Degree.SLIGHT
+        if part.dropped:
+            return Degree.SUSPENDED
+        if 0 < change.norm < change.distance or self._is_sudden(change):
+            return Degree.ABRUPT
+        return Degree.ORDINARY
+
+    def _is_sudden(self, change: Change) -> bool:
+        return 0 < FAR * self._usual < change.size
+
+    def _means(self, part: PartState) -> int | None:
+        """Return the count of means to report. Exchanges in pairs keep a model up to date too."""
+        return None if self._context.stats.values_mixed else part.means
+
+    def _unclipped(self, distance: float) -> float:
+        return self._clip / distance if 0 < self._clip < distance else 1.0
+
+    # checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return what `restore` needs."""
+        return {
+            "parts": [asdict(part) for part in self._parts],
+            "usual": self._usual,
+            "degree": self._degree,
+            "common": self._common,
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint."""
+        self._parts = [PartState(**part) for part in state["parts"]]
+        self._usual = state["usual"]
+        self._degree = Degree(state["degree"])
+        self._common = state["common"]

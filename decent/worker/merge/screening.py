@@ -1,0 +1,129 @@
+"""Decide which contributions to a mean over all workers count.
+
+Before any values are sent, each worker reports how much it has changed the common model (see
+`changes`). The root of the tree reads all reports, and its verdict tells each worker its weight:
+
+    held       its change is far larger than the others'. It has the weight 0, and keeps its values:
+               the others may make the same change when they reach its step
+    dropped    they have reached that step, and have not. It has the weight 0, and takes the mean
+    suspect    its change is far larger, but no majority shows which side is wrong. It counts
+    outdated   it has missed means, so it would pull the model back. It has the weight 0
+
+An outer step continues in the direction of the mean change. So there is none if a script has
+written some of the values, or if an outage has made the change far larger than the next ones.
+
+This protects against mistakes, such as a wrong learning rate or damaged data. It is no defence
+against a worker that lies in its report.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from statistics import median_high, median_low
+
+from decent.worker.wire.messages import MAX_REPORTS, Degree, Report, Verdict
+
+FAR = 8.0
+"""a change is far larger than another one if it is so many times as large"""
+FAR_AGAIN = 2.0
+"""the same for a worker whose previous change was dropped"""
+LAG = 5
+"""local steps that the values in a mean may lack"""
+BEHIND = 0.1
+"""the share of another worker's steps that a model may lack in the final merge"""
+
+
+def most_important(reports: Iterable[Report]) -> tuple[Report, ...]:
+    """Return as many reports as fit into a message: those with the largest changes."""
+    return tuple(sorted(reports, key=lambda each: (-each.change, each.worker))[:MAX_REPORTS])
+
+
+def judge_mean(reports: Sequence[Report]) -> Verdict:
+    """Return the verdict on one part of a mean during the run."""
+    refused, suspect = _find_far(reports)
+    accepted = [each for each in reports if each not in refused]
+    if not accepted:
+        return Verdict()
+    reached = median_low(each.step for each in accepted) - LAG
+    dropped = [each for each in refused if each.held_at is not None and each.held_at <= reached]
+    return Verdict(
+        held=_workers(each for each in refused if each not in dropped),
+        dropped=_workers(dropped),
+        suspect=_workers(suspect),
+        outdated=_workers(_find_missed_means(accepted)),
+        plain=any(each.written or each.delayed for each in accepted),
+    )
+
+
+def judge_merge(reports: Sequence[Report]) -> Verdict:
+    """Return the verdict on the final merge."""
+    refused, suspect = _find_far(reports)
+    accepted = [each for each in reports if each not in refused]
+    if not accepted:
+        return Verdict()
+    longest = max(accepted, key=lambda each: each.step)
+    return Verdict(
+        dropped=_workers(refused),
+        suspect=_workers(suspect),
+        outdated=_workers(each for each in accepted if _ended_early(each, longest)),
+    )
+
+
+def _find_far(reports: Sequence[Report]) -> tuple[list[Report], list[Report]]:
+    """Return the workers whose changes are far larger than the median: those that have to be left
+    out, and those that are only suspect."""
+    witnesses = sorted((each for each in reports if _level(each) > 0), key=_level)
+    if len(witnesses) == 1 and any(each.step == 0 for each in reports):
+        return _abrupt(witnesses), []  # until another worker has made a step
+    if not witnesses:
+        return [], []
+    median = witnesses[(len(witnesses) - 1) // 2]
+    far = [each for each in witnesses if _is_far(each, median)]
+    if 2 * len(far) < len(witnesses):
+        return far, []
+    abrupt = _abrupt(far)
+    return abrupt, [each for each in far if each not in abrupt]
+
+
+def _abrupt(reports: Sequence[Report]) -> list[Report]:
+    return [each for each in reports if each.degree >= Degree.ABRUPT]
+
+
+def _level(report: Report) -> float:
+    """Return the size of change that a worker shows to be normal. Earlier changes count too,
+    because its learning rate may have decayed before that of a slower worker."""
+    return max(report.change, report.usual)
+
+
+def _is_far(report: Report, median: Report) -> bool:
+    ahead = max(1.0, report.step / max(1, median.step))  # as the learning rate in a warm-up
+    factor = FAR_AGAIN if report.degree == Degree.SUSPENDED else FAR
+    return report.degree > Degree.SLIGHT and report.change > factor * ahead * _level(median)
+
+
+def _find_missed_means(reports: Sequence[Report]) -> list[Report]:
+    """Return the workers that have missed at least two means which most others have."""
+    counts = [each.means for each in reports if each.means is not None]
+    if not counts:
+        return []
+    latest = median_high(counts)
+    return [each for each in reports if each.means is not None and each.means <= latest - 2]
+
+
+def _ended_early(report: Report, longest: Report) -> bool:
+    """Return whether a worker had less to do than the `longest`, and has missed so much since its
+    end that leaving out its own last steps loses far less.
+
+    A worker that ended early because it is fast is not outdated: it has done as much as the others.
+    """
+    if report.means is None or report.step >= (1 - BEHIND) * longest.step:
+        return False
+    missed_share = 0.0
+    if longest.means:
+        missed_share = max(0.0, 1 - report.means / longest.means)
+    lacks = longest.unshared + missed_share * (longest.step - longest.unshared)
+    return lacks > max(BEHIND * longest.step, 4 * report.unshared)
+
+
+def _workers(reports: Iterable[Report]) -> tuple[int, ...]:
+    return tuple(sorted(each.worker for each in reports))
