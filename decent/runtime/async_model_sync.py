@@ -9,6 +9,8 @@ none is lost.
     on the GPU     w = v + c;   v ← w, rounded;   send w
     on the host    x, b ← x + (w − b);   c ← b − v
 
+If possible, c is added right after the optimizers' steps, and w is read in `gossip.step()`.
+
 So training only queues some copies, and never waits for one.
 
 All calls of CUDA are made in the training thread, also those that ask whether a copy is complete.
@@ -37,7 +39,7 @@ BUCKET = 1 << 22
 """the least number of values in a bucket, except the last one"""
 MAX_SENT = 1 << 24
 """values that may be under way at once, as their copies take memory on the GPU; at least a quarter
-of the model is allowed"""
+of the model is allowed, and one bucket of any size"""
 POLL_S = 0.0005
 
 
@@ -153,6 +155,12 @@ class Bucket:
     c, which the model lacks"""
     is_corrected: bool = False
     """whether c is not 0"""
+    step: int = 0
+    """the local steps in the values that were sent last"""
+    copied_step: int = 0
+    """the local steps in the values that have reached the vector"""
+    is_written: bool = False
+    """whether the script has written to the values that were sent last"""
 
     @property
     def size(self) -> int:
@@ -190,10 +198,15 @@ class AsyncModelSync(ModelSync):
         """buckets that are not under way"""
         self._to_device = deque[tuple[Bucket, Copy]]()
         """those whose correction c is copied to the device"""
+        self._added = deque[tuple[Bucket, Tensor | None]]()
+        """those that the model has added c to, each with what it has rounded off"""
         self._to_host = deque[tuple[Bucket, Copy]]()
         """those whose values are copied to the host"""
         self._arrived: SimpleQueue[Bucket | None] = SimpleQueue()
         """those that the thread has to synchronise with the vector; None: it has to end"""
+        self._is_grouped = access is not None
+        self._written_parameters = set[int]()
+        """the numbers of those that the script has written since they were sent"""
         self._error: Exception | None = None
         self._throttled = True
         self._reset()
@@ -206,7 +219,11 @@ class AsyncModelSync(ModelSync):
         """The number of buckets that were sent and are not synchronised yet."""
         return len(self._buckets) - len(self._waiting)
 
-    def copy_to_model(self) -> None:
+    @property
+    def copied_step(self) -> int:
+        return min(bucket.copied_step for bucket in self._buckets)
+
+    def _copy_to_model(self) -> None:
         for bucket in self._buckets:
             x, b = self._parts_in(bucket)
             b.copy_(x)
@@ -227,6 +244,20 @@ class AsyncModelSync(ModelSync):
             _, b = self._parts_in(bucket)
             self._set_correction(bucket, b, b.to(self._dtype(bucket)))
             self._waiting.append(bucket)
+            bucket.copied_step = self._shared.steps
+
+    def _note_written(self, numbers: set[int]) -> None:
+        self._written_parameters |= numbers
+
+    def _correct(self) -> None:
+        if self._is_grouped or is_capturing():  # other processes take part in `step` only
+            return
+        self._corrected = True
+        for bucket, correction in _take_complete(self._to_device, wait=False):
+            self._check_types(bucket)
+            values = self._access(bucket.numbers, ADD, correction)
+            dtype = self._dtype(bucket)
+            self._added.append((bucket, None if dtype == self._wide else values - values.to(dtype)))
 
     def _step(self) -> None:
         """Begin with buckets, as many as may be under way, and continue with the others."""
@@ -235,12 +266,13 @@ class AsyncModelSync(ModelSync):
             return  # the script's graph would repeat what is queued now
         waiting = [*self._waiting]
         sent = sum(each.size for each in self._buckets) - sum(each.size for each in waiting)
-        for bucket in waiting:
-            sent += bucket.size
-            if sent > self._max_sent:
-                break
-            self._begin(self._waiting.popleft())
-        self._continue()
+        with self._changing_model():
+            for bucket in waiting:
+                if sent and sent + bucket.size > self._max_sent:
+                    break
+                sent += bucket.size
+                self._begin(self._waiting.popleft())
+            self._continue()
 
     def _sync(self) -> None:
         """Wait for all buckets, send each once more, and copy the result to the model."""
@@ -251,7 +283,7 @@ class AsyncModelSync(ModelSync):
             self._continue(wait=True)  # copies of all at once might not fit on the GPU
         self._wait()
         with self._lock(slice(None)):
-            self.copy_to_model()
+            self._copy_to_model()
         self._throttled = True
 
     def _wait(self) -> None:
@@ -279,18 +311,33 @@ class AsyncModelSync(ModelSync):
 
     def _continue(self, wait: bool = False) -> None:
         """Take the next step with buckets whose copies are complete. `wait` until all are."""
-        for bucket, correction in _take_complete(self._to_device, wait):
-            self._send(bucket, correction)
+        while self._added:
+            bucket, rounded_off = self._added.popleft()
+            self._send(bucket, None, rounded_off)
+        if not self._corrected:
+            for bucket, correction in _take_complete(self._to_device, wait):
+                self._send(bucket, correction)
         for bucket, _ in _take_complete(self._to_host, wait):
             self._arrived.put(bucket)
 
-    def _send(self, bucket: Bucket, correction: Tensor | None) -> None:
-        """Add the correction to the model, and begin to copy its values to the host."""
-        for number in bucket.numbers:
-            self._check_type(number, self._ordered[number])
+    def _send(
+        self, bucket: Bucket, correction: Tensor | None, rounded_off: Tensor | None = None
+    ) -> None:
+        """Add the correction to the model, and begin to copy its values to the host, together with
+        what was `rounded_off` of an earlier correction."""
+        self._check_types(bucket)
         action = READ if correction is None else ADD
         values = self._access(bucket.numbers, action, correction).to(self._wide)
+        if rounded_off is not None:
+            values += rounded_off
+        bucket.step = self._shared.steps
+        bucket.is_written = not self._written_parameters.isdisjoint(bucket.numbers)
+        self._written_parameters.difference_update(bucket.numbers)
         self._to_host.append((bucket, self._copies.to_host(values, bucket.memory)))
+
+    def _check_types(self, bucket: Bucket) -> None:
+        for number in bucket.numbers:
+            self._check_type(number, self._ordered[number])
 
     def _device(self, bucket: Bucket) -> torch.device:
         return self._ordered[bucket.numbers[0]].device
@@ -322,6 +369,10 @@ class AsyncModelSync(ModelSync):
         with self._lock(bucket.span):
             self._combine(x, b, values, block=BUCKET)
             b.copy_(x)
+            if bucket.is_written:
+                chunks = self._shared.chunks_of(bucket.span.start, bucket.span.stop)
+                self._shared.written[chunks] = 1
+        bucket.copied_step = bucket.step
         self._set_correction(bucket, values, in_model)
         self._waiting.append(bucket)
         return True

@@ -17,7 +17,7 @@ The communicator sends:
 
     ready     steps: peers are there, and training may begin after so many steps
     fixed     the shared state holds what this worker adds to the merge, until `taken`
-    merged    round; among: the workers in the mean; vector
+    merged    round; among: the workers in the mean; weight: of this one; vector
     cut       the checkpoint's span, or None if none was taken
     left      the neighbours with which the last exchange is complete
     stats     counters, at the end
@@ -104,6 +104,7 @@ class Communicator:
         self._leaving = False  # whether to send `left` when the last exchanges are complete
         self._has_to_show = False  # whether to send `fixed` when the merge begins
         self._showing = False  # whether it was sent, and not answered by `taken`
+        self._named = set[str]()  # workers that the log has named as left out
         self._close_at_s = math.inf
         self._publish_at_s = -math.inf
         self._drift = DriftTask(self.worker, shared)
@@ -270,7 +271,7 @@ class Communicator:
             for round, reduction in list(self._merges.items()):
                 if reduction.result is not None and not reduction.void:
                     del self._merges[round]
-                    self._deliver(round, reduction.result, reduction.among)
+                    self._deliver(round, reduction.result, reduction)
         for round, reduction in self.worker.reductions.items():
             if reduction.closed and round not in self._merges:
                 reduction.free()
@@ -279,8 +280,19 @@ class Communicator:
             self.shared.publish(self.worker.context.stats.as_dict())
             self.records.flush()
             self.network.reconnect()
+            self._name_left_out()
 
-    def _deliver(self, round: int, result: np.ndarray[Any, Any], among: tuple[int, ...]) -> None:
+    def _name_left_out(self) -> None:
+        """Write to the log, once for each worker, that means leave out its changes."""
+        for worker in sorted(self.worker.context.stats.left_out.keys() - self._named):
+            self._named.add(worker)
+            print(
+                f"worker {self.spec.me}: worker {worker} changes the model far more than the "
+                "others, so its changes are left out. Check its learning rate and its data",
+                flush=True,
+            )
+
+    def _deliver(self, round: int, result: np.ndarray[Any, Any], reduction: Reduction) -> None:
         """Hand over a mean: the merged model in the shared state, any other in the message."""
         vector = None
         if round == 0:
@@ -288,7 +300,9 @@ class Communicator:
                 copy_in_slices(result, self._keep_alive, out=self.shared.state[0])
         else:
             vector = result.tobytes()
-        self._tell(merged=round, among=list(among), vector=vector)
+        self._tell(
+            merged=round, among=list(reduction.among), weight=reduction.weight, vector=vector
+        )
 
     def _tell(self, **message: Any) -> None:
         self.channel.send_bytes(encode(message))

@@ -39,6 +39,7 @@ class Demand:
         self._used_before = 0
         worker.slots.before_change = self._before_change
         worker.context.before_use = self._before_use
+        worker.context.take_written = shared.take_written
 
     def plan(self) -> None:
         """Ask for the whole model at the end of the last step before its next planned use."""

@@ -351,7 +351,7 @@ class Gossip:
 
         weight = self._merge.weight(self._samples if samples is None else samples)
         self._result.note(weight=weight)
-        self._session.sync()
+        self._result.note(**self._session.end_training())
         self._result.check_included()
         model = self._whole_model
         with unfrozen(self._learnable):
@@ -360,6 +360,9 @@ class Gossip:
                 self._report(state="merging", step=self._steps)
             keep_own = partial(self._result.save_own_model, model, self._steps)
             self._result.set_merged(self._session.merge(weight, keep_own), self._apart)
+            if self._session.merged_weight is not None:  # 0 if this model was left out
+                weight = self._session.merged_weight
+                self._result.note(weight=weight)
             if not self._apart:
                 if self.world.ranks > 1:
                     batches = None

@@ -18,6 +18,10 @@ and only with the chunks concerned:
     v ← v + (x − b)    the communicator has changed x; before its first change it stores b
     x ← v              the communicator needs the latest values (see `demand`)
 
+The first half is done right after the optimizers' steps if possible, and the second in
+`gossip.step()`. So what the script does in between, such as clamping or masking, has the last word
+both in the model and in what peers see.
+
 `async_model_sync` has the same for a model on a GPU, in parallel to training.
 """
 
@@ -27,7 +31,7 @@ import os
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import accumulate
 from typing import Any
 
@@ -37,6 +41,7 @@ from torch import Tensor, nn
 
 from decent.errors import ModelError
 from decent.learning.vector import Layout, check_finite, learnable
+from decent.runtime.script_writes import ScriptWrites
 from decent.runtime.shared_state import MIXED, SharedState
 
 Vector = np.ndarray[Any, Any]
@@ -58,6 +63,8 @@ PartLock = Callable[[slice], AbstractContextManager[object]]
 """returns a context in which this part of the vector may be changed"""
 ParameterAccess = Callable[[range, int, Tensor | None], Tensor]
 """`access_tensors` for the learnable parameters with these numbers"""
+Action = Callable[[Tensor, Tensor, Tensor], object]
+"""does something with x, b and v of one parameter"""
 
 
 def access_tensors(tensors: Sequence[Tensor], action: int, values: Tensor | None) -> Tensor:
@@ -115,6 +122,13 @@ class ModelSync:
         self._closed = False
         self.model_changed = False
         """whether a synchronisation has found that the script had changed the parameters"""
+        self._corrected = False
+        """whether `after_optimizers` has dealt with the communicator's changes in this step"""
+        self._in_turn = False
+        """whether it has used the time that synchronising may take, which then covers the copy"""
+        self._writes: ScriptWrites | None = None
+        self._written = np.zeros(len(shared.copied), bool)
+        """the chunks to which the script has written since they were copied to the vector"""
 
         for number, (name, (_, x)) in enumerate(zip(self.parameters, self._parts(), strict=True)):
             x.copy_(self._access(range(number, number + 1), READ, None))
@@ -122,6 +136,45 @@ class ModelSync:
         shared.changed[:] = 0
         if not every_step:
             shared.copied[:] = shared.steps
+
+    def watch_writes(self) -> None:
+        """From now on, tell the communicator what the script writes apart from optimizer steps."""
+        self._writes = ScriptWrites(self._ordered)
+
+    @property
+    def copied_step(self) -> int:
+        """The number of local steps whose effect all of the vector has."""
+        return min(self._shared.steps, int(self._shared.copied.min()))
+
+    # around the steps of optimizers
+
+    def before_optimizer(self) -> None:
+        """Note what the script has written until now."""
+        if self._writes is not None:
+            self._writes.check()
+
+    def after_optimizer(self, is_last: bool) -> None:
+        """Note that an optimizer has changed the model. If it `is_last` in this local step, take
+        over the communicator's changes."""
+        if is_last and not self._closed and os.getpid() == self._pid:
+            self._correct()
+        if self._writes is not None:
+            self._writes.remember()
+
+    @contextmanager
+    def _changing_model(self) -> Iterator[None]:
+        """Keep what this class writes to the model apart from what the script has written."""
+        if self._writes is None:
+            yield
+            return
+        self._writes.check()
+        self._note_written(self._writes.take())
+        yield
+        self._writes.remember()
+
+    def _note_written(self, numbers: set[int]) -> None:
+        for number in numbers:
+            self._written[self._shared.chunks_of(*self._starts[number : number + 2])] = True
 
     # between two local steps
 
@@ -136,6 +189,8 @@ class ModelSync:
         if thorough:
             self.check()
         self._step()
+        self._corrected = False
+        self._in_turn = False
 
     def sync(self) -> None:
         """Synchronise completely: afterwards model and vector are equal. Raises like `step`."""
@@ -143,16 +198,17 @@ class ModelSync:
             return
         self._check_process()
         self.check()
-        self._sync()
+        self._corrected = False
+        with self._changing_model():
+            self._sync()
 
     def copy_to_model(self) -> None:
         """Copy the vector, which the communicator has replaced, to the model.
 
         The communicator must not change the vector meanwhile.
         """
-        for parameter, x in self._parts():
-            parameter.data.copy_(x.view(parameter.shape))
-        self._shared.changed[:] = 0
+        with self._changing_model():
+            self._copy_to_model()
 
     def replace(self, vector: Vector) -> None:
         """Use another vector from now on, and copy it to the model."""
@@ -163,44 +219,74 @@ class ModelSync:
         """Leave the model to the script: `step` and `sync` do nothing any more."""
         self._closed = True
 
+    def _copy_to_model(self) -> None:
+        for parameter, x in self._parts():
+            parameter.data.copy_(x.view(parameter.shape))
+        self._shared.changed[:] = 0
+
+    def _correct(self) -> None:
+        if self._every_step:
+            return
+        self._corrected = True
+        if self._is_correction_due():
+            self._in_turn = True
+            if self._writes is not None:
+                self._note_written(self._writes.take())
+            self._synchronise(np.zeros(len(self._written), bool), self._shared.steps)
+
+    def _is_correction_due(self) -> bool:
+        changed = self._shared.changed
+        if (changed == MIXED).any():
+            return time.monotonic() >= self._next_s
+        return bool(changed.any()) and time.monotonic() >= self._next_drift_s
+
     def _step(self) -> None:
         if self._every_step:
-            self._sync()
+            with self._changing_model():
+                self._sync()
             return
         shared = self._shared
         steps = shared.steps + 1  # the step that has just ended is counted later
         wanted = shared.copied < shared.wanted
         if shared.planned_step <= steps:
             wanted |= shared.copied < shared.planned_step
-        if wanted.any() or (shared.changed == MIXED).any():
-            is_due = time.monotonic() >= self._next_s
+        if wanted.any():
+            is_due = self._in_turn or time.monotonic() >= self._next_s
         else:
-            is_due = bool(shared.changed.any()) and time.monotonic() >= self._next_drift_s
+            is_due = not self._corrected and self._is_correction_due()
         if is_due:
-            self._synchronise(wanted, steps)
+            with self._changing_model():
+                self._synchronise(wanted, steps, take_over=not self._corrected)
 
     def _sync(self) -> None:
         self._synchronise(np.ones(len(self._shared.copied), bool), self._shared.steps)
 
-    def _synchronise(self, wanted: Vector, steps: int) -> None:
+    def _synchronise(self, wanted: Vector, steps: int, take_over: bool = True) -> None:
         """Take over all changes of the communicator, and copy the `wanted` chunks [bool] to the
-        vector. They then have the effect of so many local steps."""
+        vector. They then have the effect of so many local steps.
+
+        Without `take_over`, the communicator's changes wait for a later call.
+        """
         start_s = time.thread_time()
         shared = self._shared
         for number, parameter in enumerate(self._ordered):
             self._check_type(number, parameter)
-        if self._rounds:  # x changes too, as it keeps what is rounded off
-            wanted = wanted | (shared.changed != 0)
-        copied = _runs(wanted)
-        with self._lock(shared.span(copied[0][0], copied[-1][1]) if copied else slice(0, 0)):
+        copied = wanted
+        if self._rounds and take_over:  # x changes too, as it keeps what is rounded off
+            copied = wanted | (shared.changed != 0)
+        runs = _runs(copied)
+        with self._lock(shared.span(runs[0][0], runs[-1][1]) if runs else slice(0, 0)):
             changed = shared.changed != 0
-            if self._rounds:
-                changed &= wanted
-            for first, end in _runs(changed):
-                self._synchronise_part(shared.span(first, end), self._take_over)
-                shared.changed[first:end] = 0
-            for first, end in copied:
-                self._synchronise_part(shared.span(first, end), self._copy)
+            if take_over:
+                taken = changed & copied if self._rounds else changed
+                self._synchronise_chunks(taken, self._take_over)
+                shared.changed[taken] = 0
+                self._synchronise_chunks(wanted, self._copy)
+            else:
+                self._synchronise_chunks(wanted & changed, self._copy_past_change)
+                self._synchronise_chunks(wanted & ~changed, self._copy)
+            shared.written[copied & self._written] = 1
+            self._written[copied] = False
         if not self._every_step:
             shared.copied[wanted] = steps
         took_s = time.thread_time() - start_s
@@ -209,9 +295,11 @@ class ModelSync:
             self._next_s = max(self._next_s, now_s - SAVED_S) + took_s / MAX_SHARE
             self._next_drift_s = now_s + took_s / DRIFT_SHARE
 
-    def _synchronise_part(
-        self, part: slice, action: Callable[[Tensor, Tensor, Tensor], object]
-    ) -> None:
+    def _synchronise_chunks(self, chosen: Vector, action: Action) -> None:
+        for first, end in _runs(chosen):
+            self._synchronise_part(self._shared.span(first, end), action)
+
+    def _synchronise_part(self, part: slice, action: Action) -> None:
         """Call `action` with x, b and v of each parameter, as far as it is in this part."""
         number = bisect_right(self._starts, part.start) - 1
         while number < len(self._ordered) and self._starts[number] < part.stop:
@@ -245,6 +333,12 @@ class ModelSync:
             return
         self.model_changed = self.model_changed or not torch.equal(x, v)
         x.copy_(v)
+
+    def _copy_past_change(self, x: Tensor, b: Tensor, v: Tensor) -> None:
+        """Copy v to b, and let x follow, so that x − b remains what the model lacks."""
+        x.sub_(b)
+        self._copy(b, b, v)
+        x.add_(b)
 
     def _combine(self, x: Tensor, b: Tensor, v: Tensor, block: int = BLOCK) -> None:
         """Set x and v to x + (v − b). All are 1-D and in CPU memory."""

@@ -3,7 +3,8 @@
 Some dynamics, such as DADAO, add a residual to the gradients before each optimizer step. All
 optimizers that update parameters of the model are observed, including those that Gossip was not
 given. Mistakes in a script become visible too: parameters without an optimizer, an optimizer that
-Gossip does not know, or one that trains a copy of the model.
+Gossip does not know, or one that trains a copy of the model. `ModelSync` is told when optimizers
+change the model, and when the last one of a local step has done so.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
+import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import (
@@ -66,6 +68,8 @@ class OptimizerHooks:
         self._frozen = [each for each in model.parameters() if id(each) not in self._learnable]
         self._running: dict[Optimizer, set[int]] = {}
         """optimizers whose step has begun and not ended: one may call the step of another"""
+        self._stepped = set[Optimizer]()
+        """optimizers that have changed the model in this local step"""
         self._steps = 0
         self._trains_model = False
         self._other_optimizer = ""
@@ -76,6 +80,9 @@ class OptimizerHooks:
 
     def register(self) -> None:
         """Observe all optimizer steps from now on."""
+        never_compiled: Any = torch.compiler.disable  # a script may compile its optimizer's step
+        self._before_change = never_compiled(self._model_sync.before_optimizer)
+        self._after_change = never_compiled(self._model_sync.after_optimizer)
         self._handles = [
             register_optimizer_step_pre_hook(self._before_step),
             register_optimizer_step_post_hook(self._after_step),
@@ -89,6 +96,7 @@ class OptimizerHooks:
     def count_step(self) -> None:
         """Count a local step; warn if the model has not changed in the first ones."""
         self._running.clear()
+        self._stepped.clear()
         self._steps += 1
         if self._steps == WARN_AFTER and self._trains_other_model:
             self._model_sync.sync()  # otherwise it might not have seen a change
@@ -121,10 +129,16 @@ class OptimizerHooks:
                 self._warn(UNKNOWN_OPTIMIZER.format(type(optimizer).__name__))
             if self._has_residual:
                 self._add_residual(updated, _gradient_scale(optimizer))
+        if updated and not any(self._running.values()):
+            self._before_change()
         self._running[optimizer] = updated
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
-        self._running.pop(optimizer, None)
+        if not self._running.pop(optimizer, None):
+            return
+        self._stepped.add(optimizer)
+        if not any(self._running.values()):
+            self._after_change(self._stepped.issuperset(self._optimizers))
 
     def _add_residual(self, updated: set[int], scale: float) -> None:
         """Add the residual, times `scale`, to the gradients of these parameters, given by `id`."""

@@ -20,7 +20,7 @@ import torch
 from torch import distributed, nn
 from torch.optim import Optimizer
 
-from decent.dynamics import system_on
+from decent.dynamics import system_on, with_schedule
 from decent.dynamics.outer import ANCHOR
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.learning import Layout, load_vector, to_vector
@@ -47,6 +47,10 @@ ANSWER_S = 30.0
 """how long the communicator may take to answer, beyond what it waits for itself"""
 PUBLISHED_S = 3.0
 """within this time all machines know that a worker has failed"""
+MANY_STEPS = 20
+"""local steps after which a worker is expected to have changed its model, and to have sent that"""
+COPY_S = 5.0
+"""time in which the parameters of any model reach the communicator"""
 
 
 class Session:
@@ -67,6 +71,8 @@ class Session:
     """the process id of the communicator"""
     factors_off: float | None = None
     """how far the mean factors of low-rank adapters were off (see `run_adapters`)"""
+    merged_weight: float | None = None
+    """this worker's weight in the merge, if a communicator has decided it"""
 
     def __init__(self, world: World, model: nn.Module, uses_process_group: bool = True) -> None:
         self._model = model
@@ -82,6 +88,11 @@ class Session:
 
     def sync(self) -> None:
         """Make the vector that peers see equal to the model."""
+
+    def end_training(self) -> dict[str, Any]:
+        """Do the same after the last step. Return fields for result.json if this worker has not
+        sent what it has learned, or has learned nothing."""
+        return {}
 
     def checkpoint_step(self, last: int, every: int) -> float:
         """Return the step after which the next checkpoint is due, given the `last` one."""
@@ -192,7 +203,8 @@ class PeerSession(Session):
         access: ParameterAccess | None = None,
     ) -> None:
         check_step_size(spec.dynamics, optimizers)
-        has_residual = bool(system_on(spec.dynamics, spec.topology).residual.any())
+        system = system_on(with_schedule(spec.dynamics, spec.schedule), spec.topology)
+        has_residual = bool(system.residual.any())
         if has_residual and access is not None:
             raise ConfigError(
                 f"dynamics {spec.dynamics.name!r} changes gradients, which is not possible if "
@@ -207,6 +219,8 @@ class PeerSession(Session):
         """the workers in the merge"""
         self._began_s = 0.0
         """when training began, in seconds of the trace"""
+        self._first_step = steps
+        """the local steps before it began in this process"""
         self._averaged = set[int]()
         """the workers in the last mean"""
         self._shared = shared = spec.shared_state()
@@ -219,6 +233,8 @@ class PeerSession(Session):
         self._lock = TrainingLock(shared.fd, inside)
         every_step = spec.record or has_residual
         self._model_sync = self._make_model_sync(model, access, every_step)
+        if system.at_means and not spec.record:  # a replay could not repeat when they are seen
+            self._model_sync.watch_writes()
         self._hooks = OptimizerHooks(
             model, optimizers, self._model_sync, shared, self._lock, has_residual
         )
@@ -265,6 +281,7 @@ class PeerSession(Session):
         ready = self._communicator.wait_for("ready", self._spec.limits.start_s + ANSWER_S)
         steps: int = ready["steps"]
         self._began_s = self._now_s()
+        self._first_step = steps
         self._shared.begin(steps)
         if self._world.span is not None or self._world.rejoins or self._spec.adopts:
             self._copy_to_model()
@@ -286,6 +303,19 @@ class PeerSession(Session):
     def sync(self) -> None:
         self._model_sync.sync()
 
+    def end_training(self) -> dict[str, Any]:
+        steps = self._shared.steps - self._first_step
+        copied = max(0, self._model_sync.copied_step - self._first_step)
+        shared = self._shared.counters()["shared_steps"] - self._first_step
+        self._model_sync.sync()
+        if not self._model_sync.model_changed:
+            is_expected = steps >= MANY_STEPS and self._world.config.script.is_set
+            return {"unchanged": True} if is_expected else {}
+        lacking_s = (self._now_s() - self._began_s) * (shared - copied) / max(1, steps)
+        if shared - copied > max(MANY_STEPS, steps / 2) and lacking_s > COPY_S:
+            return {"stale_since": copied and copied + self._first_step}
+        return {}
+
     def checkpoint_step(self, last: int, every: int) -> float:
         return self._shared.cut_step
 
@@ -306,7 +336,10 @@ class PeerSession(Session):
         own = vector.copy() if has_adapters(layout) else vector
         self._communicator.send(do="taken")
         keep_own()
-        among: list[int] = self._communicator.wait_for("merged")["among"]
+        answer = self._communicator.wait_for("merged")
+        among: list[int] = answer["among"]
+        weight = answer["weight"]
+        self.merged_weight = weight
         self._merged = set(among)
         self._model_sync.replace(self._with_adapters(layout, vector, own, weight))
         self._stop_sync()

@@ -86,7 +86,7 @@ class SharedState:
         chunks = -(-values // self.chunk)
         sums_start = PAGE + _whole_pages(8 * len(neighbours))
         chunks_start = sums_start + _whole_pages(8 * measured_chunks * PROBES)
-        self.start = chunks_start + _whole_pages(8 * 3 * chunks)
+        self.start = chunks_start + _whole_pages(8 * 4 * chunks)
         base_start = self.start + slots * values * np.dtype(dtype).itemsize
         size = base_start + values * np.dtype(dtype).itemsize
         self.fd = _anonymous_memory(size) if fd is None else fd
@@ -98,8 +98,8 @@ class SharedState:
             memory, dtype, slots * values, offset=self.start
         ).reshape(slots, values)
         self.base: np.ndarray[Any, Any] = np.frombuffer(memory, dtype, values, offset=base_start)
-        by_chunk = np.frombuffer(memory, np.int64, 3 * chunks, offset=chunks_start)
-        by_chunk = by_chunk.reshape(3, chunks)
+        by_chunk = np.frombuffer(memory, np.int64, 4 * chunks, offset=chunks_start)
+        by_chunk = by_chunk.reshape(4, chunks)
         self.copied = by_chunk[0]
         """by chunk, the number of local steps whose effect row 0 has; written by training. NEVER if
         row 0 is always up to date"""
@@ -109,6 +109,9 @@ class SharedState:
         self.changed = by_chunk[2]
         """by chunk, DRIFTED or MIXED if the communicator has changed row 0 and the model lacks
         that; then `base` has what row 0 had before"""
+        self.written = by_chunk[3]
+        """by chunk, 1 if row 0 has values that the script has written apart from optimizer steps;
+        set by training, and cleared by the communicator"""
         if fd is None:
             self.copied[:] = NEVER
         self.step_sums: np.ndarray[Any, Any] = np.frombuffer(
@@ -136,6 +139,17 @@ class SharedState:
     def span(self, first: int, end: int) -> slice:
         """Return the part of the vector that the chunks from `first` to before `end` have."""
         return slice(first * self.chunk, min(end * self.chunk, len(self.base)))
+
+    def chunks_of(self, start: int, stop: int) -> slice:
+        """Return the chunks that have any of the values from `start` to before `stop`."""
+        return slice(start // self.chunk, -(-stop // self.chunk))
+
+    def take_written(self, chunks: range) -> bool:
+        """Return whether any of these chunks is marked as `written`, and remove the marks."""
+        marks = self.written[chunks.start : chunks.stop]
+        found = bool(marks.any())
+        marks[:] = 0
+        return found
 
     @property
     def stepped_s(self) -> float:

@@ -93,7 +93,8 @@ class Peer:
             self.off = float(np.abs(self._sums(x) - expected).max())
             x[:] = (x + self.vector) / 2
             self.merged = x.copy()
-        return {"steps": 0, "among": [0, 1], "vector": self._said.get("vector")}
+        asked = {name: self._said.get(name) for name in ("vector", "weight")}
+        return {"steps": 0, "among": [0, 1], **asked}
 
     def check(self) -> None: ...
     def close(self) -> dict[str, Any]:
