@@ -133,6 +133,10 @@ class WorkerResult(TypedDict, total=False):
     unwritten: list[str]
     """files that could not be written"""
     weight: float
+    unchanged: bool
+    """its script has made many steps, and none has changed the parameters"""
+    stale_since: int
+    """the step whose parameters it has sent until the merge, if that is long before its end"""
     parameters: int
     buffers: dict[str, dict[str, Any]]
     stats: dict[str, Any]

@@ -35,7 +35,7 @@ from decent.config import Config
 from decent.errors import DamagedFile
 from decent.folder import read_stored
 from decent.merge import sets
-from decent.observe import contribution
+from decent.observe import changes, contribution
 from decent.observe.method import planned_method
 from decent.observe.table import format_count, format_workers
 from decent.observe.unmerged import how_to_merge
@@ -233,6 +233,7 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
     if not interrupted:
         for result in ended:
             what = _wrong_end(result, apart) or _no_exchange(result, len(ended))
+            what = what or changes.sent_nothing(result)
             if what:
                 found.append(_fault(result["id"], what))
     found += _wrong_files(outcome)
@@ -352,11 +353,19 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
                 "exchanging models is useless; decent.shard(loader) gives each worker its own part"
             )
     found += dict.fromkeys(text for each in _results(outcome) for text in each.get("notices", []))
+    found += changes.warn_of_changes(_results(outcome))
     stats = [each["stats"] for each in _results(outcome) if each.get("stats")]
     if len(stats) > 1 and not apart and not any(map(_made, stats)):
         due = sum(map(_due, stats))
+        means_due = max(each.get("means_due") or 0 for each in stats)
         if due:
             found.append(f"no exchange was completed, although {due} were due")
+        elif means_due:
+            found.append(
+                f"no mean over all workers was completed before the merge, although {means_due} "
+                "were due: the links are too slow for so short a run. decent plan estimates how "
+                "long a mean takes"
+            )
         else:
             found.append("the schedule did not plan any exchange")
     elif not (apart or outcome.get("interrupted") or others_left):

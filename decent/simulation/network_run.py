@@ -226,11 +226,12 @@ class NetworkRun:
         among = sets.main_result(each.among for each in self.writers)
         own = [to_vector(self.trainers[me].model) for me in among if self._initial is not None]
         merged, factors_off = self._merged_vector(among)
+        merges = self.cluster.merges
         for me in self.cluster.alive:
-            result = merged if me in among else self.cluster.merges[me].result
+            result = merged if me in among else merges[me].result
             self.cluster.workers[me].slots.array[0] = result
         replicas = [
-            Replica(trainer.model, self.weights[me], trainer.batches(32), trainer.task.loss)
+            Replica(trainer.model, merges[me].weight, trainer.batches(32), trainer.task.loss)
             for me, trainer in enumerate(self.trainers)
             if me in among
         ]
@@ -266,7 +267,7 @@ class NetworkRun:
         merged = merges[0].result
         assert merged is not None
         layout = Layout.of(self.trainers[among[0]].model)
-        weights = [self.weights[me] for me in among]
+        weights = [merge.weight for merge in merges]
         own = [merge.vector for merge in merges]
         return merge_adapters(layout, merged, own, lambda vectors: average(vectors, weights))
 

@@ -38,10 +38,11 @@ def test_workers_that_end_one_after_another_merge_in_8_bits(job: Job) -> None:
     assert outcome["merged_among"] == [0, 1, 2]
     run = job.folder / "run"
     own = [load_state(run / f"workers/{me}/model.safetensors")["weight"] for me in range(3)]
-    exact = np.mean(own, axis=0)
+    weights = [each["weight"] for each in outcome["results"]]  # 0 for one that ended far earlier
+    exact = np.average(own, axis=0, weights=weights)
     merged = load_state(run / "merged.safetensors")["weight"].numpy()
     assert np.linalg.norm(merged - exact) < MERGE_ERROR * np.linalg.norm(exact)
-    for me in range(3):
+    for me in np.flatnonzero(weights):
         [merge] = [entry for entry in job.ledger(me) if entry["event"] == "merge"]
         assert any(merge["rounded"])
     assert decent("report", "--audit", run).exit_code == 0

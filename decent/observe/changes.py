@@ -1,0 +1,66 @@
+"""Tell the user about workers whose changes of the model did not reach the others as usual.
+
+Every worker knows the verdicts on all means in which it took part (see `worker.merge.screening`).
+So the summary of each machine names the workers of other machines too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from decent.observe.table import format_workers
+from decent.records import WorkerResult
+
+CHECK = "Check its learning rate and its data"
+
+
+def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
+    """Return warnings about workers that were left out of means, or sent old parameters."""
+    left_out = _named(results, "left_out")
+    found = [
+        f"worker {worker} changed the model far more than the other workers, so these changes "
+        f"were left out. {CHECK}"
+        for worker in left_out
+    ]
+    found += [
+        f"worker {worker} changed the model far more than the other workers. Its changes were "
+        "used, because no majority showed which size is right. Compare the learning rates"
+        for worker in _named(results, "suspect")
+        if worker not in left_out
+    ]
+    outdated = _named(results, "outdated")
+    if outdated:
+        found.append(
+            f"{format_workers(outdated)} had far fewer steps to do than others, and ended early. "
+            "The final merge left out these outdated models; what their means had shared is in it. "
+            "If the workers' data differ, give all the same number of steps"
+        )
+    found += [
+        f"worker {each['id']} sent parameters of step {each['stale_since']} until the merge, so "
+        "the others lacked what it learned later"
+        for each in results
+        if each.get("stale_since")
+    ]
+    unchanged = [each["id"] for each in results if each.get("unchanged")]
+    if unchanged:
+        found.append(
+            f"{format_workers(unchanged)} never changed the parameters, and so had nothing to "
+            "send. Check that the script calls optimizer.step(), with a learning rate above 0"
+        )
+    return found
+
+
+def sent_nothing(result: WorkerResult) -> str:
+    """Return a message if a worker's exchanges had nothing of what it learned, or an empty one."""
+    if result.get("stale_since") != 0:
+        return ""
+    return (
+        "sent its initial parameters until the merge: what it learned was not copied from the "
+        "model. Please report this as a bug"
+    )
+
+
+def _named(results: Sequence[WorkerResult], counter: str) -> list[int]:
+    """Return the workers that this counter names at any worker."""
+    stats = [each.get("stats") or {} for each in results]
+    return sorted({int(worker) for each in stats for worker in each.get(counter) or ()})

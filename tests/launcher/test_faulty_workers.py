@@ -1,0 +1,99 @@
+"""Real runs with means over all workers, in which one worker fails, harms the model, or sends
+nothing. The summary names it, and the others get a good model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from cli.conftest import decent
+
+from decent import config as configs
+from decent.learning import load_state
+from decent.observe.summary import summarise
+from launcher.jobs import Job
+
+SCRIPT = """
+import time, torch, decent
+me = decent.world().me
+model = torch.nn.ParameterDict({{"x": torch.full((50,), 2.0)}})
+x = model["x"]
+optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+steps = 80
+{before}
+with decent.Gossip(model, optimizer) as gossip:
+    for step in range(steps):
+        x.grad = x.detach() - 1 + 0.1 * torch.randn(50)
+        {fault}
+        optimizer.step()
+        {after}
+        gossip.step()
+        time.sleep(0.01)
+        # steps take no time here, so wait for the means that are due, unless the others have ended
+        end_s = time.monotonic() + 1
+        while step % 10 == 2 and time.monotonic() < end_s:
+            if gossip._session.status()["means"] >= step // 10:
+                break
+            time.sleep(0.01)
+"""
+"""Minimises ½‖x − 1‖²."""
+
+
+def run(job: Job, n: int, before: str = "", fault: str = "", after: str = "") -> tuple[Any, Any]:
+    """Return the summary and the merged parameters."""
+    script = SCRIPT.format(before=before, fault=fault, after=after)
+    outcome = job.run(configs.load("means", [f"workers={n}"]), script)
+    summary = summarise(job.config, job.config.make_topology(), outcome)
+    return summary, load_state(job.folder / "run/merged.safetensors")["x"]
+
+
+@pytest.mark.parametrize("n", [2, 3])
+def test_a_nan_ends_only_its_worker(job: Job, n: int) -> None:
+    summary, x = run(job, n, fault="if (me, step) == (0, 25): x.grad[7] = torch.nan")
+    [fault] = summary["faults"]
+    assert fault["worker"] == 0
+    assert "not finite" in fault["what"]
+    assert summary["merged_among"] == list(range(1, n))
+    assert (x - 1).abs().max() < 0.2
+
+
+@pytest.mark.parametrize("n", [2, 3])
+def test_a_far_too_high_learning_rate_is_left_out(job: Job, n: int) -> None:
+    summary, x = run(job, n, "if me == 1: optimizer = torch.optim.SGD([x], lr=3.0)")
+    assert (x - 1).abs().max() < 0.2
+    assert not summary["faults"]
+    [notice] = summary["notices"]
+    assert notice.startswith("worker 1 changed the model far more")
+    assert decent("report", "--audit", job.folder / "run").exit_code == 0
+
+
+def test_a_worker_that_is_done_early_is_left_out_of_the_merge(job: Job) -> None:
+    summary, x = run(job, 2, "steps = 80 if me else 4")
+    assert (x - 1).abs().max() < 0.2
+    [notice] = summary["notices"]
+    assert notice.startswith("worker 0 had far fewer steps")
+    assert decent("report", "--audit", job.folder / "run").exit_code == 0
+
+
+def test_loaded_values_stay(job: Job) -> None:
+    load = "if step == 5: model.load_state_dict({'x': torch.full((50,), -3.0)})"
+    summary, x = run(job, 2, fault="x.grad.zero_()", after=load)
+    assert (x + 3).abs().max() < 1e-5
+    assert not summary["notices"]
+
+
+def test_workers_that_learn_nothing_are_named(job: Job) -> None:
+    summary, _ = run(job, 2, "steps = 25", fault="x.grad.zero_()")
+    [notice] = summary["notices"]
+    assert "never changed the parameters" in notice
+
+
+def test_a_worker_that_sends_nothing_of_what_it_learns_has_failed(job: Job) -> None:
+    broken = (
+        "from decent.runtime import model_sync, session; session.COPY_S = 0\n"
+        "if me: model_sync.ModelSync._step = lambda self: None"
+    )
+    summary, _ = run(job, 2, broken)
+    [fault] = summary["faults"]
+    assert fault["worker"] == 1
+    assert "sent its initial parameters" in fault["what"]
