@@ -86,6 +86,7 @@ class Connections:
             return search.start_again(now_s) and self.dial(worker, peer.id, now_s)
         if self._lacks_relay(peer.id):
             peer.discount(min(passed_s, 2 * CHECK_S))
+            self._searches[peer.id].heard(now_s)  # keep the route: it works when the relay is back
         return self.dial(worker, peer.id, now_s)
 
     def _avoid_link(self, worker: Worker, peer: Peer, now_s: float) -> bool:
