@@ -192,7 +192,8 @@ class Reductions(dict[int, Reduction]):
         if self.context.me in dead:
             self._fail_excluded()
         elif reduction.exclude(worker for worker in dead if 0 <= worker < self.topology.n):
-            self.context.trace("fault", what="merging without", dead=[*reduction.dead])
+            if reduction.round < FIRST_MEAN:  # means lack workers that have finished, too
+                self.context.trace("fault", what="merging without", dead=[*reduction.dead])
             self._watch_tree(reduction)
 
     def _fail_excluded(self) -> None:
