@@ -1,6 +1,6 @@
 """Compare sparse communication and one merge with methods that communicate all the time.
 
-Each contender has the best of the same few learning rates, selected with a seed that is not
+Each contender has the best of the same learning rates, selected with a seed that is not
 evaluated. The data of a worker have few classes. Contenders that send at most `budget` models are
 compared with synchronous all-reduce.
 """
@@ -8,6 +8,7 @@ compared with synchronous all-reduce.
 from __future__ import annotations
 
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -88,8 +89,8 @@ def plot(figures: Figures, folder: Path) -> None:
     figure, axes = style.panels(len(scenes))
     for scene, panel in zip(scenes, axes if len(scenes) > 1 else [axes], strict=True):
         rows = [row for row in figures["table"] if row["data"] == scene]
-        for row in rows:
+        for row, marker in zip(rows, cycle("os^")):  # there are fewer colours than contenders
             sent, accuracy = max(row["models sent"], 1.0), scenes[scene][row["contender"]]
-            panel.plot(sent, accuracy, "o", label=row["contender"])
+            panel.plot(sent, accuracy, marker, label=row["contender"])
         style.finish(panel, title=scene, x="models sent", y="merged model, %", log="x")
     style.save(figure, folder / "budget.svg")
