@@ -251,4 +251,5 @@ def main() -> None:
     os._exit(0)  # without a barrier: other workers may have stopped already
 
 
-main()
+if __name__ == "__main__":
+    main()
