@@ -5,13 +5,34 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from launcher.jobs import Job, config
+from launcher.averaging import check_counters, config_with
+from launcher.jobs import Job
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
+FAULT = """
+import os, signal, time
+from pathlib import Path
+
+steps = []
+
+def after_step(step):
+    '''Kill worker 1 at its 40th step, once the two have averaged; worker 0 waits for it there.'''
+    steps.append(step)
+    me, trace = decent.world().me, Path("run/workers/0/trace.jsonl")
+    if me == 1 and step == 40 and steps[0] <= 1:
+        while not any(f'"event":"{kind}"' in trace.read_text() for kind in ("mean", "apply")):
+            time.sleep(0.05)
+        os.kill(os.getpid(), signal.SIGKILL)
+    if me == 1 and steps[0] > 1:
+        Path("back").touch()
+    while me == 0 and step == 40 and not Path("back").exists():
+        time.sleep(0.05)
+"""
+"""Code for a script, whose Trainer calls `after_step`."""
 
 
 def dies_and_comes_back(
-    job: Job, patch: pytest.MonkeyPatch, example: str, training: str, failing: str
+    job: Job, patch: pytest.MonkeyPatch, averaging: str, example: str, training: str, failing: str
 ) -> None:
     """Of two workers the second one, at its 40th step of 60, with `failing` in place of the line
     `training`, which says "steps FIRST to LAST rate EPOCH" at its end. Nobody trains a step too
@@ -19,12 +40,13 @@ def dies_and_comes_back(
     patch.chdir(job.folder)
     script = (EXAMPLES / example).read_text()
     assert training in script
-    given = {"topology__rate": 0.3, "runtime__checkpoint_every": 10, "runtime__restarts": 1}
-    outcome = job.run(config(2, **given), script.replace(training, failing))
+    given = {"runtime__checkpoint_every": 10, "runtime__restarts": 1}
+    outcome = job.run(config_with(averaging, 2, **given), script.replace(training, FAULT + failing))
     assert outcome["faults"] == []
     assert len(outcome["restarts"]) == 1
     assert outcome["merged_among"] == [0, 1]
     assert [result["steps"] for result in outcome["results"]] == [60, 60]
+    check_counters(averaging, [outcome["results"][0]["stats"]])
     [said] = [line.split() for line in job.said(1) if line.startswith("steps ")]
     assert 10 <= int(said[1]) <= 41
     assert (said[3], said[5]) == ("60", "60")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from launcher.averaging import both_ways
 from launcher.conftest import job as job
 from launcher.jobs import Job, config
 
@@ -11,22 +12,12 @@ from decent.learning import load_state
 from integrations.common import dies_and_comes_back, require_whole_epochs
 
 FAILS = """
-import os, signal, time
-from pathlib import Path
 from lightning.pytorch import Callback
 
 class Fails(Callback):
-    '''Worker 1 dies at its 40th step, and worker 0 waits there until it is back.'''
     def on_train_batch_end(self, trainer, *_):
-        steps.append(trainer.global_step)
-        if decent.world().me == 1 and trainer.global_step == 40 and steps[0] <= 1:
-            os.kill(os.getpid(), signal.SIGKILL)
-        if decent.world().me == 1 and steps[0] > 1:
-            Path("back").touch()
-        while decent.world().me == 0 and trainer.global_step == 40 and not Path("back").exists():
-            time.sleep(0.05)
+        after_step(trainer.global_step)
 
-steps = []
 trainer.callbacks.append(Fails())
 trainer.fit(module, loader)
 rate = trainer.lr_scheduler_configs[0].scheduler.last_epoch
@@ -36,11 +27,12 @@ torch.save(module.state_dict(), f"{decent.world().me}.pt")
 
 
 @pytest.mark.slow
+@both_ways
 def test_a_killed_trainer_resumes_and_has_the_merged_model(
-    job: Job, monkeypatch: pytest.MonkeyPatch
+    job: Job, monkeypatch: pytest.MonkeyPatch, averaging: str
 ) -> None:
     dies_and_comes_back(
-        job, monkeypatch, "lightning_trainer.py", "trainer.fit(module, loader)\n", FAILS
+        job, monkeypatch, averaging, "lightning_trainer.py", "trainer.fit(module, loader)\n", FAILS
     )
     merged = load_state(job.folder / "run/merged.safetensors")
     for me in (0, 1):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from launcher.averaging import both_ways
 from launcher.conftest import job as job
 from launcher.jobs import Job, config
 
@@ -14,22 +15,12 @@ from decent.learning import load_state
 from integrations.common import dies_and_comes_back, require_whole_epochs
 
 FAILS = """
-import os, signal, time
-from pathlib import Path
 from transformers import TrainerCallback
 
 class Fails(TrainerCallback):
-    '''Worker 1 dies at its 40th step, and worker 0 waits there until it is back.'''
     def on_step_end(self, args, state, control, **_):
-        steps.append(state.global_step)
-        if decent.world().me == 1 and state.global_step == 40 and steps[0] == 1:
-            os.kill(os.getpid(), signal.SIGKILL)
-        if decent.world().me == 1 and steps[0] > 1:
-            Path("back").touch()
-        while decent.world().me == 0 and state.global_step == 40 and not Path("back").exists():
-            time.sleep(0.05)
+        after_step(state.global_step)
 
-steps = []
 trainer.add_callback(Fails)
 trainer.train()
 print("steps", steps[0], "to", steps[-1], "rate", trainer.lr_scheduler.last_epoch)
@@ -37,10 +28,13 @@ print("steps", steps[0], "to", steps[-1], "rate", trainer.lr_scheduler.last_epoc
 
 
 @pytest.mark.slow
+@both_ways
 def test_a_killed_trainer_resumes_and_saves_the_merged_model(
-    job: Job, monkeypatch: pytest.MonkeyPatch
+    job: Job, monkeypatch: pytest.MonkeyPatch, averaging: str
 ) -> None:
-    dies_and_comes_back(job, monkeypatch, "transformers_trainer.py", "trainer.train()\n", FAILS)
+    dies_and_comes_back(
+        job, monkeypatch, averaging, "transformers_trainer.py", "trainer.train()\n", FAILS
+    )
     saved = [load_state(job.folder / f"out/worker-{me}/model.safetensors") for me in (0, 1)]
     merged = load_state(job.folder / "run/merged.safetensors")
     for name, tensor in saved[0].items():

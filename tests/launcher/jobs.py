@@ -22,6 +22,8 @@ from decent.script import Script
 
 Statuses = list[dict[str, Any]]
 PATIENCE_S = 150.0
+PACED = 'task={name = "decent.chaos.task:PacedTask", step_s = 0.02}'
+"""A setting: digits with steps of 20 ms, so that a test can act before a short run has ended."""
 SCRIPT = """
 import sys, time
 import torch
@@ -33,23 +35,6 @@ gossip = decent.Gossip(model, optimizer)
 me = gossip.world.me
 """
 """The beginning of a user's script."""
-UNTIL_ENOUGH = """
-import os, time, torch, decent
-from pathlib import Path
-model = torch.nn.Linear(8, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with decent.Gossip(model, optimizer) as gossip:
-    while not Path("enough").exists():
-        optimizer.zero_grad()
-        model(torch.randn(4, 8)).square().mean().backward()
-        optimizer.step()
-        gossip.step()
-        time.sleep(0.01)
-        if gossip.steps % 50 == 0:
-            Path(str(gossip.world.me)).write_text(str(os.getpid()))
-    gossip.merge()
-"""
-"""Trains until there is a file `enough`; the file of a worker's number holds its process."""
 
 
 def config(workers: int, **settings: Any) -> Config:

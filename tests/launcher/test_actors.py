@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from .jobs import UNTIL_ENOUGH
+from launcher.averaging import Probe, both_ways, check_one_model, options_for, until
+from launcher.jobs import PATIENCE_S, alive
 
 pytest.importorskip("ray")
 
@@ -29,31 +29,30 @@ def cluster() -> Iterator[Any]:
 
 
 @pytest.mark.slow
-def test_a_worker_whose_node_is_lost_continues_on_another(cluster: Any, tmp_path: Path) -> None:
+@both_ways
+def test_a_worker_whose_node_is_lost_continues_on_another(
+    cluster: Any, tmp_path: Path, averaging: str
+) -> None:
     nodes = [cluster.add_node(num_cpus=1) for _ in range(2)]
-    (tmp_path / "train.py").write_text(UNTIL_ENOUGH)
-    words = "launch --engine ray -n 2 --restarts 1 --set topology.rate=1 train.py"
+    probe = Probe(tmp_path, 2)
+    words = ["--engine", "ray", "-n", "2", "--restarts", "1", *options_for(averaging)]
     run = subprocess.Popen(
-        [sys.executable, "-m", "decent", *words.split()], cwd=tmp_path, text=True,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        env=os.environ | {"RAY_ADDRESS": cluster.address, "RAY_DEDUP_LOGS": "0"},
-    )  # fmt: skip
-    _wait(run, r"worker (\d), .*exchanges per worker")
-    cluster.remove_node(nodes[0], allow_graceful=False)
-    cluster.add_node(num_cpus=1)
-    back = _wait(run, r"starting: worker (\d)")
-    _wait(run, rf"worker ({back}), .* [1-9]\d* exchanges per worker")
-    (tmp_path / "enough").touch()
-    said = run.communicate(timeout=100)[0]
-    assert run.returncode == 0, said
-    merged = [file.read_bytes() for file in tmp_path.glob("runs/*/merged.safetensors")]
-    assert merged == 2 * merged[:1]
-
-
-def _wait(run: subprocess.Popen[str], pattern: str) -> str:
-    """Until a line has it: what is in its brackets."""
-    assert run.stdout is not None
-    for line in run.stdout:
-        if found := re.search(pattern, line):
-            return found[1]
-    raise AssertionError(f"nobody said {pattern}")
+        [sys.executable, "-m", "decent", "launch", *words, *probe.command],
+        cwd=tmp_path,
+        env=os.environ | {"RAY_ADDRESS": cluster.address},
+    )
+    try:
+        probe.learn_from_each_other(run)
+        before = probe.pids()
+        cluster.remove_node(nodes[0], allow_graceful=False)
+        until(lambda: not all(map(alive, before)), "a worker has ended with its node", run)
+        cluster.add_node(num_cpus=1)
+        probe.learn_from_each_other(run)
+        probe.stop()
+        assert run.wait(PATIENCE_S) == 0
+    finally:
+        run.kill()
+    assert sorted(pid in before for pid in probe.pids()) == [False, True]
+    folders = [file.parent for file in tmp_path.glob("runs/*/merged.safetensors")]
+    assert len(folders) == 2
+    check_one_model(averaging, folders, 2)

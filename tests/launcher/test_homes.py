@@ -2,38 +2,29 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from decent.folder import read_json
+from decent.run_folder import RunFolder
+from launcher.averaging import Probe, both_ways, check_one_model, default_in_ci, options_for, until
+from launcher.homes import PUBLIC, CannotMakeHomes, Homes, router_address
+from launcher.jobs import PATIENCE_S
 
-from .homes import PUBLIC, CannotMakeHomes, Homes, router_address
-
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 DECENT = [sys.executable, "-m", "decent"]
 ENVIRONMENT = {"DECENT_TOKEN": "for these tests", "OMP_NUM_THREADS": "1"}
-PATIENCE_S = 300.0
+PORT = 29400
+DEAD_S = 8.0
+SETTINGS = ["topology.name=complete", "runtime.start_s=150"]
 Process = subprocess.Popen[bytes]
-SCRIPT = """
-import sys, time, torch, decent
-from pathlib import Path
-
-model = torch.nn.Linear(8, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with decent.Gossip(model, optimizer) as gossip:
-    while not Path(sys.argv[1]).exists():
-        model(torch.randn(4, 8)).square().mean().backward()
-        optimizer.step()
-        gossip.step()
-        time.sleep(0.2)
-"""
-SETTINGS = ["steps=400", "topology.name=complete", "topology.rate=0.2", "runtime.start_s=150"]
 
 
 @pytest.fixture
@@ -49,101 +40,111 @@ def three() -> Iterator[Homes]:
     made.remove()
 
 
-def worker(
-    homes: Homes,
-    host: str,
-    place: int,
-    n: int,
-    folder: Path,
-    *more: str,
-    script: Sequence[str] = (),
-) -> Process:
-    """Start a worker on a host, with a run folder of its own, for a script or the digits task."""
-    settings = [word for setting in SETTINGS for word in ("--set", setting)]
-    address = ["--rendezvous", f"{PUBLIC}:29400", "--place", f"{place}", "-n", f"{n}"]
-    command = [*DECENT, "worker", *address, "-o", f"run{place}", *settings, *more]
-    command += script or ["digits"]
-    return homes.start(host, command, folder, **ENVIRONMENT)
+class Run:
+    """Three workers in `homes` that train a `Probe`. Each has a run folder of its own."""
+
+    def __init__(self, homes: Homes, folder: Path, averaging: str, *settings: str) -> None:
+        self._homes = homes
+        self._folder = folder
+        self._averaging = averaging
+        self._settings = [word for each in (*SETTINGS, *settings) for word in ("--set", each)]
+        self._probe = Probe(folder, 3)
+        self._workers: list[Process] = []
+
+    def start_worker(self, host: str, *options: str) -> None:
+        """Start the next worker on a host."""
+        place = len(self._workers)
+        command = [*DECENT, "worker", "--rendezvous", f"{PUBLIC}:{PORT}", "--place", f"{place}"]
+        command += ["-n", "3", "-o", f"run{place}", *options_for(self._averaging)]
+        command += [*self._settings, *options, *self._probe.command]
+        self._workers.append(self._homes.start(host, command, self._folder, **ENVIRONMENT))
+
+    def start_relay(self) -> Process:
+        return self._homes.start("pub", [*DECENT, "relay"], self._folder, **ENVIRONMENT)
+
+    def learn_from_each_other(self) -> None:
+        self._probe.learn_from_each_other(*self._workers)
+
+    def merge(self) -> None:
+        """End the training, and check that all workers were merged into the same model."""
+        self._probe.stop()
+        for process in self._workers:
+            assert process.wait(PATIENCE_S) == 0, (self._folder / "pub.log").read_text()
+        check_one_model(self._averaging, self._folder.glob("run[0-2]"), 3)
+
+    def relayed(self) -> list[list[int]]:
+        """Return for each worker the peers that it has reached through a relay."""
+        files = [RunFolder(self._folder / f"run{me}").worker(me).result for me in range(3)]
+        return [read_json(file)["stats"]["relayed"] for file in files]
+
+    def trace(self, me: int) -> str:
+        return RunFolder(self._folder / f"run{me}").worker(me).trace.read_text()
+
+    def hears(self, me: int, peer: int) -> bool:
+        """Return whether worker `me` does not take `peer` for silent or dead."""
+        events = map(json.loads, self.trace(me).split("\n")[:-1])
+        about_peer = [each for each in events if each.get("peer") == peer]
+        return not about_peer or about_peer[-1]["event"] != "fault"
 
 
-def ends_merged(workers: list[Process], folder: Path) -> None:
-    """Wait for the workers. All were merged, into the same model."""
-    for process in workers:
-        assert process.wait(PATIENCE_S) == 0, (folder / "pub.log").read_text()
-    models = [(folder / f"run{place}/merged.safetensors").read_bytes() for place in (0, 1, 2)]
-    assert len(set(models)) == 1
-    summary = read_json(folder / "run0/summary.json")
-    assert summary["merged_among"] == [0, 1, 2]
+@both_ways
+def test_two_homes_and_a_public_host(three: Homes, tmp_path: Path, averaging: str) -> None:
+    run = Run(three, tmp_path, averaging)
+    for host in ("pub", "1", "2"):
+        run.start_worker(host)
+    run.learn_from_each_other()
+    run.merge()
+    assert run.relayed() == [[], [2], [1]]
 
 
-def wait_for_training(folder: Path, places: Iterable[int]) -> None:
-    """Wait until the workers train that run in these places."""
-    end_s = time.monotonic() + PATIENCE_S
-    for place in places:
-        status = folder / f"run{place}/status.json"
-        while not (status.exists() and '"training"' in status.read_text()):
-            assert time.monotonic() < end_s
-            time.sleep(0.2)
-
-
-def relayed(folder: Path, place: int) -> list[int]:
-    """Return the peers that a worker has reached through a relay."""
-    result = read_json(folder / f"run{place}/workers/{place}/result.json")
-    found: list[int] = result["stats"]["relayed"]
-    return found
-
-
-def test_two_homes_and_a_public_host(three: Homes, tmp_path: Path) -> None:
-    hosts = "pub", "1", "2"
-    ends_merged([worker(three, host, k, 3, tmp_path) for k, host in enumerate(hosts)], tmp_path)
-    assert [relayed(tmp_path, place) for place in range(3)] == [[], [2], [1]]
-
-
-def test_a_relay_that_restarts_loses_nobody(three: Homes, tmp_path: Path) -> None:
+@default_in_ci
+def test_a_relay_that_restarts_loses_nobody(three: Homes, tmp_path: Path, averaging: str) -> None:
     """All are at home, and the public host does not train."""
-    relay = three.start("pub", [*DECENT, "relay"], tmp_path, **ENVIRONMENT)
-    workers = [worker(three, f"{k + 1}", k, 3, tmp_path) for k in range(3)]
-    wait_for_training(tmp_path, [0])
+    run = Run(three, tmp_path, averaging)
+    relay = run.start_relay()
+    for host in ("1", "2", "3"):
+        run.start_worker(host)
+    run.learn_from_each_other()
     relay.kill()
     relay.wait()
     time.sleep(25)  # longer than `runtime.dead_s`
-    relay = three.start("pub", [*DECENT, "relay"], tmp_path, **ENVIRONMENT)
-    ends_merged(workers, tmp_path)
-    assert [relayed(tmp_path, place) for place in range(3)] == [[1, 2], [0, 2], [0, 1]]
-    traces = [(tmp_path / f"run{me}/workers/{me}/trace.jsonl").read_text() for me in range(3)]
-    assert not any("peer dead" in trace for trace in traces)
-    relay.kill()
+    run.start_relay()
+    run.learn_from_each_other()
+    run.merge()
+    assert run.relayed() == [[1, 2], [0, 2], [0, 1]]
+    assert not any("peer dead" in run.trace(me) for me in range(3))
 
 
-def test_a_forwarded_port_makes_relays_unnecessary(three: Homes, tmp_path: Path) -> None:
+@default_in_ci
+def test_a_forwarded_port_makes_relays_unnecessary(
+    three: Homes, tmp_path: Path, averaging: str
+) -> None:
     three.forward(1, 29500)
-    announce = "--announce", f"{router_address(1)}:29500"
-    workers = [
-        worker(three, "1", 0, 3, tmp_path, *announce),
-        worker(three, "2", 1, 3, tmp_path),
-        worker(three, "pub", 2, 3, tmp_path),
-    ]
-    relay = three.start("pub", [*DECENT, "relay"], tmp_path, **ENVIRONMENT)
-    ends_merged(workers, tmp_path)
-    assert [relayed(tmp_path, place) for place in range(3)] == [[], [], []]
-    relay.kill()
+    run = Run(three, tmp_path, averaging)
+    run.start_worker("1", "--announce", f"{router_address(1)}:29500")
+    run.start_worker("2")
+    run.start_worker("pub")
+    run.start_relay()
+    run.learn_from_each_other()
+    run.merge()
+    assert run.relayed() == [[], [], []]
 
 
-def test_two_that_slept_and_moved_are_merged(three: Homes, tmp_path: Path) -> None:
+@default_in_ci
+def test_two_that_slept_and_moved_are_merged(three: Homes, tmp_path: Path, averaging: str) -> None:
     """Neither can be reached at its former address, which the other one knows."""
-    (tmp_path / "train.py").write_text(SCRIPT)
-    script = "train.py", str(tmp_path / "enough")
-    workers = [
-        worker(three, host, place, 3, tmp_path, script=script)
-        for place, host in enumerate(["pub", "1", "2"])
-    ]
-    wait_for_training(tmp_path, range(3))
+    run = Run(three, tmp_path, averaging, f"runtime.dead_s={DEAD_S}")
+    for host in ("pub", "1", "2"):
+        run.start_worker(host)
+    run.learn_from_each_other()
     for home in (1, 2):
         three.sleep(home)
-    time.sleep(40)  # longer than `runtime.dead_s`
+    until(lambda: run.trace(0).count("peer dead") >= 2, "both count as dead")
     for home in (1, 2):
         three.wake(home)
-    time.sleep(60)
-    (tmp_path / "enough").touch()
-    ends_merged(workers, tmp_path)
-    assert 2 in relayed(tmp_path, 1)
+    # Otherwise the run could end before the rendezvous has noticed the move, and lack their results
+    until(lambda: not any(three.has_old_connection(home, PORT) for home in (1, 2)), "time-outs")
+    until(lambda: run.hears(1, 2) and run.hears(2, 1), "they have found each other")
+    run.learn_from_each_other()
+    run.merge()
+    assert 2 in run.relayed()[1]

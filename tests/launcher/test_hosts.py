@@ -7,7 +7,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,6 +18,8 @@ from decent.launcher.hosts import Host, host_address, own_folder, parse_hosts
 from decent.launcher.hosts import launch as launch_on_hosts
 from decent.run_folder import RunFolder
 from decent.runtime.rendezvous import RendezvousAddress
+from launcher.averaging import Probe, both_ways, check_one_model, default_in_ci, options_for, until
+from launcher.jobs import PACED
 
 SERVER = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 Start = Callable[..., subprocess.Popen[str]]
@@ -114,35 +115,34 @@ def test_greetings_of_login_shells_are_not_in_the_output(
     assert sorted(messages) == ["a:0 │ Welcome, {}", "b:1 │ Welcome, {}"]
 
 
-def merged(folder: Path) -> set[bytes]:
-    return {path.read_bytes() for path in folder.glob("here/runs/*/merged.safetensors")}
-
-
 @pytest.mark.slow
-def test_one_command_for_all_hosts(launch: Start, tmp_path: Path) -> None:
+@both_ways
+def test_one_command_for_all_hosts(launch: Start, tmp_path: Path, averaging: str) -> None:
     assert host_address("one") == "127.0.0.1"
-    run = launch("one:1,two:2", "digits", "--set", "steps=40")
+    run = launch("one:1,two:2", *options_for(averaging), "--set", PACED, "--set", "steps=100")
     said, told = run.communicate(timeout=120)
     assert run.returncode == 0, told
     assert "3 of 3 workers" in said
     assert "two:1 │ training: 2 workers" in told
-    assert len(merged(tmp_path)) == 1
+    check_one_model(averaging, tmp_path.glob("here/runs/[!.]*/"), 3)
 
 
 @pytest.mark.slow
+@default_in_ci
 def test_the_run_continues_without_the_process_that_started_it(
-    launch: Start, tmp_path: Path
+    launch: Start, tmp_path: Path, averaging: str
 ) -> None:
-    run = launch("one,two", "digits", "--set", "steps=200")
-    assert run.stderr is not None
-    while "training" not in run.stderr.readline():
-        assert run.poll() is None
-    run.send_signal(signal.SIGKILL)
-    end_s = time.monotonic() + 100
-    while len([*tmp_path.glob("here/runs/*/summary.json")]) < 2:
-        assert time.monotonic() < end_s
-        time.sleep(0.2)
-    assert len(merged(tmp_path)) == 1
+    probe = Probe(tmp_path / "here", 2)
+    run = launch("one,two", *options_for(averaging), *probe.command)
+    try:
+        probe.learn_from_each_other(run)
+        run.send_signal(signal.SIGKILL)
+        run.wait()
+        probe.learn_from_each_other()
+    finally:
+        probe.stop()
+    until(lambda: len([*tmp_path.glob("here/runs/*/summary.json")]) == 2, "both have a summary")
+    check_one_model(averaging, tmp_path.glob("here/runs/[!.]*/"), 2)
 
 
 def test_an_unreachable_host_stops_the_others(launch: Start) -> None:

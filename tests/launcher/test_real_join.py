@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -15,8 +14,9 @@ from decent import topology
 from decent.folder import read_json
 from decent.run_folder import RunFolder
 from decent.runtime.rendezvous import RendezvousAddress
-
-from .test_project import write
+from launcher.averaging import check_one_model, options_for, until
+from launcher.jobs import PATIENCE_S
+from launcher.test_project import write
 
 NET = """
 import torch
@@ -34,10 +34,11 @@ model = net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 with decent.Gossip(model, optimizer) as gossip:
     while not Path(sys.argv[1]).exists():
+        optimizer.zero_grad()
         model(torch.randn(4, 8)).square().mean().backward()
         optimizer.step()
         gossip.step()
-        time.sleep(0.01)
+        time.sleep(0.02)
 """
 TASK = """
 import time, torch
@@ -54,7 +55,8 @@ class Squares:
         return torch.utils.data.TensorDataset(torch.randn(100, 8))
 
     def loss(self, model, batch):
-        time.sleep(0.01)
+        if not Path("../enough").exists():
+            time.sleep(0.2)
         return model(batch[0]).square().mean()
 
     def evaluate(self, model):
@@ -91,30 +93,40 @@ def start() -> Iterator[Start]:
 def wait_until(process: subprocess.Popen[bytes], folder: Path, key: str) -> None:
     """Wait until the status of a run's worker has this key, and not 0."""
     file = RunFolder(folder / "run").status
-    while not (file.exists() and any(each.get(key) for each in read_json(file)["workers"])):
-        assert process.poll() is None
-        time.sleep(0.1)
+
+    def has_key() -> bool:
+        return file.exists() and any(each.get(key) for each in read_json(file)["workers"])
+
+    until(has_key, key, process)
 
 
-@pytest.mark.parametrize("kind", ["script", "task"])
+@pytest.mark.parametrize(
+    ("kind", "averaging"),
+    [
+        ("script", "all"),
+        ("task", "pairs"),
+        pytest.param("script", "pairs", marks=pytest.mark.exhaustive),
+        pytest.param("task", "all", marks=pytest.mark.slow),
+    ],
+)
 def test_a_friend_joins_a_project(
-    tmp_path: Path, place: RendezvousAddress, start: Start, kind: str
+    tmp_path: Path, place: RendezvousAddress, start: Start, kind: str, averaging: str
 ) -> None:
+    """The friend is not told how to average: that comes with the invitation."""
     home, friend = tmp_path / "home", tmp_path / "friend"
     write(home, PROJECT)
     friend.mkdir()
     topology.save(topology.family("complete", 2), home / "two.toml")
     enough = tmp_path / "enough"
-    what = ["train.py", str(enough)] if kind == "script" else [*OF_TASK, "--set", "steps=2000"]
-    common = "-o", "run", "--set", "runtime.start_s=150", "--set", "topology.rate=0.5"
+    what = ["train.py", str(enough)] if kind == "script" else [*OF_TASK, "--set", "steps=1000"]
+    common = "-o", "run", "--set", "runtime.start_s=150"
     meet = "--rendezvous", f"{place.host}:{place.port}"
-    first = start(home, "launch", "--invite", "1", *meet, *common, *what)
+    first = start(home, "launch", "--invite", "1", *meet, *common, *options_for(averaging), *what)
     wait_until(first, home, "step")
     code = RunFolder(home / "run").invitation.read_text().strip()
     second = start(friend, "join", code, "--yes", *common)
-    wait_until(second, friend, "models_sent")
+    wait_until(second, friend, "exchanges")
     enough.touch()
-    assert [first.wait(), second.wait()] == [0, 0]
-    for folder in (home, friend):
-        assert read_json(RunFolder(folder / "run").summary)["merged_among"] == [0, 1]
+    assert [first.wait(PATIENCE_S), second.wait(PATIENCE_S)] == [0, 0]
+    check_one_model(averaging, [home / "run", friend / "run"], 2)
     assert {path.name for path in friend.iterdir()} == {"run", "runs"}

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cli.conftest import decent
 
-from launcher.jobs import SCRIPT, Job, KillAt, Statuses, config
+from launcher.averaging import PROBE, Probe, both_ways, check_counters, check_outcome, config_with
+from launcher.jobs import SCRIPT, Job, Statuses, config
 
 SLOW = """
 for step in range(gossip.steps, 60):
@@ -19,6 +22,20 @@ for step in range(gossip.steps, 60):
     time.sleep(0.04)
 print("merged", gossip.merge(), flush=True)
 """
+DYING = """
+    if (me, step) == (1, 25) and not gossip.world.rejoins:
+        logs = [gossip.world.folder / f"workers/{peer}/log.txt" for peer in (0, 2, 3)]
+        while not all("step 35" in log.read_text() for log in logs):
+            time.sleep(0.05)
+        os.kill(os.getpid(), signal.SIGKILL)
+    back = Path(__file__).with_name("back")
+    if gossip.world.rejoins:
+        back.touch()
+    while step == 40 and not back.exists():
+        time.sleep(0.05)
+    gossip.step()"""
+DIES = "import os, signal\nfrom pathlib import Path" + SLOW.replace("\n    gossip.step()", DYING)
+"""Worker 1 dies in step 25, when the others are ahead. They wait in step 40 until it is back."""
 
 
 def stepped(job: Job, worker: int) -> list[int]:
@@ -26,22 +43,20 @@ def stepped(job: Job, worker: int) -> list[int]:
     return [int(words[1]) for words in lines if words[0] == "step"]
 
 
-@pytest.mark.parametrize("every", [10, pytest.param(0, marks=pytest.mark.slow)])
-def test_a_killed_worker_is_restarted(job: Job, every: int) -> None:
+@both_ways
+@pytest.mark.parametrize("every", [10, 0])
+def test_a_killed_worker_is_restarted(job: Job, every: int, averaging: str) -> None:
     """From its checkpoint, or from a neighbour's parameters; all are merged, and nobody else was
     disturbed."""
-    kill, seen = KillAt(1, step=25), []
+    seen = []
 
     def act(statuses: Statuses) -> None:
-        kill(statuses)
         seen.append([status["pid"] for status in statuses])
 
-    settings = config(
-        4, topology__rate=1.0, runtime__checkpoint_every=every, runtime__restarts=1,
-        runtime__dead_s=60,
-    )  # fmt: skip
-    outcome = job.run(settings, SCRIPT + SLOW, act=act)
-    assert kill.done
+    settings = config_with(
+        averaging, 4, runtime__checkpoint_every=every, runtime__restarts=1, runtime__dead_s=60
+    )
+    outcome = job.run(settings, SCRIPT + DIES, act=act)
     assert outcome["faults"] == []
     [restart] = outcome["restarts"]
     assert restart["worker"] == 1
@@ -62,24 +77,51 @@ def test_a_killed_worker_is_restarted(job: Job, every: int) -> None:
     for me in (0, 2):
         events = [event for event in job.events(me) if event["event"] == "fault"]
         assert any(event["what"] == "peer restarted" and event["peer"] == 1 for event in events)
-    completed: list[Any] = [event["event"] for event in job.events(1)]
-    assert completed.count("apply") > 5
+    check_counters(averaging, [outcome["results"][me]["stats"] for me in (0, 2, 3)])
     audited = decent("report", "--audit", job.folder / "run")
     assert audited.exit_code == 0, audited.output
 
 
-def test_a_worker_is_not_restarted_more_often_than_allowed(job: Job) -> None:
+@both_ways
+@pytest.mark.parametrize("every", [10, 0])
+def test_restarted_workers_learn_from_each_other_again(
+    job: Job, every: int, averaging: str
+) -> None:
+    """Each worker is killed in turn, so that none of the first processes is left."""
+    probe = Probe(job.folder, 3)
+    settings = config_with(averaging, 3, runtime__checkpoint_every=every, runtime__restarts=1)
+    with ThreadPoolExecutor() as threads:
+        run = threads.submit(job.run, settings, PROBE, probe.command[1:])
+        try:
+            probe.learn_from_each_other()
+            for pid in probe.pids():
+                os.kill(pid, signal.SIGKILL)
+                probe.learn_from_each_other()
+        finally:
+            probe.stop()
+    outcome = run.result()
+    assert outcome["faults"] == []
+    assert [each["worker"] for each in outcome["restarts"]] == [0, 1, 2]
+    assert outcome["merged_among"] == [0, 1, 2]
+    check_outcome(averaging, outcome)
+    audited = decent("report", "--audit", job.folder / "run")
+    assert audited.exit_code == 0, audited.output
+
+
+@both_ways
+def test_a_worker_is_not_restarted_more_often_than_allowed(job: Job, averaging: str) -> None:
     """One that fails each time; the others merge without it."""
     failing = "import decent\nif decent.world().me == 1: raise ValueError('again')\n"
     code = failing + SCRIPT + SLOW.replace("60", "10")
-    outcome = job.run(config(3, runtime__restarts=2, runtime__dead_s=4.0), code)
+    outcome = job.run(config_with(averaging, 3, runtime__restarts=2, runtime__dead_s=4.0), code)
     assert [each["worker"] for each in outcome["restarts"]] == [1, 1]
     [fault] = outcome["faults"]
     assert "ValueError: again" in fault["what"]
     assert outcome["merged_among"] == [0, 2]
 
 
-def test_a_worker_that_is_restarted_too_late_is_ended(job: Job) -> None:
+@both_ways
+def test_a_worker_that_is_restarted_too_late_is_ended(job: Job, averaging: str) -> None:
     """The others are done. It does not wait for them, and there is no second result."""
     late = SCRIPT.replace("model =", """
 from pathlib import Path
@@ -88,7 +130,7 @@ if decent.world().rejoins:
 model =""", 1)  # fmt: skip
     code = late + "if me == 1: raise ValueError('once')\n" + SLOW.replace("60", "20")
     merged = job.folder / "run/merged.safetensors"
-    settings = config(3, runtime__restarts=1, runtime__dead_s=3.0)
+    settings = config_with(averaging, 3, runtime__restarts=1, runtime__dead_s=3.0)
     outcome = job.run(settings, code, [str(merged)])
     [fault] = outcome["faults"]
     assert fault["worker"] == 1

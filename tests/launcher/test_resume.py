@@ -7,8 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +19,31 @@ from decent.formats import add_format_number
 from decent.launcher import prepare_resume
 from decent.runtime import checkpoint
 from decent.runtime.checkpoint import Checkpoints, resume_points
-from launcher.jobs import PATIENCE_S, SCRIPT, Job, Statuses, alive, below, config, locked_elsewhere
+from launcher.averaging import (
+    Probe,
+    both_ways,
+    check_one_model,
+    check_run_folder,
+    config_with,
+    default_in_ci,
+    options_for,
+    until,
+)
+from launcher.jobs import (
+    PACED,
+    PATIENCE_S,
+    SCRIPT,
+    Job,
+    Statuses,
+    alive,
+    below,
+    config,
+    locked_elsewhere,
+)
 
 COMMAND = "import sys; from decent.cli import main; main(sys.argv[1:], prog_name='decent')"
+HARMLESS = {"pairs": "exchange abandoned", "all": "merging without"}
+"""in a trace, if an exchange or a mean was still open when a worker ended"""
 LOOP = (
     SCRIPT.replace("SGD", "Adam")
     + """
@@ -54,14 +74,6 @@ def run(folder: Path, *arguments: str) -> subprocess.Popen[str]:
     )  # fmt: skip
 
 
-def until(condition: Callable[[], Any], process: subprocess.Popen[str], what: str) -> None:
-    end_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert process.poll() is None, process.communicate()
-        assert time.monotonic() < end_s, f"not in {PATIENCE_S:.0f} s: {what}"
-        time.sleep(0.05)
-
-
 def kill_all(process: subprocess.Popen[str]) -> None:
     """Kill the launcher and all processes that it has started."""
     pids = {process.pid} | below(process.pid)
@@ -77,17 +89,20 @@ def cut(folder: Path, workers: int) -> int:
     return min((span.cut for span in found.values()), default=0) if len(found) == workers else 0
 
 
-@pytest.mark.parametrize("times", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_a_run_whose_processes_were_all_killed_resumes(tmp_path: Path, times: int) -> None:
+@both_ways
+@pytest.mark.parametrize("times", [1, pytest.param(3, marks=pytest.mark.exhaustive)])
+def test_a_run_whose_processes_were_all_killed_resumes(
+    tmp_path: Path, times: int, averaging: str
+) -> None:
     """The summary is complete, and the books balance over the whole."""
     out = tmp_path / "out"
     steps = 300
-    settings = [f"steps={steps}", "topology.rate=0.5", "runtime.chunk_kib=8"]
-    given = [part for setting in settings for part in ("--set", setting)]
+    settings = [f"steps={steps}", "runtime.chunk_kib=8", PACED]
+    given = options_for(averaging) + [part for setting in settings for part in ("--set", setting)]
     process = run(tmp_path, "-n", "4", "-o", "out", "--checkpoint-every", "40", *given)
     for again in range(1, times + 1):
         reached = cut(out, 4)
-        until(lambda: cut(out, 4) >= reached + 2, process, "two checkpoints")  # noqa: B023
+        until(lambda: cut(out, 4) >= reached + 2, "two checkpoints", process)  # noqa: B023
         kill_all(process)
         assert not (out / "summary.json").exists()
         if again < times:
@@ -105,7 +120,8 @@ def test_a_run_whose_processes_were_all_killed_resumes(tmp_path: Path, times: in
     completed, answered = (
         sum(each[key] for each in exchanges) for key in ("completed", "answered")
     )
-    assert 0 < completed <= answered + 1e-6  # on a busy machine one may be broken off: half mixed
+    assert completed <= answered + 1e-6  # on a busy machine one may be broken off: half mixed
+    check_run_folder(averaging, out)
     for me in range(4):
         home = out / "workers" / str(me)
         lines_ = (home / "metrics.jsonl").read_text().splitlines()
@@ -113,7 +129,7 @@ def test_a_run_whose_processes_were_all_killed_resumes(tmp_path: Path, times: in
         assert told[: steps // 10] == list(range(10, steps + 1, 10))
         events = [json.loads(line) for line in (home / "trace.jsonl").read_text().splitlines()]
         faults = [event for event in events if event["event"] == "fault"]
-        assert [each for each in faults if each["what"] != "exchange abandoned"] == []
+        assert [each for each in faults if each["what"] != HARMLESS[averaging]] == []
         done = [event["steps"] for event in events if event["event"] == "gradient"]
         assert done == sorted(set(done))
     audited = decent("report", "--audit", out)
@@ -125,8 +141,31 @@ def test_a_run_whose_processes_were_all_killed_resumes(tmp_path: Path, times: in
     assert "this run has finished" in refused.stderr
 
 
-@pytest.mark.parametrize("workers", [1, 3])
-def test_a_script_resumes_with_what_it_has_kept(job: Job, workers: int) -> None:
+@pytest.mark.slow
+@default_in_ci
+def test_workers_learn_from_each_other_after_a_resumption(tmp_path: Path, averaging: str) -> None:
+    out = tmp_path / "out"
+    probe = Probe(tmp_path, 3)
+    options = ["-n", "3", "-o", "out", "--checkpoint-every", "10", *options_for(averaging)]
+    process = run(tmp_path, *options, *probe.command)
+    try:
+        probe.learn_from_each_other(process)
+        reached = cut(out, 3)
+        until(lambda: cut(out, 3) > reached, "a checkpoint", process)
+        kill_all(process)
+        process = run(tmp_path, "--resume", "out")
+        probe.learn_from_each_other(process)
+    finally:
+        probe.stop()
+    _, errors = process.communicate(timeout=PATIENCE_S)
+    assert process.returncode == 0, errors
+    check_one_model(averaging, [out], 3)
+    audited = decent("report", "--audit", out)
+    assert audited.exit_code == 0, audited.output
+
+
+@pytest.mark.parametrize(("workers", "averaging"), [(1, "all"), (3, "all"), (3, "pairs")])
+def test_a_script_resumes_with_what_it_has_kept(job: Job, workers: int, averaging: str) -> None:
     """Interrupted, and then to the end."""
     struck = []
 
@@ -134,7 +173,7 @@ def test_a_script_resumes_with_what_it_has_kept(job: Job, workers: int) -> None:
         if not struck and cut(job.folder / "run", workers) >= 3:
             struck.append(os.kill(os.getpid(), signal.SIGINT))
 
-    settings = config(workers, topology__rate=1.0, runtime__checkpoint_every=20)
+    settings = config_with(averaging, workers, runtime__checkpoint_every=20)
     outcome = job.run(settings, LOOP, ["150", "0.01"], act=act)
     assert outcome["interrupted"]
     (job.folder / "run/config.toml").write_text(job.config.to_toml())
@@ -142,6 +181,8 @@ def test_a_script_resumes_with_what_it_has_kept(job: Job, workers: int) -> None:
     assert done.exit_code == 0, done.output
     for me in range(workers):
         assert job.said(me)[-1] == f"merged {[*range(workers)]} True"
+    if workers > 1:
+        check_run_folder(averaging, job.folder / "run")
     assert decent("report", "--audit", job.folder / "run").exit_code == (
         0 if workers > 1 else 2
     )  # no ledger
@@ -167,10 +208,13 @@ def test_workers_trained_apart_resume_independently(job: Job) -> None:
     assert said == ["merged [0] True", "merged [1] True", "merged [2] False"]
 
 
-def test_a_worker_that_has_finished_takes_checkpoints_for_the_others(job: Job) -> None:
+@both_ways
+def test_a_worker_that_has_finished_takes_checkpoints_for_the_others(
+    job: Job, averaging: str
+) -> None:
     """It waits in the merge, and delays no exchange."""
     uneven = LOOP.replace("float(sys.argv[2])", "0.0 if me == 0 else 0.01")
-    settings = config(2, topology__rate=2.0, runtime__checkpoint_every=30)
+    settings = config_with(averaging, 2, runtime__checkpoint_every=30)
     outcome = job.run(settings, uneven, ["200", "0"])
     assert outcome["merged_among"] == [0, 1]
     assert [result["stats"]["abandoned"] for result in outcome["results"]] == [0, 0]
@@ -256,12 +300,12 @@ def test_the_newest_consistent_checkpoints_are_used(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_worker_without_a_checkpoint_rejoins_the_others(tmp_path: Path) -> None:
+@default_in_ci
+def test_a_worker_without_a_checkpoint_rejoins_the_others(tmp_path: Path, averaging: str) -> None:
     out = tmp_path / "out"
-    process = run(
-        tmp_path, "-n", "3", "-o", "out", "--checkpoint-every", "30", "--set", "steps=600"
-    )  # fmt: skip
-    until(lambda: cut(out, 3) >= 3, process, "three checkpoints")
+    settings = [*options_for(averaging), "--set", "steps=300", "--set", PACED]
+    process = run(tmp_path, "-n", "3", "-o", "out", "--checkpoint-every", "30", *settings)
+    until(lambda: cut(out, 3) >= 3, "three checkpoints", process)
     kill_all(process)
     for file in (out / "workers/1/checkpoints").iterdir():
         file.unlink()
@@ -270,7 +314,8 @@ def test_a_worker_without_a_checkpoint_rejoins_the_others(tmp_path: Path) -> Non
     assert done.exit_code == 0, done.output
     summary = json.loads(done.stdout)
     assert summary["merged_among"] == [0, 1, 2]
-    assert [each["steps"] for each in summary["workers"]] == [600] * 3
+    assert [each["steps"] for each in summary["workers"]] == [300] * 3
+    check_run_folder(averaging, out)
     assert decent("report", "--audit", out).exit_code == 0
 
 

@@ -6,7 +6,6 @@ import json
 import os
 import shutil
 import signal
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -23,8 +22,8 @@ from decent.observe.audit.ledgers import read_entries
 from decent.run_folder import MERGED, RunFolder
 from decent.runtime.rendezvous import RendezvousAddress
 from decent.script import Script
-
-from .jobs import KillAt, Statuses, config
+from launcher.averaging import both_ways, check_outcome, config_with, default_in_ci
+from launcher.jobs import KillAt, Statuses
 
 SCRIPT = """
 import os, sys, time, torch, decent
@@ -35,10 +34,11 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 with decent.Gossip(model, optimizer) as gossip:
     print("BEGAN", model.weight.tolist())
     for _ in range(int(sys.argv[1])):
+        optimizer.zero_grad()
         model(torch.randn(4, 8)).square().mean().backward()
         optimizer.step()
         gossip.step()
-        time.sleep(0.01)
+        time.sleep(0.02)
         if os.path.exists(sys.argv[2]):
             break
     gossip.merge()
@@ -49,12 +49,25 @@ LONG = 100_000
 """steps of workers that train until the test stops them"""
 
 
+def have_averaged(statuses: Statuses, times: float = 3) -> bool:
+    """Return whether these workers train, and have each made so many means or exchanges."""
+    return all(
+        each["state"] == "training" and each.get("exchanges", 0) >= times for each in statuses
+    )
+
+
 class Machines:
     """What is carried out at the same time, in folders of their own. They train for so many steps,
     or until it is `enough`."""
 
     def __init__(
-        self, home: Path, place: RendezvousAddress, steps: int, workers: int = 3, **settings: Any
+        self,
+        home: Path,
+        place: RendezvousAddress,
+        steps: int,
+        workers: int = 3,
+        averaging: str = "all",
+        **settings: Any,
     ) -> None:
         self.home, self._place, self._threads = home, place, ThreadPoolExecutor()
         (home / "script.py").write_text(SCRIPT)
@@ -62,7 +75,7 @@ class Machines:
         words = str(steps), str(self._enough)
         script = Script(file=str(home / "script.py"), arguments=words)
         settings = {"runtime__dead_s": 6, "runtime__silent_s": 2} | settings
-        self._config = config(workers, **settings).running(script)
+        self._config = config_with(averaging, workers, **settings).running(script)
 
     def start(
         self, name: str, workers: tuple[int, ...], act: Callable[[Statuses], None] = lambda s: None
@@ -71,11 +84,9 @@ class Machines:
         return self._threads.submit(share.launch, self._config, self.home / name, on_status=act)
 
     def enough(self, statuses: Statuses) -> None:
-        """Once these have trained for a while, with whatever they began."""
-        if all(each["state"] == "training" for each in statuses):
-            self._since = getattr(self, "_since", time.monotonic())
-            if time.monotonic() > self._since + 2:
-                self._enough.touch()
+        """End the training of all machines once these workers have averaged with others."""
+        if have_averaged(statuses):
+            self._enough.touch()
 
     def merged(self, name: str) -> bytes:
         return (self.home / name / "merged.safetensors").read_bytes()
@@ -84,34 +95,40 @@ class Machines:
         return (self.home / name / "workers" / str(worker) / "log.txt").read_text()
 
 
-def test_every_machine_ends_with_the_same_model(tmp_path: Path, place: RendezvousAddress) -> None:
-    machines = Machines(tmp_path, place, 30)
+@both_ways
+def test_every_machine_ends_with_the_same_model(
+    tmp_path: Path, place: RendezvousAddress, averaging: str
+) -> None:
+    machines = Machines(tmp_path, place, 60, averaging=averaging)
     one, other = machines.start("a", (0,)), machines.start("b", (1, 2))
     for outcome in (one.result(), other.result()):
         assert outcome["faults"] == []
         assert outcome["merged_among"] == [0, 1, 2]
-        assert [each["steps"] for each in outcome["results"]] == [30] * 3
+        assert [each["steps"] for each in outcome["results"]] == [60] * 3
+        check_outcome(averaging, outcome)
     assert machines.merged("a") == machines.merged("b")
     began = [machines.log("ab"[me > 0], me).split("BEGAN ")[1].split("\n")[0] for me in range(3)]
     assert len(set(began)) == 1
 
 
+@both_ways
 def test_another_machine_replaces_one_that_has_died(
-    tmp_path: Path, place: RendezvousAddress
+    tmp_path: Path, place: RendezvousAddress, averaging: str
 ) -> None:
-    machines = Machines(tmp_path, place, LONG)
-
+    machines = Machines(tmp_path, place, LONG, averaging=averaging)
     kill = KillAt(0, step=6)
     rest, first = machines.start("a", (0, 2)), machines.start("b", (1,), kill)
     assert [fault["worker"] for fault in first.result()["faults"]] == [1]
     second = machines.start("c", (1,), machines.enough)
     assert second.result()["merged_among"] == rest.result()["merged_among"] == [0, 1, 2]
     assert machines.merged("a") == machines.merged("c")
+    check_outcome(averaging, rest.result())
 
 
-def test_workers_come_and_go(tmp_path: Path, place: RendezvousAddress) -> None:
+@both_ways
+def test_workers_come_and_go(tmp_path: Path, place: RendezvousAddress, averaging: str) -> None:
     """One of three workers starts while the others train, and one leaves."""
-    machines = Machines(tmp_path, place, LONG, runtime__min_workers=2)
+    machines = Machines(tmp_path, place, LONG, averaging=averaging, runtime__min_workers=2)
     first, later = list[int](), Future[Future[dict[str, Any]]]()
 
     def join(statuses: Statuses) -> None:
@@ -128,13 +145,17 @@ def test_workers_come_and_go(tmp_path: Path, place: RendezvousAddress) -> None:
     assert later.result().result()["merged_among"] == rest.result()["merged_among"] == [0, 2]
     assert machines.merged("a") == machines.merged("c")
     assert rest.result()["faults"] == []
+    check_outcome(averaging, rest.result())
 
 
+@both_ways
 def test_a_machine_comes_later_and_returns_to_its_folder(
-    tmp_path: Path, place: RendezvousAddress
+    tmp_path: Path, place: RendezvousAddress, averaging: str
 ) -> None:
     """The first one trains alone until then, because one worker is enough."""
-    machines = Machines(tmp_path, place, LONG, workers=2, runtime__min_workers=1)
+    machines = Machines(
+        tmp_path, place, LONG, workers=2, averaging=averaging, runtime__min_workers=1
+    )
     later = Future[Future[dict[str, Any]]]()
 
     def join(statuses: Statuses) -> None:
@@ -146,6 +167,7 @@ def test_a_machine_comes_later_and_returns_to_its_folder(
     again = machines.start("b", (1,), machines.enough)
     assert again.result()["merged_among"] == first.result()["merged_among"] == [0, 1]
     assert machines.merged("a") == machines.merged("b")
+    check_outcome(averaging, first.result())
 
 
 def test_a_run_without_checkpoints_starts_over(tmp_path: Path, place: RendezvousAddress) -> None:
@@ -166,36 +188,39 @@ def test_a_run_without_checkpoints_starts_over(tmp_path: Path, place: Rendezvous
 
 
 @pytest.mark.slow
-def test_from_eight_to_twelve_and_to_six(tmp_path: Path, place: RendezvousAddress) -> None:
+@default_in_ci
+def test_from_eight_to_twelve_and_to_six(
+    tmp_path: Path, place: RendezvousAddress, averaging: str
+) -> None:
     settings = {"topology__name": "exponential", "runtime__min_workers": 6}
     settings |= {"runtime__dead_s": 10, "runtime__silent_s": 3, "runtime__ledger": "true"}
-    machines = Machines(tmp_path, place, LONG, 12, **settings)
+    if averaging == "pairs":
+        settings["topology__rate"] = 0.05
+    machines = Machines(tmp_path, place, LONG, 12, averaging, **settings)
     first, later, go = range(8), range(8, 12), (1, 3, 5, 6, 8, 11)
     joined = Future[Future[dict[str, Any]]]()
-    together = list[float]()
-
-    def leave(statuses: Statuses) -> None:
-        if together and time.monotonic() > together[0] + 10:
-            for each in statuses:
-                if each["worker"] in go and each["state"] == "training":
-                    with suppress(ProcessLookupError):
-                        os.kill(each["pid"], signal.SIGKILL)
-        if together and time.monotonic() > together[0] + 30:
-            (tmp_path / "enough").touch()
+    pids = dict[int, int]()
+    averaged = list[float]()  # how often the later workers had averaged when six were killed
 
     def join(statuses: Statuses) -> None:
+        pids.update({each["worker"]: each["pid"] for each in statuses if "pid" in each})
         if statuses[0]["step"] > 50 and not joined.done():
-            joined.set_result(machines.start("b", tuple(later), more))
-        leave(statuses)
+            joined.set_result(machines.start("b", tuple(later), leave))
 
-    def more(statuses: Statuses) -> None:
-        if all(each["state"] == "training" for each in statuses) and not together:
-            together.append(time.monotonic())
-        leave(statuses)
+    def leave(statuses: Statuses) -> None:
+        if not averaged and have_averaged(statuses):
+            pids.update({each["worker"]: each["pid"] for each in statuses})
+            averaged.extend(each["exchanges"] for each in statuses)
+            for worker in go:
+                os.kill(pids[worker], signal.SIGKILL)
+        staying = [each for each in statuses if each["worker"] not in go]
+        if averaged and have_averaged(staying, max(averaged) + 10):
+            machines.enough(staying)
 
     rest = machines.start("a", tuple(first), join)
     for outcome in (rest.result(), joined.result().result()):
         assert outcome["merged_among"] == [me for me in range(12) if me not in go]
+        check_outcome(averaging, outcome)
     assert machines.merged("a") == machines.merged("b")
     for me in later:
         ledger = tmp_path / f"b/workers/{me}/ledger.jsonl"
@@ -204,10 +229,11 @@ def test_from_eight_to_twelve_and_to_six(tmp_path: Path, place: RendezvousAddres
 
 
 @pytest.mark.slow
+@both_ways
 def test_all_machines_resume_after_all_were_killed(
-    tmp_path: Path, place: RendezvousAddress
+    tmp_path: Path, place: RendezvousAddress, averaging: str
 ) -> None:
-    machines = Machines(tmp_path, place, 600, runtime__checkpoint_every=20)
+    machines = Machines(tmp_path, place, 250, averaging=averaging, runtime__checkpoint_every=20)
 
     def kill(statuses: Statuses) -> None:
         lists = [*tmp_path.glob("*/workers/*/checkpoints.json")]
@@ -222,7 +248,8 @@ def test_all_machines_resume_after_all_were_killed(
     for again in [machines.start(name, workers) for name, workers in shares.items()]:
         outcome = again.result()
         assert outcome["merged_among"] == [0, 1, 2]
-        assert all(each["steps"] > 600 for each in outcome["results"])
+        assert all(each["steps"] > 250 for each in outcome["results"])
+        check_outcome(averaging, outcome)
     assert machines.merged("a") == machines.merged("b")
 
 

@@ -9,14 +9,13 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from .jobs import UNTIL_ENOUGH
+from launcher.averaging import Probe, both_ways, check_one_model, options_for, until
 
 DAEMONS = "munged", "slurmctld", "slurmd"
 CONFIGURATION = """
@@ -62,7 +61,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             process = subprocess.Popen(daemon, stderr=subprocess.DEVNULL)
             ends.callback(process.wait)
             ends.callback(process.terminate)
-        _until(lambda: "2" in _said("sinfo", "-h", "-t", "idle", "-o", "%D"))
+        until(lambda: "2" in _said("sinfo", "-h", "-t", "idle", "-o", "%D"), "two nodes are idle")
         yield
 
 
@@ -70,34 +69,27 @@ def _said(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True).stdout
 
 
-def _until(true: Callable[[], object]) -> None:
-    end_s = time.monotonic() + 60
-    while not true():
-        assert time.monotonic() < end_s
-        time.sleep(0.2)
-
-
 @pytest.mark.slow
+@both_ways
 def test_only_the_killed_worker_is_restarted(
-    cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, averaging: str
 ) -> None:
-    (tmp_path / "train.py").write_text(UNTIL_ENOUGH)
+    probe = Probe(tmp_path, 3)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     monkeypatch.chdir(tmp_path)
-    words = ["-n", "3", "--set", "topology.rate=1", "train.py"]
+    words = ["-n", "3", *options_for(averaging), *probe.command]
     Path("job.sh").write_text(_said("decent", "template", "slurm", *words))
-    job = subprocess.Popen(["sbatch", "--wait", "job.sh"])
-    _until(lambda: len(_processes(tmp_path)) == 3)
-    before = _processes(tmp_path)
-    os.kill(before["1"], signal.SIGKILL)
-    _until(lambda: _processes(tmp_path).get("1", before["1"]) != before["1"])
-    assert _processes(tmp_path) == before | {"1": _processes(tmp_path)["1"]}
-    (tmp_path / "enough").touch()
-    assert job.wait(timeout=100) == 0
-    merged = [file.read_bytes() for file in tmp_path.glob("runs/*/merged.safetensors")]
-    assert merged == 3 * merged[:1]
-
-
-def _processes(folder: Path) -> dict[str, int]:
-    """Of the workers that train."""
-    return {file.name: int(file.read_text()) for file in folder.glob("[0-9]")}
+    job = _said("sbatch", "--parsable", "job.sh").strip()  # --wait would look only every 32 s
+    try:
+        probe.learn_from_each_other()
+        before = probe.pids()
+        os.kill(before[1], signal.SIGKILL)
+        probe.learn_from_each_other()
+    finally:
+        probe.stop()
+    assert [pid in before for pid in probe.pids()] == [True, False, True]
+    until(lambda: not _said("squeue", "-h", "-j", job), "the job has ended")
+    assert "JobState=COMPLETED" in _said("scontrol", "show", "job", job)
+    folders = [file.parent for file in tmp_path.glob("runs/*/merged.safetensors")]
+    assert len(folders) == 3
+    check_one_model(averaging, folders, 3)

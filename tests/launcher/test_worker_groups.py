@@ -8,6 +8,7 @@ from cli.conftest import decent
 
 from decent.errors import ConfigError
 from decent.learning import load_state
+from launcher.averaging import both_ways, check_outcome, config_with
 from launcher.jobs import Job, config
 
 ISLANDS = """
@@ -37,7 +38,7 @@ with decent.Gossip(model, optimizer) as gossip:
         (model(x) - x.sum(1, keepdim=True) * me).square().mean().backward()
         optimizer.step()
         gossip.step()
-        time.sleep(0.01)
+        time.sleep(0.03)
         if (me, rank, gossip.steps) == (1, 1, 70) and not began:
             os.kill(os.getpid(), signal.SIGKILL)
         if began and gossip.steps > began + 50:
@@ -52,18 +53,22 @@ with decent.Gossip(model, optimizer) as gossip:
 
 
 @pytest.mark.slow
-def test_worker_groups_train_restart_and_merge(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+@both_ways
+def test_worker_groups_train_restart_and_merge(
+    job: Job, monkeypatch: pytest.MonkeyPatch, averaging: str
+) -> None:
     """One has a model in several copies, the other one in parts, and loses a process on the way:
     all of it comes back from its checkpoint, and nobody else has waited."""
     import torch
 
     monkeypatch.chdir(job.folder)
-    settings = {"topology__rate": 0.5, "runtime__gpus_per_worker": 2, "runtime__restarts": 1}
-    outcome = job.run(config(2, runtime__checkpoint_every=25, **settings), ISLANDS)
+    settings = {"runtime__gpus_per_worker": 2, "runtime__restarts": 1}
+    outcome = job.run(config_with(averaging, 2, runtime__checkpoint_every=25, **settings), ISLANDS)
     assert outcome["faults"] == []
     [restart] = outcome["restarts"]
     assert "rank 1 of its 2 processes failed" in restart["what"]
     assert outcome["merged_among"] == [0, 1]
+    check_outcome(averaging, outcome)
     began = [line for line in job.said(1) if " begins at " in line]
     assert sorted(line[:17] for line in began[:2]) == ["rank 0 begins at ", "rank 1 begins at "]
     back = [int(line.split()[4]) for line in began[2:]]
