@@ -18,15 +18,8 @@ from decent.folder import read_json
 from launcher.jobs import PATIENCE_S, config
 
 SETTINGS: dict[str, dict[str, Any]] = {
-    "all": {
-        "topology.name": "complete",
-        "schedule.name": "everyone",
-        "schedule.every": 10,
-        "dynamics.name": "diloco",
-        "dynamics.momentum": 0.5,
-        "exchange.codec": "int8",
-    },
-    "pairs": {"topology.rate": 0.5},
+    "all": {"averaging": "all"},
+    "pairs": {"averaging": "pairs", "topology.rate": 0.5},  # many exchanges in a short run
 }
 both_ways = pytest.mark.parametrize("averaging", ["all", "pairs"])
 default_in_ci = pytest.mark.parametrize(
@@ -64,6 +57,7 @@ def check_outcome(averaging: str, outcome: Mapping[str, Any]) -> None:
 def check_run_folder(averaging: str, folder: Path) -> None:
     """Check the counters of the merged workers in the summary of a run."""
     summary = read_json(folder / "summary.json")
+    assert summary["averaging"] == averaging
     workers = summary["workers"]
     check_counters(averaging, [workers[me]["exchanges"] for me in summary["merged_among"]])
 

@@ -38,7 +38,7 @@ me = gossip.world.me
 
 
 def config(workers: int, **settings: Any) -> Config:
-    """Return a configuration: digits on a ring, with `settings` (`__` stands for a dot in keys)."""
+    """Return a configuration: digits, with `settings` (`__` stands for a dot in keys)."""
     given = [f"{key.replace('__', '.')}={value}" for key, value in settings.items()]
     return configs.load(None, [f"workers={workers}", *given])
 

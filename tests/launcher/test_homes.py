@@ -100,14 +100,14 @@ def test_two_homes_and_a_public_host(three: Homes, tmp_path: Path, averaging: st
 @default_in_ci
 def test_a_relay_that_restarts_loses_nobody(three: Homes, tmp_path: Path, averaging: str) -> None:
     """All are at home, and the public host does not train."""
-    run = Run(three, tmp_path, averaging)
+    run = Run(three, tmp_path, averaging, f"runtime.dead_s={DEAD_S}")
     relay = run.start_relay()
     for host in ("1", "2", "3"):
         run.start_worker(host)
     run.learn_from_each_other()
     relay.kill()
     relay.wait()
-    time.sleep(25)  # longer than `runtime.dead_s`
+    time.sleep(1.5 * DEAD_S)  # no event marks the time after which silent peers would be dead
     run.start_relay()
     run.learn_from_each_other()
     run.merge()

@@ -42,8 +42,6 @@ from launcher.jobs import (
 )
 
 COMMAND = "import sys; from decent.cli import main; main(sys.argv[1:], prog_name='decent')"
-HARMLESS = {"pairs": "exchange abandoned", "all": "merging without"}
-"""in a trace, if an exchange or a mean was still open when a worker ended"""
 LOOP = (
     SCRIPT.replace("SGD", "Adam")
     + """
@@ -129,7 +127,7 @@ def test_a_run_whose_processes_were_all_killed_resumes(
         assert told[: steps // 10] == list(range(10, steps + 1, 10))
         events = [json.loads(line) for line in (home / "trace.jsonl").read_text().splitlines()]
         faults = [event for event in events if event["event"] == "fault"]
-        assert [each for each in faults if each["what"] != HARMLESS[averaging]] == []
+        assert [each for each in faults if each["what"] != "exchange abandoned"] == []
         done = [event["steps"] for event in events if event["event"] == "gradient"]
         assert done == sorted(set(done))
     audited = decent("report", "--audit", out)
