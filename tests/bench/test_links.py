@@ -30,7 +30,7 @@ else:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive  # it needs idle cores
 def test_the_latency_and_bandwidth_of_a_link_are_measured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

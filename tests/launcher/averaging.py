@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -15,6 +16,7 @@ import pytest
 
 from decent.config import Config
 from decent.folder import read_json
+from decent.run_folder import RunFolder
 from launcher.jobs import PATIENCE_S, config
 
 SETTINGS: dict[str, dict[str, Any]] = {
@@ -60,6 +62,13 @@ def check_run_folder(averaging: str, folder: Path) -> None:
     assert summary["averaging"] == averaging
     workers = summary["workers"]
     check_counters(averaging, [workers[me]["exchanges"] for me in summary["merged_among"]])
+
+
+def hears(folder: Path, me: int, peer: int) -> bool:
+    """Return whether worker `me` of a running run takes `peer` for neither silent nor dead."""
+    whole_lines = RunFolder(folder).worker(me).trace.read_text().split("\n")[:-1]
+    about_peer = [each for each in map(json.loads, whole_lines) if each.get("peer") == peer]
+    return not about_peer or about_peer[-1]["event"] != "fault"
 
 
 def until(condition: Callable[[], object], what: str, *processes: subprocess.Popen[Any]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -14,7 +13,15 @@ import pytest
 
 from decent.folder import read_json
 from decent.run_folder import RunFolder
-from launcher.averaging import Probe, both_ways, check_one_model, default_in_ci, options_for, until
+from launcher.averaging import (
+    Probe,
+    both_ways,
+    check_one_model,
+    default_in_ci,
+    hears,
+    options_for,
+    until,
+)
 from launcher.homes import PUBLIC, CannotMakeHomes, Homes, router_address
 from launcher.jobs import PATIENCE_S
 
@@ -80,12 +87,6 @@ class Run:
     def trace(self, me: int) -> str:
         return RunFolder(self._folder / f"run{me}").worker(me).trace.read_text()
 
-    def hears(self, me: int, peer: int) -> bool:
-        """Return whether worker `me` does not take `peer` for silent or dead."""
-        events = map(json.loads, self.trace(me).split("\n")[:-1])
-        about_peer = [each for each in events if each.get("peer") == peer]
-        return not about_peer or about_peer[-1]["event"] != "fault"
-
 
 @both_ways
 def test_two_homes_and_a_public_host(three: Homes, tmp_path: Path, averaging: str) -> None:
@@ -144,7 +145,7 @@ def test_two_that_slept_and_moved_are_merged(three: Homes, tmp_path: Path, avera
         three.wake(home)
     # Otherwise the run could end before the rendezvous has noticed the move, and lack their results
     until(lambda: not any(three.has_old_connection(home, PORT) for home in (1, 2)), "time-outs")
-    until(lambda: run.hears(1, 2) and run.hears(2, 1), "they have found each other")
+    until(lambda: hears(tmp_path / "run1", 1, 2) and hears(tmp_path / "run2", 2, 1), "contact")
     run.learn_from_each_other()
     run.merge()
     assert 2 in run.relayed()[1]

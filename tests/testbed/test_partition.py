@@ -1,4 +1,4 @@
-"""A run survives a partition into two halves for a third of its time, over a real network stack."""
+"""A run survives a partition into two halves, over a real network stack."""
 
 from __future__ import annotations
 
@@ -7,10 +7,13 @@ import os
 import shutil
 import sys
 import time
+from contextlib import ExitStack
 from itertools import pairwise, product
 from pathlib import Path
 
 import pytest
+from launcher.averaging import Probe, check_one_model, default_in_ci, hears, options_for, until
+from launcher.jobs import PATIENCE_S
 
 from decent.errors import InputError
 from decent.folder import read_json
@@ -59,11 +62,17 @@ def train(home: Path, partitioned: bool) -> float:
             bed.heal(*pair)
         codes = [each.wait(timeout=120) for each in workers]
     assert codes == [0] * N, (home / "log").read_text()
+    _gather(home, N)
+    return float(read_json(home / "0/summary.json")["merged"]["accuracy"])
+
+
+def _gather(home: Path, workers: int) -> Path:
+    """Copy the files of all workers from their run folders into `home`/all, and return that."""
     shutil.copytree(home / "0", home / "all")
-    for me in range(1, N):
+    for me in range(1, workers):
         own = RunFolder(home / str(me)).worker(me).path
         shutil.copytree(own, RunFolder(home / "all").worker(me).path, dirs_exist_ok=True)
-    return float(read_json(home / "0/summary.json")["merged"]["accuracy"])
+    return home / "all"
 
 
 def _trains(run: Path, me: int) -> bool:
@@ -77,9 +86,55 @@ def _steps(run: Path, me: int) -> list[float]:
     return [event["s"] for event in map(json.loads, lines) if event["event"] == "gradient"]
 
 
+def _deaths(home: Path, me: int) -> int:
+    """Return how often a worker has taken a peer for dead."""
+    return RunFolder(home / str(me)).worker(me).trace.read_text().count("peer dead")
+
+
 @pytest.mark.slow
+@default_in_ci
+def test_the_halves_learn_from_each_other_again(tmp_path: Path, averaging: str) -> None:
+    """The partition lasts until each half takes the other for dead."""
+    probe = Probe(tmp_path, 4)
+    command = [sys.executable, "-m", "decent", "worker", "--place", "{me}", "-n", "4", "-o", "{me}"]
+    command += ["--rendezvous", "{first}:29400", *options_for(averaging)]
+    for setting in ("topology.name=complete", "runtime.dead_s=6", "runtime.start_s=150"):
+        command += ["--set", setting]
+    environment = os.environ | {"DECENT_TOKEN": "token"}
+    across = [*product((0, 1), (2, 3))]
+    with ExitStack() as stack:
+        try:
+            bed = stack.enter_context(Testbed(family("complete", 4), Link(0.02, 1e8)))
+        except InputError as error:
+            pytest.skip(str(error))
+        workers = [
+            bed.start(me, [*command, *probe.command], cwd=tmp_path, env=environment)
+            for me in range(4)
+        ]
+        probe.learn_from_each_other(*workers)
+        for pair in across:
+            bed.cut(*pair)
+        until(lambda: all(_deaths(tmp_path, me) >= 2 for me in range(4)), "two halves", *workers)
+        for pair in across:
+            bed.heal(*pair)
+        until(
+            lambda: all(
+                hears(tmp_path / str(a), a, b) and hears(tmp_path / str(b), b, a) for a, b in across
+            ),
+            "all are connected",
+            *workers,
+        )
+        probe.learn_from_each_other(*workers)
+        probe.stop()
+        assert [each.wait(PATIENCE_S) for each in workers] == [0] * 4
+    check_one_model(averaging, tmp_path.glob("[0-3]"), 4)
+    assert audit(read_entries(_gather(tmp_path, 4))).balanced
+
+
+@pytest.mark.exhaustive
 @pytest.mark.timeout(400)
-def test_a_run_survives_a_partition(tmp_path: Path) -> None:
+def test_a_partition_costs_no_accuracy(tmp_path: Path) -> None:
+    """It lasts for a third of the run."""
     try:
         whole = train(tmp_path / "whole", partitioned=False)
     except InputError as error:
