@@ -22,6 +22,7 @@ from decent.topology import Link, family
 from decent.worker import Packet, Worker
 from decent.worker.exchange import codecs
 from decent.worker.merge import screening
+from decent.worker.pace import StepClock
 from decent.worker.wire import frames
 from decent.worker.wire import messages as m
 
@@ -59,7 +60,7 @@ def train(
     c = cluster(
         topology, dynamics, Everyone(10.0), steps=STEPS, learner=learn, ledgers=ledgers,
         initial=np.full((n, VALUES), 2.0), network=Network(topology, Link(0.05)),
-        **{"limits": LIMITS, **options},
+        clock=StepClock, **{"limits": LIMITS, **options},
     )  # fmt: skip
     for me, steps in (ends or {}).items():
         c.workers[me].steps = steps
@@ -261,6 +262,24 @@ def test_a_resumed_run_remembers_what_it_leaves_out(at_s: float) -> None:
     c = train(act=adding(1e3, 1, 21, STEPS), faults=[resume(at_s)], checkpoint_every=1)
     assert named(c) == {1}
     assert error(c) < GOOD
+
+
+@pytest.mark.parametrize(
+    ("changes", "degree", "dropped"),
+    [
+        ((1, 1, 7), m.Degree.ORDINARY, ()),
+        ((1, 1, 9), m.Degree.ORDINARY, (2,)),
+        ((1, 1, 5), m.Degree.ABRUPT, (2,)),
+        ((1, 1, 3), m.Degree.SUSPENDED, (2,)),
+        ((1, 1, 1e6), m.Degree.SLIGHT, ()),
+        ((0, 0, 1e6), m.Degree.ABRUPT, ()),
+        ((1, 9, 9), m.Degree.ABRUPT, ()),
+    ],
+)
+def test_how_far_is_too_far(changes: Any, degree: m.Degree, dropped: tuple[int, ...]) -> None:
+    reports = [m.Report(me, 100, change) for me, change in enumerate(changes[:-1])]
+    reports.append(m.Report(2, 100, changes[-1], degree=degree))
+    assert screening.judge_merge(reports).dropped == dropped
 
 
 def test_the_reports_of_any_number_of_workers_fit_into_a_message() -> None:

@@ -25,6 +25,8 @@ from decent.worker.wire.messages import MAX_REPORTS, Degree, Report, Verdict
 
 FAR = 8.0
 """a change is far larger than another one if it is so many times as large"""
+FAR_IF_ABRUPT = 4.0
+"""the same if only this change is abrupt. The changes of a ruined model grow no further"""
 FAR_AGAIN = 2.0
 """the same for a worker whose previous change was dropped"""
 LAG = 5
@@ -97,7 +99,11 @@ def _level(report: Report) -> float:
 
 def _is_far(report: Report, median: Report) -> bool:
     ahead = max(1.0, report.step / max(1, median.step))  # as the learning rate in a warm-up
-    factor = FAR_AGAIN if report.degree == Degree.SUSPENDED else FAR
+    factor = FAR
+    if report.degree == Degree.SUSPENDED:
+        factor = FAR_AGAIN
+    elif report.degree == Degree.ABRUPT and median.degree < Degree.ABRUPT:
+        factor = FAR_IF_ABRUPT
     return report.degree > Degree.SLIGHT and report.change > factor * ahead * _level(median)
 
 
