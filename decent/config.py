@@ -167,8 +167,9 @@ class ExchangeTable(Strict, frozen=True):
     """Limit on what a worker sends per second, such as "20Mbit" or "2.5MB". If it is not set, there
     is no limit."""
     clip: Amount = 0.0
-    """Largest distance ‖xᵢ − xⱼ‖ by which one exchange moves two models towards each other. It
-    limits the damage that a faulty worker can do. 0: no limit."""
+    """Limit on the damage that a faulty worker can do. In pairs: the largest distance ‖xᵢ − xⱼ‖ by
+    which one exchange moves two models towards each other. In a mean: a model that is k times as
+    far from the previous mean has 1/k of its weight. 0: no limit."""
     max_open: Count = 4
     """Number of exchanges that a worker may have started and not completed. While there are as
     many, it skips further ones."""
