@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -37,13 +38,23 @@ TRANSFORMER = {
     },
 }  # fmt: skip
 ALONE = """
-import re, sys
+import os, re, sys
 from pathlib import Path
 for library in ("decent", "accelerate", "peft", "transformers", "scipy"):
     sys.modules[library] = None  # as if it were not installed
 import torch
+import diffusers.models.modeling_utils
 from safetensors.torch import load_file, save_file
 
+for folder in sys.stdin:  # the libraries are imported once, and each folder gets a fork
+    if not os.fork():
+        break
+    print(os.wait()[1], flush=True)
+else:
+    sys.exit()
+
+os.dup2(2, 1)
+os.chdir(folder.strip())
 noise = load_file("noise")["x"]
 torch.randn = lambda *shape, **options: noise
 code = re.search("```python\\n(.*?)```", Path("out", "README.md").read_text(), re.S)[1]
@@ -52,7 +63,9 @@ if "pipeline" in globals():
     given = {"class_labels": [0, 1, 2, 3], "guidance_scale": 2.0, "output_type": "pt"}
     images = pipeline(latents=noise, **given).images * 2 - 1
 save_file({"x": images.contiguous()}, "drawn")
+os._exit(0)
 """
+Draw = Callable[[Path, torch.Tensor], None]
 
 
 @pytest.fixture(scope="module")
@@ -76,16 +89,26 @@ def add(
     return module.eval()
 
 
-def draw_alone(folder: Path, noise: torch.Tensor) -> None:
-    """Run the code of the README in `folder`/out in a process without decent."""
-    save_file({"x": noise}, folder / "noise")
-    subprocess.run(
+@pytest.fixture(scope="module")
+def draw_alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Draw]:
+    """Return a function that runs the code of an exported README in a process without decent."""
+    pytest.importorskip("diffusers")
+    hub = {"HF_HOME": str(tmp_path_factory.mktemp("cache")), "HF_HUB_OFFLINE": "1"}
+    with subprocess.Popen(
         [sys.executable, "-c", ALONE],
-        cwd=folder,
-        env={**os.environ, "HF_HOME": str(folder / "cache"), "HF_HUB_OFFLINE": "1"},
-        check=True,
-        timeout=120,
-    )
+        env=os.environ | hub,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as server:
+
+        def draw(folder: Path, noise: torch.Tensor) -> None:
+            assert server.stdout is not None
+            save_file({"x": noise}, folder / "noise")
+            print(folder, file=server.stdin, flush=True)
+            assert server.stdout.readline() == "0\n"
+
+        yield draw
 
 
 @pytest.mark.parametrize(
@@ -97,9 +120,8 @@ def draw_alone(folder: Path, noise: torch.Tensor) -> None:
     ],
 )
 def test_an_exported_model_gives_the_same_samples(
-    home: Path, tmp_path: Path, option: str, network: str, options: dict[str, Any]
+    home: Path, tmp_path: Path, draw_alone: Draw, option: str, network: str, options: dict[str, Any]
 ) -> None:
-    pytest.importorskip("diffusers")
     module = add(home, option.removeprefix("--"), network, options)
     done = decent("experts", "export", home, option, "-o", tmp_path / "out")
     assert done.exit_code == 0, done.output
@@ -119,9 +141,10 @@ def test_an_exported_model_gives_the_same_samples(
     assert re.search(r"0 to 9", (tmp_path / "out" / "README.md").read_text())
 
 
-def test_a_model_with_a_noise_schedule_is_exported_with_it(home: Path, tmp_path: Path) -> None:
+def test_a_model_with_a_noise_schedule_is_exported_with_it(
+    home: Path, tmp_path: Path, draw_alone: Draw
+) -> None:
     """A model that always predicts v = 0 turns on the unit circle, from noise to the same data."""
-    pytest.importorskip("diffusers")
     schedule = {"prediction_type": "v_prediction", "clip_sample": False}
     module = add(home, "student", "diffusers", UNET | {"schedule": schedule, "scale": 0.5}, 0.0)
     done = decent("experts", "export", home, "--student", "-o", tmp_path / "out")
@@ -134,8 +157,7 @@ def test_a_model_with_a_noise_schedule_is_exported_with_it(home: Path, tmp_path:
     torch.testing.assert_close(load_file(tmp_path / "drawn")["x"], expected, atol=0.1, rtol=0.05)
 
 
-def test_adapters_are_merged(home: Path, tmp_path: Path) -> None:
-    pytest.importorskip("diffusers")
+def test_adapters_are_merged(home: Path, tmp_path: Path, draw_alone: Draw) -> None:
     pytest.importorskip("peft")
     options = TRANSFORMER | {"lora": 2}
     module = networks.build_network("diffusers", (1, 8, 8), 10, **options).eval()

@@ -66,8 +66,10 @@ def test_rounding_changes_neither_the_sum_nor_the_agreement(codec: str, name: st
     assert audit(as_written(ledgers)).balanced
 
 
-@pytest.mark.parametrize(("latency_s", "value_bytes"), [(0.01, 2), (1.0, 1)])
-def test_slow_links_get_8_bits(latency_s: float, value_bytes: int) -> None:
+@pytest.mark.parametrize(
+    ("latency_s", "value_bytes", "settled_s"), [(0.01, 2, 25.0), (1.0, 1, 100.0)]
+)
+def test_slow_links_get_8_bits(latency_s: float, value_bytes: int, settled_s: float) -> None:
     """These are for differences to the mean before, which are small. So little is lost."""
     graph = family("complete", 5)
     c = cluster(
@@ -75,7 +77,7 @@ def test_slow_links_get_8_bits(latency_s: float, value_bytes: int) -> None:
         codec=codecs.get("int8"), network=Network(graph, Link(latency_s)),
     )  # fmt: skip
     counts = []
-    for end_s in (100.0, 500.0):
+    for end_s in (settled_s, 5 * settled_s):
         c.run(end_s)
         counts.append(
             (sum(each.context.stats.bytes_sent for each in c.workers.values()), sum(taken(c)))
