@@ -120,7 +120,7 @@ def train_apart(home: Path, people: list[Path], common: list[str], settings: Fig
 
 def own_settings(common: list[str], person: Path) -> list[str]:
     """Return what a worker trains, on the texts of one person."""
-    given = [*common, f"task.name={TASK}", f"task.data={person}"]
+    given = [*common, f"task.name={TASK}", f"task.data={person}", "averaging=pairs"]
     return ["finetune", *(word for each in given for word in ("--set", each))]
 
 
