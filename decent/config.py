@@ -473,6 +473,11 @@ class Config(Strict, frozen=True):
         )
 
 
+Source = str | Path | tuple[str, str | Path] | Mapping[str, Any] | None
+"""the name of a configuration that comes with decent, a TOML file, a name and a file that changes
+it, or the tables of a file"""
+
+
 def write_config(config: Config, folder: Path) -> None:
     """Write `config.toml` in a run folder, with its digest."""
     path = RunFolder(folder).config
@@ -481,14 +486,13 @@ def write_config(config: Config, folder: Path) -> None:
 
 
 def load(
-    source: str | Path | Mapping[str, Any] | None = None,
+    source: Source = None,
     overrides: Iterable[str] = (),
     script: Script = _script.NONE,
     task_options: Callable[[str], Collection[str]] | None = None,
     chosen_by_user: bool = True,
 ) -> Config:
-    """Return the configuration in a TOML file or in its tables, one that comes with decent, or the
-    defaults.
+    """Return the configuration in a `source`, or the defaults.
 
     `overrides` are `KEY=VALUE`, with dotted keys and values as in TOML; bare words are strings. If
     `task_options` is given, which returns the names of a task's options, these need no "task." in
@@ -497,14 +501,7 @@ def load(
 
     Raises ConfigError, which names the key.
     """
-    data: dict[str, Any] = {}
-    if isinstance(source, Mapping):
-        data = formats.upgrade_data("configuration", deepcopy(dict(source)))
-    elif source is not None:
-        path = finder.find_file("configuration", source, "launch", ConfigError)
-        data = _absolute(formats.upgrade_data("configuration", toml.read(path), path), path.parent)
-        if path in finder.included_files("launch").values():  # the user has not set its keys
-            data.setdefault("defaulted", [*_averaging.keys_in(data)])
+    data = _read(source)
     settings = []
     for override in overrides:
         key, equals, value = override.partition("=")
@@ -516,6 +513,25 @@ def load(
     if script.is_set:
         data["script"] = msgspec.to_builtins(script)
     return from_dict(_absolute(data, Path()))
+
+
+def _read(source: Source) -> dict[str, Any]:
+    """Return the tables of a `source`, in the present format and with absolute paths."""
+    data: dict[str, Any]
+    if source is None:
+        return {}
+    if isinstance(source, Mapping):
+        data = formats.upgrade_data("configuration", deepcopy(dict(source)))
+    elif isinstance(source, tuple):
+        data, changes = map(_read, source)
+        _remove_replaced_defaults(data, changes, chosen_by_user=True)
+        _overrides.apply(data, _overrides.as_settings(changes))
+    else:
+        path = finder.find_file("configuration", source, "launch", ConfigError)
+        data = _absolute(formats.upgrade_data("configuration", toml.read(path), path), path.parent)
+        if path in finder.included_files("launch").values():  # the user has not set its keys
+            data.setdefault("defaulted", [*_averaging.keys_in(data)])
+    return data
 
 
 def _remove_replaced_defaults(

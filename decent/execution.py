@@ -25,7 +25,7 @@ from typing import Any
 
 import msgspec
 
-from decent import averaging, digests, launcher, observe, simulation, toml, trust
+from decent import averaging, digests, launcher, observe, overrides, simulation, toml, trust
 from decent import config as configs
 from decent.config import Config
 from decent.errors import ConfigError, describe_exception
@@ -101,7 +101,7 @@ class Result:
 
 
 def run(
-    config: str | Path | Mapping[str, Any] | Config | None = None,
+    config: configs.Source | Config = None,
     out: str | Path | None = None,
     *,
     workers: int | None = None,
@@ -114,8 +114,9 @@ def run(
 ) -> Result:
     """Train the workers of a run, as `decent launch` does, and return its result.
 
-    `config` is the name or the file of a configuration, its tables, a `Config`, or the file of a
-    script that uses `decent.Gossip`; by default the task "digits". A script gets the `arguments`.
+    `config` is the name or the file of a configuration, a pair of both, its tables, a `Config`, or
+    the file of a script that uses `decent.Gossip`; by default the task "digits". A script gets the
+    `arguments`.
     `settings` change keys of the configuration: {"topology.rate": 0.1} or ["topology.rate=0.1"].
 
     `out` is the folder for the results, which must be new or empty; by default runs/NAME-TIME.
@@ -148,7 +149,7 @@ def run(
             "a resumed run keeps its own configuration and folder",
             remedy="leave out config, out and arguments",
         )
-    if isinstance(config, str | Path | None):
+    if not isinstance(config, Mapping | Config):
         check_insecure(plan.config, confirmed=_runtime(words).insecure)
     if compare:
         check_comparable(plan.config)
@@ -187,20 +188,10 @@ def _ignore(statuses: list[Status]) -> None:
 
 
 def _as_words(settings: Mapping[str, Any] | Iterable[str]) -> list[str]:
-    """Return settings as KEY=VALUE. Tables inside tables become dotted keys."""
-    if isinstance(settings, str):
-        return [settings]
-    if not isinstance(settings, Mapping):
-        return [*settings]
-    words = []
-    for key, value in settings.items():
-        if isinstance(value, Mapping):
-            words += _as_words({f"{key}.{name}": each for name, each in value.items()})
-        else:
-            text = str(value) if isinstance(value, Path) else value
-            if text is not None:
-                words.append(f"{key}={toml.dumps_value(text)}")
-    return words
+    """Return the `settings` of `run` as KEY=VALUE."""
+    if isinstance(settings, Mapping):
+        return overrides.as_settings(settings)
+    return [settings] if isinstance(settings, str) else [*settings]
 
 
 def _runtime(words: Iterable[str]) -> configs.RuntimeTable:
@@ -212,7 +203,7 @@ def _runtime(words: Iterable[str]) -> configs.RuntimeTable:
 
 
 def make_plan(
-    source: str | Path | Mapping[str, Any] | Config | None,
+    source: configs.Source | Config,
     settings: Iterable[str] = (),
     script: Script = NONE,
     *,
@@ -243,6 +234,8 @@ def make_plan(
     settings = [*settings]
     task_options = partial(_task_options, settings)
     config = configs.load(source, settings, script, task_options, chosen_by_user)
+    if isinstance(source, tuple):
+        source = source[-1]
     if has_places and "topology.name" in config.defaulted:
         name = averaging.default_graph("all", config.workers)
         graph = msgspec.structs.replace(config.topology, name=name, options={})

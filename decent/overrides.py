@@ -6,7 +6,8 @@ options that were written for the former name do not apply to it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from decent import toml
@@ -50,6 +51,18 @@ def as_tables(settings: Iterable[str]) -> dict[str, Any]:
     for setting in settings:
         toml.apply_setting(tables, _with_name_key(setting))
     return tables
+
+
+def as_settings(tables: Mapping[str, Any]) -> list[str]:
+    """Return the values in nested `tables` as KEY=VALUE, with dotted keys."""
+    settings = []
+    for key, value in tables.items():
+        if isinstance(value, Mapping):
+            settings += as_settings({f"{key}.{name}": each for name, each in value.items()})
+        elif value is not None:
+            plain = str(value) if isinstance(value, Path) else value
+            settings.append(f"{key}={toml.dumps_value(plain)}")
+    return settings
 
 
 def remove(tables: dict[str, Any], keys: Collection[str]) -> None:

@@ -96,6 +96,7 @@ WAYS: list[Any] = [
     "launch --set task=text",
     "launch finetune",
     "launch run.toml",
+    "launch finetune run.toml",
     "launch empty.toml",
     "launch empty.toml train.py",
     "launch --invite 2 train.py",
@@ -107,6 +108,7 @@ WAYS: list[Any] = [
     "simulate",
     "simulate empty.toml",
     "plan train.py",
+    "plan empty.toml train.py",
     {},
     {"config": "train.py"},
     {"config": {}},
@@ -157,6 +159,17 @@ def test_every_way_to_start_has_the_same_default(planned: Callable[..., Config],
 )
 def test_flags_and_included_files(planned: Callable[..., Config], way: str, expected: Any) -> None:
     assert method_of(planned(way, [])) == expected
+
+
+@pytest.mark.parametrize("command", ["launch", "simulate", "plan"])
+def test_a_later_source_has_priority(planned: Callable[..., Config], command: str) -> None:
+    Path("own.toml").write_text(
+        'averaging = "all"\nsteps = 7\nseed = 1\nworkers = 3\n[task]\nhidden = 5\n'
+    )
+    config = planned(f"{command} digits own.toml -n 5", ["seed=2", "workers=4"])
+    assert config.task.options == {"alpha": 0.1, "hidden": 5, "lr": 0.1}
+    assert (config.steps, config.seed, config.workers) == (7, 2, 5)
+    assert method_of(config) == ALL
 
 
 def test_a_configuration_that_is_made_in_python_follows_the_same_rules() -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from decent.cli import options
-from decent.cli.options import Options
+from decent.cli.options import Options, Target
 
 if TYPE_CHECKING:
     from decent.launcher.invitation import Code
@@ -60,7 +60,7 @@ def invite(folder: Path | None) -> None:
 
 def launch_with_places(
     places: int,
-    target: str | None,
+    target: Target,
     own: Options,
     script: Script,
     rendezvous: str | None,

@@ -96,10 +96,9 @@ def launch(
 ) -> None:
     """Train with real processes, one for each worker.
 
-    Give a configuration file, the name of an included configuration, or your own script that uses
-    decent.Gossip. You can also combine a configuration and a script. By default the
-    task is `digits`, and all workers average together.
-    Options go before the script; everything after it is passed to the script.
+    Give the name of an included configuration, a configuration file, or your own script that uses
+    decent.Gossip, or combine them in this order. By default the task is `digits`, and all workers
+    average together. Options go before the script; everything after it is passed to the script.
 
     \b
       decent launch
@@ -210,16 +209,14 @@ def arguments_for_workers(ctx: click.Context) -> list[str]:
 
 def config_and_script(
     targets: tuple[str, ...], module: str | None, arguments: tuple[str, ...]
-) -> tuple[str | None, Script]:
-    """Return the configuration (a file or a name) and the script given on the command line."""
+) -> tuple[options.Target, Script]:
+    """Return the configuration (a name, a file or both) and the script of a command line."""
     from decent.script import NONE, Script
 
     file = next((each for each in targets if each.endswith(".py")), None)
-    names = [each for each in targets if each != file]
-    if len(names) > 1:
-        raise click.UsageError(f"unexpected {' '.join(names[1:])}: only a script takes arguments")
+    target = options.target_of([each for each in targets if each != file])
     if "--set" in arguments:
         message = f"--set after {file or module} is an argument of the script"
         click.echo(f"decent: warning: {message}, not an option of decent", err=True)
     script = Script(file=file, module=module, arguments=arguments) if file or module else NONE
-    return next(iter(names), None), script
+    return target, script

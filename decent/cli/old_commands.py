@@ -54,7 +54,10 @@ def doctor(
     **given: Any,
 ) -> None:
     """Check that this machine is ready for a run, and exit with 1 if the run would fail."""
-    ctx.exit(check_machine(target, Options(**given), place, interface, as_json))
+    from decent.cli import run
+
+    config = run.make_plan(target, Options(**given), scripts=True).config
+    ctx.exit(check_machine(config, place, interface, as_json))
 
 
 @click.group(hidden=True)

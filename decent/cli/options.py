@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,6 +19,8 @@ from decent.cli import declarations
 from decent.errors import ConfigError
 
 Command = TypeVar("Command", bound=Callable[..., Any])
+Target = str | tuple[str, str] | None
+"""the name or the file of a configuration, or a name and a file that changes it"""
 FILE = click.Path(path_type=Path)
 COUNT = click.IntRange(min=1)
 POSITIVE = click.FloatRange(min=0, min_open=True)
@@ -161,6 +163,17 @@ def place_option(**changes: Any) -> Callable[[Command], Command]:
     return click.option("--place", callback=_worker_numbers, **arguments | changes)
 
 
+def target_of(words: Sequence[str]) -> Target:
+    """Return the configuration that these arguments of a command name."""
+    from decent.finder import included_files
+
+    if len(words) == 2 and words[0] in included_files("launch") and Path(words[1]).is_file():
+        return words[0], words[1]
+    if len(words) > 1:
+        raise click.UsageError(f"unexpected {' '.join(words[1:])}: only a script takes arguments")
+    return next(iter(words), None)
+
+
 def print_result(result: Any, as_json: bool, soft_wrap: bool = False) -> None:
     """Print the result of a command: as JSON, or the way rich renders it."""
     from decent.observe.console import make_console
@@ -257,7 +270,7 @@ run = option_group(
 """The options that `launch` and `simulate` share."""
 MODULE = "-m", "--module"
 processes = option_group(
-    click.argument("targets", nargs=-1, metavar="[CONFIG.toml | NAME] [SCRIPT.py [ARGS]...]"),
+    click.argument("targets", nargs=-1, metavar="[NAME] [CONFIG.toml] [SCRIPT.py [ARGS]...]"),
     click.option(
         *MODULE,
         "module",

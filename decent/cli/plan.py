@@ -7,12 +7,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from decent.cli import options
+from decent.cli.launch import config_and_script
 from decent.cli.options import POSITIVE, Options
 
 if TYPE_CHECKING:
     from rich.text import Text
 
     from decent.bench.machine import MachineFinding
+    from decent.config import Config
 
 
 SCRIPT_STEPS = 1000
@@ -20,7 +22,7 @@ SCRIPT_STEPS = 1000
 
 
 @click.command(short_help="Estimate what a run needs, or check this machine.")
-@click.argument("target", required=False, metavar="[CONFIG.toml | NAME | SCRIPT.py]")
+@click.argument("targets", nargs=-1, metavar="[NAME] [CONFIG.toml] [SCRIPT.py]")
 @options.workers
 @options.settings
 @options.averaging
@@ -44,7 +46,7 @@ SCRIPT_STEPS = 1000
 def plan(
     ctx: click.Context,
     /,
-    target: str | None,
+    targets: tuple[str, ...],
     step: float | None,
     link: tuple[str, ...],
     relay_bps: float | None,
@@ -68,8 +70,12 @@ def plan(
       decent plan train.py --link bandwidth=20Mbit
       decent plan train.py --check
     """
+    from decent.cli import run
+
+    target, script = config_and_script(targets, None, ())
     if check:
-        ctx.exit(check_machine(target, Options(**given), place, interface, as_json))
+        config = run.make_plan(target, Options(**given), script, scripts=True).config
+        ctx.exit(check_machine(config, place, interface, as_json))
     if place or interface:
         raise click.UsageError("--place and --interface work only with --check")
     from msgspec.structs import replace
@@ -78,7 +84,6 @@ def plan(
 
     from decent.bench.forecast import forecast
     from decent.bench.script import measure_script
-    from decent.cli import run
     from decent.observe import show_busy
     from decent.observe.console import make_console
     from decent.observe.forecast import render_forecast
@@ -88,7 +93,7 @@ def plan(
     from decent.topology import Link
     from decent.transport.configured import on_one_machine
 
-    planned = run.make_plan(target, Options(**given), real=False, scripts=True)
+    planned = run.make_plan(target, Options(**given), script, real=False, scripts=True)
     config = planned.config
     topology = config.make_topology()
     measured = None
@@ -110,8 +115,7 @@ def plan(
 
 
 def check_machine(
-    target: str | None,
-    given: Options,
+    config: Config,
     place: tuple[int, ...],
     interface: str | None,
     as_json: bool,
@@ -121,13 +125,11 @@ def check_machine(
     Returns the exit code: 1 if the run would fail.
     """
     from decent.bench import machine
-    from decent.cli import run
     from decent.observe import show_busy
     from decent.observe.console import make_console
     from decent.observe.table import make_label_table
     from decent.testbed.links import with_links
 
-    config = run.make_plan(target, given, scripts=True).config
     with show_busy(make_console(stderr=True), "checking this machine"):
         topology = with_links(config.make_topology())
         found = [*machine.check_machine(config, topology, place, interface)]

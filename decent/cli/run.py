@@ -21,7 +21,7 @@ import click
 from rich.console import Console
 
 from decent import execution, observe
-from decent.cli.options import Options, print_result
+from decent.cli.options import Options, Target, print_result
 from decent.errors import describe_exception
 from decent.execution import Engine, Plan, Result
 from decent.launcher import resume as resuming
@@ -41,7 +41,7 @@ def command_to_resume(folder: Path) -> Sequence[str]:
 
 
 def make_plan(
-    target: str | None,
+    target: Target,
     options: Options,
     script: Script = NONE,
     real: bool = True,
@@ -67,7 +67,7 @@ def make_plan(
 
 
 def plan_to_take_part(
-    target: str | None, options: Options, script: Script, workers: Sequence[int]
+    target: Target, options: Options, script: Script, workers: Sequence[int]
 ) -> Plan:
     """Return the plan of a command that runs some `workers` of a run on this machine.
 

@@ -14,7 +14,7 @@ from decent.cli.options import FILE, Options
 
 
 @click.command(short_help="Simulate a run on this machine.")
-@click.argument("target", required=False, metavar="[CONFIG.toml | NAME]")
+@click.argument("targets", nargs=-1, metavar="[NAME] [CONFIG.toml]")
 @options.run
 @options.flag_for("method.name", metavar="NAME")
 @click.option(
@@ -34,7 +34,7 @@ from decent.cli.options import FILE, Options
 def simulate(
     ctx: click.Context,
     /,
-    target: str | None,
+    targets: tuple[str, ...],
     checkpoint_every: float | None,
     resume: Path | None,
     events: Path | None,
@@ -50,6 +50,7 @@ def simulate(
     from decent.cli import run
     from decent.observe.traces import check_run_folder
 
+    target = options.target_of(targets)
     if events is not None:
         _replay(events, given["as_json"])
         return
