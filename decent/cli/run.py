@@ -143,9 +143,7 @@ class Title:
         self._view = view
         self._console = console
         self._printed = ""
-        self._due_s = time.monotonic() + TITLE_WAIT_S
-        if not plan.config.script.is_set:
-            self.update([], may_wait=False)
+        self._due_s = time.monotonic() + (TITLE_WAIT_S if plan.config.script.is_set else 0.0)
 
     def update(self, statuses: Sequence[Status], may_wait: bool) -> bool:
         """Take the method from the workers' `statuses`; return whether the line has been shown."""

@@ -45,7 +45,8 @@ def title_in_a_log(script: Script) -> tuple[Title, io.StringIO]:
 
 
 def test_the_line_of_a_task_is_printed_at_once() -> None:
-    _, log = title_in_a_log(Script())
+    title, log = title_in_a_log(Script())
+    assert title.update([{"state": "starting"}], may_wait=True)
     assert log.getvalue() == f"digits · {BY_DEFAULT}\n"
 
 

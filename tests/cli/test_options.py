@@ -12,7 +12,7 @@ import pytest
 from decent.cli import main, options
 from decent.cli.chaos import chaos
 from decent.cli.declarations import settings
-from decent.config import Config, load
+from decent.config import Config, Optimizer, load
 from decent.errors import ConfigError
 from decent.experts.settings import Settings
 
@@ -30,12 +30,14 @@ def flat(tables: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.parametrize(
-    "default", [load(None, ["optimizer=SGD"]), Settings()], ids=["run", "experts"]
-)
-def test_declarations_are_what_the_configuration_has(default: Config | Settings) -> None:
-    root = type(default).__name__
-    expected = flat(msgspec.to_builtins(default))
+@pytest.mark.parametrize("kind", [Config, Settings], ids=["run", "experts"])
+def test_declarations_are_what_the_configuration_has(kind: type[Config | Settings]) -> None:
+    root = kind.__name__
+    if kind is Config:  # before the averaging is filled in
+        fields = {field.name: field.default for field in msgspec.structs.fields(Config)}
+        expected = flat(msgspec.to_builtins(fields | {"optimizer": Optimizer()}))
+    else:
+        expected = flat(msgspec.to_builtins(Settings()))
     named = {key.removesuffix(".name") for key in expected if key.endswith(".name")}
     for table in named:
         expected.pop(f"{table}.options")
