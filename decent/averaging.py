@@ -38,7 +38,12 @@ MOST_CONNECTED = 16
 
 RATES = ("topology.rate", "topology.models")
 OPTIONS_OF_MEANS = ("schedule.every", "schedule.base", "dynamics.lr", "dynamics.momentum")
-OPTIONS_OF_PAIRS = ("schedule.redistribute", "schedule.intensity", "dynamics.safety")
+OPTIONS_OF_PAIRS = (
+    "schedule.redistribute",
+    "schedule.intensity",
+    "dynamics.safety",
+    "dynamics.step",
+)
 """options that ask for one kind of averaging if their table has no name"""
 DYNAMICS_FOR_PAIRS = ("a2cid2", "dadao", "noloco", "gasloc")
 """dynamics that are made for exchanges in pairs only"""

@@ -229,6 +229,7 @@ def test_the_averaging_follows_from_what_is_named(words: str, expected: Method) 
         (None, "averaging=all dynamics=a2cid2", "'a2cid2' is for averaging in pairs"),
         (None, "averaging=all topology.rate=0.1", "0.1 is for averaging in pairs"),
         (None, "averaging=pairs schedule.every=5", "this run averages in pairs"),
+        ("text", "schedule.every=5", "this run averages in pairs"),
         ("digits", "schedule.every=5", "this run averages in pairs"),
         (None, "dynamics.every=5", "Set schedule.every instead"),
         (None, "averaging=pair", "Did you mean pairs"),

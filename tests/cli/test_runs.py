@@ -28,7 +28,9 @@ def test_digits_is_the_main_job(command: list[str], here: Path, engine: Engine) 
     run = only_run(here)
     assert run.name.startswith("digits-20")
     assert engine.out == Path("runs") / run.name
-    assert configs.load(run / "config.toml") == configs.load("digits") == engine.config
+    expected = configs.load("digits", chosen_by_user="digits" in command)
+    assert configs.load(run / "config.toml") == expected == engine.config
+    assert expected.averaging == ("pairs" if "digits" in command else "all")
     assert json.loads((run / "summary.json").read_text())["merged"]["accuracy"] == 0.952
     assert "merged model (8 of 8 workers)" in done.stdout
     assert f"run folder: runs/{run.name}" in done.stdout
