@@ -86,7 +86,8 @@ def summarise(
         buffers = next((each["buffers"] for each in results.values() if each.get("buffers")), {})
     held_out = [outcome.get("held_out"), *(each.get("held_out") for each in results.values())]
     method, graph = _method_and_graph(config, topology, outcome)
-    notices = [*outcome.get("notices", []), *find_warnings(outcome, config.apart)]
+    has_no_peers = config.apart or topology.n == 1
+    notices = [*outcome.get("notices", []), *find_warnings(outcome, has_no_peers)]
     summary: Summary = {
         "decent": VERSION,
         "environment": environment(),

@@ -13,12 +13,13 @@ import msgspec
 import numpy as np
 
 from decent import finder
-from decent.config import Config, ScheduleTable
+from decent.config import Config, DynamicsTable, ScheduleTable
 from decent.errors import ConfigError, RuntimeFault
 from decent.learning import Trainer
 from decent.learning.devices import torch_threads
 from decent.learning.task import complete_config
 from decent.records import Outcome
+from decent.schedule import takes_means
 from decent.simulation.ideal.run import IdealRun
 from decent.simulation.network_run import NetworkRun
 from decent.simulation.rounds import METHODS
@@ -45,7 +46,10 @@ def simulate(
         )
     started_s = time.monotonic()
     interrupted = False
-    config = complete_config(config, config.make_topology().n, out)
+    workers = config.make_topology().n
+    config = complete_config(config, workers, out)
+    if workers == 1 and config.method.name == "network" and takes_means(config.make_schedule()):
+        config = _without_averaging(config)  # a real worker alone takes no means either
     with torch_threads(config.runtime.threads):
         run = _kind(config)(config, out, **options)
         try:
@@ -69,6 +73,15 @@ def simulate(
     }
 
 
+def _without_averaging(config: Config) -> Config:
+    """Return `config` without exchanges, means, and the outer steps that follow means."""
+    dynamics = config.dynamics
+    if dynamics.name == "diloco" and takes_means(config.make_schedule()):
+        dynamics = DynamicsTable(name="gossip")
+    never = ScheduleTable(name="never")
+    return msgspec.structs.replace(config, averaging=None, schedule=never, dynamics=dynamics)
+
+
 def _kind(config: Config) -> Callable[..., NetworkRun | StackedRun]:
     """Return the class that simulates `config.method`."""
     name = config.method.name
@@ -85,8 +98,7 @@ def compare(config: Config) -> dict[str, Any]:
     `isolated` has no exchanges before the merge. `all-reduce` is synchronous data-parallel SGD at
     the best of several learning rates.
     """
-    never = ScheduleTable(name="never")
-    isolated = simulate(msgspec.structs.replace(config, averaging=None, schedule=never))
+    isolated = simulate(_without_averaging(config))
     workers = config.make_topology().n
     metrics = [result["metrics"] for result in isolated["results"]]
     mean = {name: float(np.mean([each[name] for each in metrics])) for name in metrics[0]}

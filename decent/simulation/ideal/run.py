@@ -150,6 +150,7 @@ class IdealRun(StackedRun):
             "started": started,
             "completed": started,
             "answered": answered,
+            "means": int(self.engine.means[0]),
             "abandoned": 0,
             "models_sent": float(models_sent),
             "values_mixed": exchanged * size,

@@ -117,7 +117,7 @@ def test_tracking_where_the_mixing_changes() -> None:
     changing = problem(quadratic(8), mixing=Alternating(8))
     errors = distances(GradientTracking(step=0.02), changing, 800)
     assert errors[-1] < 1e-10 * errors[0]
-    with pytest.raises(ConfigError, match=r"Give step"):
+    with pytest.raises(ConfigError, match=r"Set method\.step"):
         distances(GradientTracking(), changing, 1)
 
 
