@@ -62,7 +62,7 @@ _FIELDS_2 = {
 _FIELDS_3 = _FIELDS_2 | {kind: (*_FIELDS_2[kind], "reference") for kind in ("partial", "result")}
 
 _LIMITS_3: dict[str, Any] = {"screens": False, "skips_silent": False}
-_LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1}
+_LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": False}
 
 PROTOCOLS = {
     2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_DynamicsOf2),

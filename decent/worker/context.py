@@ -50,6 +50,8 @@ class Limits:
     """time in which a peer has to appear at the start"""
     trees: int = 64
     """maximum number of spanning trees that the chunks of a mean use in turn"""
+    calls_to_means: bool = True
+    """whether the first worker that begins a mean calls the others (see `uncalled_means`)"""
     retry_s: float = 1.0
     """interval at which the merge repeats messages without an effect"""
     retry_least_s: float = 0.25

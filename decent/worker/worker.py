@@ -29,6 +29,7 @@ from decent.worker.exchange.mixing import Mixing
 from decent.worker.merge.means import Means
 from decent.worker.merge.reduction import Reduction
 from decent.worker.merge.reductions import FIRST_MEAN, Reductions
+from decent.worker.merge.uncalled_means import UncalledMeans
 from decent.worker.pace import Momentum, RateMeter, check_system
 from decent.worker.peers.departure import LEFT, Departure
 from decent.worker.peers.download import Download, send_parameters
@@ -103,7 +104,8 @@ class Worker:
         }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates})
         self.exchanges = Exchanges(context, Mixing(context, slots, meter, codec), self.peers)
-        self.means = Means(
+        kind_of_means = Means if context.limits.calls_to_means else UncalledMeans
+        self.means: Means = kind_of_means(
             context,
             topology,
             self.peers,

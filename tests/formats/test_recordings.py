@@ -1,6 +1,7 @@
 """Runs that earlier releases recorded are repeated, although the protocol has changed.
 
-All are digits. `3ad193f/recorded-run` has one chunk, the others three.
+All are digits. `3ad193f/recorded-run` has one chunk, the others three or five. The links of
+`2bbe3a4/recorded-slow-means` were so slow that its means were sent as differences in 8 bits.
 """
 
 from __future__ import annotations

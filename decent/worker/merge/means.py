@@ -195,11 +195,15 @@ class Means(Reductions):
         first_tree = self._first_tree(number)
         reduction = self.begin(round, vector, share * self.weight, first_tree, encoding, report)
         if number % self.parts == 0:  # the other parts follow at all workers
-            reduction.send_heartbeats()
+            self._call_others(reduction)
         closed = [round for round, reduction in self.items() if reduction.closed]
         for round in closed[:-KEPT]:
             del self[round]
         self._begin_next()
+
+    def _call_others(self, reduction: Reduction) -> None:
+        """Tell the other workers that a mean has begun."""
+        reduction.send_heartbeats()
 
     def _in_part(self, number: int) -> Iterator[tuple[int, slice]]:
         """Yield each chunk of a part, and where it is in the part's values."""
