@@ -115,6 +115,7 @@ class Stats(Checkpointed):
     suspect: dict[str, int] = field(default_factory=dict)
     """worker → the parts in which its change was far larger than the others', but counted"""
     outdated: list[int] = field(default_factory=list)  # workers that ended too early for the merge
+    weightless: list[int] = field(default_factory=list)  # all workers that the merge has left out
     skipped: Counter[str] = field(default_factory=Counter)  # reason → contacts that were skipped
 
     def as_dict(self) -> dict[str, Any]:

@@ -251,6 +251,19 @@ def test_means_continue_while_a_worker_is_silent() -> None:
     assert c.merges[0].among == (0, 1, 2)
 
 
+@examples(15)
+@given(st.integers(0, 2), st.floats(9.9, 10.4))
+def test_a_worker_that_falls_silent_in_a_mean_changes_no_sum(worker: int, at_s: float) -> None:
+    topology = family("complete", 3)
+    c = cluster(
+        topology, Gossip(), Everyone(10.0), 8, merge=False, network=Network(topology, Link(0.05)),
+        limits=replace(LIMITS, chunk=2), faults=[pause(worker, at_s, 4.5)],
+    )  # fmt: skip
+    start = c.total()
+    c.run(19.5)
+    np.testing.assert_allclose(c.total(), start, atol=1e-12)
+
+
 def test_a_worker_that_joins_does_not_get_a_huge_change() -> None:
     c = train(4, adding(1e3, 0, 21, STEPS), faults=[kill(3, 5.0), rejoin(3, 44.0)])
     assert named(c) == {0}

@@ -174,6 +174,13 @@ class Reductions(dict[int, Reduction]):
         for reduction in self.values():
             self._exclude(reduction, dead)
 
+    def skip_silent(self, peer: int) -> None:
+        """Continue without a silent `peer` where that is safe: in means that lack this worker's
+        values so far. Of any other, the peer may have the result, and use it when it wakes up."""
+        for reduction in self.values():
+            if self.context.limits.skips_silent and not reduction.started:
+                self._exclude(reduction, {peer})
+
     def _send_dead(self, to: int, reduction: Reduction) -> None:
         self.context.send(to, m.DeadWorkers, round=reduction.round, dead=reduction.dead)
 
@@ -227,6 +234,7 @@ class Reductions(dict[int, Reduction]):
         if reduction.round == 0:
             self._count_verdict(reduction)
             self.context.stats.outdated = [*reduction.verdict.outdated]
+            self.context.stats.weightless = [*filter(reduction.verdict.leaves_out, among)]
             own = reduction.vector
             instrument = self.context.instrument
             instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, among)

@@ -203,8 +203,8 @@ class Membership:
                 self.context.fail(PeerRefused(peer.doubt))
             if change == "dead":
                 self._on_death(peer)
-            elif change and self.reductions.means is not None and self.context.limits.skips_silent:
-                self.reductions.means.exclude({peer.id})
+            elif change and self.reductions.means is not None:
+                self.reductions.means.skip_silent(peer.id)
         suspended = [peer for peer in self.peers.values() if peer.state in ("silent", "dead")]
         self.context.stats.silent = len(suspended)
 
