@@ -234,7 +234,9 @@ def _check_means(ledgers: Ledgers) -> Iterator[Finding]:
         off = largest_magnitude(
             np.sum([mean.weight / whole * mean.moved for mean in each.values()], axis=0)
         )
-        bound = SLACK * eps * max(mean.size for mean in each.values()) * (len(among) + 1)
+        # a worker that has diverged meanwhile, or was left out, says nothing about the rounding
+        sizes = [mean.size for mean in each.values() if mean.weight and np.isfinite(mean.size)]
+        bound = SLACK * eps * max(sizes, default=np.inf) * (len(among) + 1)
         if len(each) == len(among) and not off <= bound:
             what = f"mean {number} over {len(among)} workers has changed the sum of their models"
             yield Finding(what, [*among], min(mean.s for mean in each.values()), off, bound)
@@ -244,6 +246,7 @@ def _is_complete(mean: Mean, closed: Ledgers) -> bool:
     """Return whether a mean leaves the total unchanged: all its workers have complete ledgers that
     contain it, and equal weights."""
     told = [ledger for ledger in closed.values() if mean.number in ledger.means]
+    told = [ledger for ledger in told if ledger.means[mean.number].among == mean.among]
     alike = len({ledger.means[mean.number].weight for ledger in told}) == 1
     return alike and {ledger.worker for ledger in told} >= {*mean.among}
 
