@@ -248,6 +248,9 @@ class Communicator:
         if self.worker.reductions.started:  # since training has asked
             self._tell(cut=None)
             return
+        self.worker.exchanges.mixing.check(self.shared.state[0])
+        if self.worker.context.fatal is not None:  # a restart needs the last finite checkpoint
+            raise self.worker.context.fatal
         tree = self.worker.checkpoint(self.now())
         self.shared.cut_step = self.worker.checkpoint_step
         self._tell(cut=[tree["since"], tree["cut"]])
