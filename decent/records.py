@@ -278,6 +278,8 @@ class Summary(TypedDict):
     local_mean: Figures
     merged: Figures
     merged_among: list[int]
+    left_out: list[int]
+    """those of them whose own models did not count"""
     held_out: NotRequired[HeldOut | None]
     """missing in files of earlier releases"""
     buffers: dict[str, dict[str, Any]]

@@ -30,7 +30,7 @@ def from_3(summary: Dict) -> Dict:
     """
     averaging = {"everyone": "all", "never": None}.get(summary["schedule"], "pairs")
     method = "ideal" if summary.get("ideal") else "network"
-    return {"averaging": averaging, "method": method, "codec": None, **summary}
+    return {"averaging": averaging, "method": method, "codec": None, "left_out": [], **summary}
 
 
 def _worker(worker: Dict, summary: Dict) -> Dict:

@@ -50,6 +50,11 @@ def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
     return found
 
 
+def left_out_of_merge(results: Sequence[WorkerResult]) -> list[int]:
+    """Return the workers that took part in the final merge, but whose models did not count."""
+    return _named(results, "weightless")
+
+
 def sent_nothing(result: WorkerResult) -> str:
     """Return a message if a worker's exchanges had nothing of what it learned, or an empty one."""
     if result.get("stale_since") != 0:

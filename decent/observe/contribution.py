@@ -2,8 +2,8 @@
 
 A worker's contribution is the share of its local steps that were done before its last complete
 exchange, or before its last mean over all workers. Each of these gives other workers the effect of
-all steps so far. If the worker is merged with others, they get everything: its contribution is 1.
-If it exchanged with no worker and was merged with none, it is 0.
+all steps so far. If its model counts in a merge with others, they get everything: its
+contribution is 1. If it exchanged with no worker and was merged with none, it is 0.
 """
 
 from __future__ import annotations
@@ -47,13 +47,18 @@ def of_status(status: Status) -> float | None:
 def of_result(result: WorkerResult) -> float | None:
     """Return the contribution of a worker that has ended, or has failed."""
     counters = result.get("stats") or result
-    return contribution(result.get("steps"), counters, result.get("merged_among"))
+    merged_among = None if _was_left_out(result) else result.get("merged_among")
+    return contribution(result.get("steps"), counters, merged_among)
+
+
+def _was_left_out(result: WorkerResult) -> bool:
+    return result.get("id") in (result.get("stats") or {}).get("weightless", ())
 
 
 def warn_of_low(results: list[WorkerResult]) -> list[str]:
     """Return a warning if the contribution of some workers is low, with the cause for the lowest
     one and what to do."""
-    shares = {result["id"]: of_result(result) for result in results}
+    shares = {each["id"]: of_result(each) for each in results if not _was_left_out(each)}
     low = {me: share for me, share in shares.items() if share is not None and share < LOW}
     if not low:
         return []

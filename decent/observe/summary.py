@@ -106,6 +106,7 @@ def summarise(
         "local_mean": _mean([each.get("metrics") or {} for each in results.values()]),
         "merged": dict(outcome.get("merged") or {}),
         "merged_among": list(outcome.get("merged_among") or []),
+        "left_out": changes.left_out_of_merge(_results(outcome)),
         "held_out": next(filter(None, held_out), None),
         "buffers": dict(buffers),
         "wall_s": outcome.get("wall_s"),

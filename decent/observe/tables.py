@@ -187,7 +187,8 @@ def metrics_table(summary: Summary) -> Table:
     compare = summary["compare"] or {}
     merged = "merged model"
     if among:
-        merged += f" ({len(among)} of {summary['topology']['n']} workers)"
+        counted = len(among) - len(summary["left_out"])
+        merged += f" ({counted} of {summary['topology']['n']} workers)"
     isolated = compare.get("isolated", {})
     all_reduce = compare.get("all-reduce", {})
     synchronous = "synchronous all-reduce"

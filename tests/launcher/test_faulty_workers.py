@@ -3,6 +3,7 @@ nothing. The summary names it, and the others get a good model."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 steps = 80
 {before}
 with decent.Gossip(model, optimizer) as gossip:
-    for step in range(steps):
+    for step in range(gossip.steps, steps):
         x.grad = x.detach() - 1 + 0.1 * torch.randn(50)
         {fault}
         optimizer.step()
@@ -39,10 +40,17 @@ with decent.Gossip(model, optimizer) as gossip:
 """Minimises ½‖x − 1‖²."""
 
 
-def run(job: Job, n: int, before: str = "", fault: str = "", after: str = "") -> tuple[Any, Any]:
+def run(
+    job: Job,
+    n: int,
+    before: str = "",
+    fault: str = "",
+    after: str = "",
+    settings: Sequence[str] = (),
+) -> tuple[Any, Any]:
     """Return the summary and the merged parameters."""
     script = SCRIPT.format(before=before, fault=fault, after=after)
-    outcome = job.run(configs.load("means", [f"workers={n}"]), script)
+    outcome = job.run(configs.load(None, [f"workers={n}", *settings]), script)
     summary = summarise(job.config, job.config.make_topology(), outcome)
     return summary, load_state(job.folder / "run/merged.safetensors")["x"]
 
@@ -57,13 +65,27 @@ def test_a_nan_ends_only_its_worker(job: Job, n: int) -> None:
     assert (x - 1).abs().max() < 0.2
 
 
+def test_a_restarted_worker_gets_no_nan_from_its_checkpoint(job: Job) -> None:
+    once = "if (me, step) == (0, 14) and not gossip.resumed: x.grad[7] = torch.nan"
+    before = "import pathlib; back = pathlib.Path(__file__).with_name('back')"
+    wait = "while (me, step) == (1, 70) and not back.exists(): time.sleep(0.05)"
+    back = "if gossip.resumed: back.touch()"
+    settings = ["runtime.restarts=1", "runtime.checkpoint_every=2"]
+    after = f"{wait}\n        {back}"
+    summary, x = run(job, 2, before, once, after, settings)
+    assert summary["merged_among"] == [0, 1]
+    assert (x - 1).abs().max() < 0.5
+
+
 @pytest.mark.parametrize("n", [2, 3])
-def test_a_far_too_high_learning_rate_is_left_out(job: Job, n: int) -> None:
-    summary, x = run(job, n, "if me == 1: optimizer = torch.optim.SGD([x], lr=3.0)")
+def test_far_too_large_steps_are_left_out(job: Job, n: int) -> None:
+    summary, x = run(job, n, fault="if me == 1: x.grad = 1000 * torch.randn(50)")
     assert (x - 1).abs().max() < 0.2
     assert not summary["faults"]
     [notice] = summary["notices"]
     assert notice.startswith("worker 1 changed the model far more")
+    assert summary["left_out"] == [1]
+    assert summary["workers"][1]["contribution"] == 0
     assert decent("report", "--audit", job.folder / "run").exit_code == 0
 
 
