@@ -41,7 +41,9 @@ def run(given: Figures) -> Figures:
 
     The option `router.steps` is the number of steps in which the router is trained.
     """
-    options = {"task.name": TASK, **given}
+    # Means have no outer steps here, and are exact.
+    method = {"topology.name": "ring", "dynamics.name": "a2cid2", "exchange.codec": "exact"}
+    options = {"task.name": TASK, **method, **given}
     router_steps = options.pop("router.steps")
     seed = options["seed"]
     task = ColouredDigits(seed=seed)
