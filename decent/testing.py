@@ -403,11 +403,15 @@ def schedules(averaging: Averaging = "pairs") -> SearchStrategy[Schedule]:
 
 
 def methods(averaging: Averaging | None = None) -> SearchStrategy[tuple[Dynamics, Schedule]]:
-    """Generate dynamics with a schedule for them; by default of both ways to average."""
+    """Generate dynamics with a schedule for them; by default of both ways to average.
+
+    Those over "all" workers have no exchanges in pairs between their means.
+    """
     st = _hypothesis("strategies")
     diloco = st.builds(Diloco, momentum=st.sampled_from([0.5, 0.0]))
+    only_means = st.builds(schedule_.Everyone, st.floats(2, 8))
     ways = {
-        "all": st.tuples(diloco | st.just(Gossip()), schedules("all")),
+        "all": st.tuples(diloco | st.just(Gossip()), only_means),
         "pairs": st.tuples(st.sampled_from([Acid(), Gossip()]), schedules("pairs")),
     }
     return ways[averaging] if averaging else ways["all"] | ways["pairs"]  # type: ignore[no-any-return]

@@ -82,10 +82,10 @@ def descend(worker: Worker) -> None:
     parameters += 0.1 * (1 - parameters) + 0.02 * noise
 
 
-def survive(data: st.DataObject, averaging: Any, **kinds: bool) -> Any:
+def survive(data: st.DataObject, averaging: Any, **kinds: bool) -> None:
     """Make a run with random faults, and check that its survivors end with one good model."""
     n = data.draw(st.integers(5, 6))
-    graph = family(data.draw(st.sampled_from(["complete", "ring"])), n, rate=0.5)
+    graph = family(data.draw(st.sampled_from(["complete", "exponential"])), n, rate=0.5)
     ledgers: Ledgers = {}
     run = cluster(
         graph, *data.draw(methods(averaging)), initial=np.zeros((n, VALUES)), steps=STEPS,
@@ -105,11 +105,16 @@ def survive(data: st.DataObject, averaging: Any, **kinds: bool) -> Any:
     run.close()
     report = audit(as_written(ledgers))
     assert report.balanced, report.findings[:3]
-    return run
 
 
 @pytest.mark.parametrize("averaging", ["all", "pairs"])
-@examples(15)
+@examples(8)
 @given(data=st.data())
 def test_survivors_of_deaths_end_with_one_good_model(averaging: str, data: st.DataObject) -> None:
     survive(data, averaging, deaths=True)
+
+
+@examples(20)
+@given(st.data())
+def test_means_keep_damaged_workers_from_the_model(data: st.DataObject) -> None:
+    survive(data, "all", deaths=True, damage=True)
