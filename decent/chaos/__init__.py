@@ -1,9 +1,11 @@
 """Make a real run under faults that are drawn from a seed, and check whether it survives them.
 
-`faults` plans what goes wrong and when, `faulty_link` does it to messages, and `injector` to the
-processes of a run. `run` does all of this, and `verdict` says whether the run has survived.
+`faults` plans what goes wrong at which step. `injector` hears of each step (`steps`) and does it to
+processes, to messages (`faulty_link`), and to a worker's updates (`task`). `run` does all of this,
+and `verdict` says whether the run has survived.
 """
 
-from decent.chaos.run import FaultSettings, plan, prepare, run_chaos
+from decent.chaos.faults import FaultSettings
+from decent.chaos.run import plan, prepare, run_chaos
 
 __all__ = ["FaultSettings", "plan", "prepare", "run_chaos"]

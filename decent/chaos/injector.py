@@ -1,12 +1,16 @@
-"""Inject planned faults into a run, from a thread between the processes of its workers.
+"""Inject planned faults into a run, from two threads between the processes of its workers.
 
-The thread carries all messages between the workers. Faults of an edge act on the messages that pass
-(see `faulty_link`); faults of a worker are signals to its processes: SIGSTOP and SIGCONT for a
-pause, and SIGKILL. The time of the faults begins when all workers train.
+One thread hears of each step of each worker (see `steps`), and begins the faults of that step. The
+other carries all messages between the workers. Faults of an edge act on the messages that pass (see
+`faulty_link`). Faults of a process are signals: SIGSTOP and SIGCONT for a pause, and SIGKILL.
+Faults of the values are left to the worker's task.
+
+A fault moves to a later step of its worker if it would silence an edge for too long, or restart
+a worker while another one is being restarted. The plan cannot exclude that: it depends on timing.
 
 Each fault is written to `faults.jsonl` when it is injected, with `s`, the seconds since the start
-of the run, as in traces. A fault that affects no worker, because those concerned have already
-ended, has `missed`.
+of the run, as in traces, and the step at which it has begun. A fault that affects no worker,
+because those concerned have already ended, has `missed`.
 """
 
 from __future__ import annotations
@@ -16,146 +20,248 @@ import os
 import signal
 import threading
 import time
-from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
-from decent.chaos.faults import Fault
+from decent.chaos.faults import DAMAGING, RESTARTING, Fault, Silences
 from decent.chaos.faulty_link import FaultyLink
+from decent.chaos.steps import Damage, Step, StepListener
+from decent.config import Config
 from decent.errors import RuntimeFault
 from decent.journal import Journal
-from decent.launcher.worker_process import STARTING
+from decent.launcher.worker_process import ENDED
+from decent.records import Status
 from decent.runtime.contacts import Contacts
-from decent.topology import Topology
+from decent.topology.edges import Edge
+from decent.transport import configured
 from decent.transport.proxy import Proxy
+from decent.worker.wire.frames import HEADER_BYTES
 
 FILE = "faults.jsonl"
 MAX_WAIT_S = 0.05
-"""the longest wait for a message, after which due faults are injected"""
+"""the longest wait for a message or a step, after which a thread does what else is due"""
 REFRESH_S = 0.5
 """how often the addresses of workers are read again"""
 BATCH = 32
 """messages that are taken from one connection at a time"""
 STOP_S = 10.0
-"""how long the end of the thread is waited for"""
-RUNNING = ("training", "merging")
-"""states of a worker that faults can affect"""
-PROCESS_KEYS = {"training": ["pid"], "communicator": ["communicator"]}
-"""the target of a fault → where the status of a worker has the ID of that process"""
-ALL_PROCESSES = ["pid", "communicator"]
-Status = Mapping[str, Any]
+"""how long the end of a thread is waited for"""
 
 
 class FaultInjector:
-    """A context manager around a run. Call `watch` with the workers' statuses several times a
-    second."""
+    """A context manager around the run of `config` in the folder `run`. Call `watch` with the
+    workers' statuses several times a second."""
 
-    def __init__(
-        self, faults: Sequence[Fault], topology: Topology, run: Path, frame_bytes: int, seed: int
-    ) -> None:
+    def __init__(self, faults: Sequence[Fault], config: Config, run: Path) -> None:
+        topology = config.make_topology()
         self.injected: list[Fault] = []
         self.missed: list[Fault] = []
-        self.killed: list[int] = []
-        self.links = {edge: FaultyLink(seed) for edge in topology.edges}
-        self._planned = deque(faults)
-        self._statuses: Sequence[Status] = []
+        self.killed: dict[int, int] = {}
+        """workers that were killed for good, with the training process that each had then"""
+        self.links: dict[Edge, FaultyLink] = defaultdict(lambda: FaultyLink(config.seed))
+        self._planned = {
+            worker: [fault for fault in faults if fault.worker == worker]
+            for worker in range(topology.n)
+        }
+        self._in_merge: list[tuple[float, Fault]] = []  # with the time at which each is due
+        self._silences = Silences(topology.edges, config.runtime.dead_s)
+        self._statuses: Sequence[Status] = [{} for _ in range(topology.n)]
+        self._steps: dict[int, Step] = {}  # the latest of each worker
+        self._restarting: set[int] = set()
+        self._damages: dict[int, Fault] = {}  # the latest fault of each worker's values
         self._paused: dict[int, float] = {}  # process → when it resumes
         self._start_s = time.monotonic()
-        self._training_s = math.inf  # when all workers had begun to train
         self._journal = Journal(run / FILE)
-        contacts = Contacts(run)
+        self._contacts = contacts = Contacts(run)
+        self._epochs = [0] * topology.n
+        chunk_kib = configured.choose_chunk_kib(config, remote=False, nbytes=2**62)
+        frame_bytes = max(1024 * chunk_kib, HEADER_BYTES)
         self._proxy = Proxy(lambda worker: contacts.find(worker).address or None, frame_bytes)
         contacts.publish_via(self._proxy.address)
+        self._listener = StepListener(run)
         self._next_refresh_s = 0.0
         self._error: BaseException | None = None
+        self._lock = threading.Lock()
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="fault injector", daemon=True)
+        self._threads = [
+            threading.Thread(target=self._repeat, args=(job,), name="fault injector", daemon=True)
+            for job in (self._carry_messages, self._answer_step)
+        ]
 
     def __enter__(self) -> FaultInjector:
-        self._thread.start()
+        for thread in self._threads:
+            thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         """Resume all paused processes, and stop carrying messages."""
         self._stop.set()
-        self._thread.join(STOP_S)
+        for thread in self._threads:
+            thread.join(STOP_S)
+        self._resume_paused(math.inf)
+        self._proxy.close()
+        self._listener.close()
+        for faults in (*self._planned.values(), [fault for _, fault in self._in_merge]):
+            for fault in faults:
+                self._record(fault, injected=False)
         self._journal.close()
 
     def watch(self, statuses: Sequence[Status]) -> None:
-        """Note the statuses of the workers. Raises RuntimeFault if the thread has failed."""
+        """Note the statuses of the workers. Raises RuntimeFault if a thread has failed."""
         if self._error is not None:
-            message = f"the proxy between the workers has failed: {self._error!r}"
-            raise RuntimeFault(message) from self._error
-        self._statuses = [dict(each) for each in statuses]
-        if not any(each["state"] in STARTING for each in statuses):
-            self._training_s = min(self._training_s, time.monotonic())
+            raise RuntimeFault(f"the fault injector has failed: {self._error!r}") from self._error
+        with self._lock:
+            self._statuses = [each.copy() for each in statuses]
+            for worker, pid in self.killed.items():
+                # the launcher restarts every worker, until that has no restarts left
+                if not self._has_ended(worker) and statuses[worker]["pid"] != pid:
+                    _signal([statuses[worker]["pid"]], signal.SIGKILL)
 
-    # in the thread
+    def _has_ended(self, worker: int) -> bool:
+        return self._statuses[worker].get("state") in ENDED
 
-    def _run(self) -> None:
+    def _repeat(self, job: Callable[[], None]) -> None:
         try:
             while not self._stop.is_set():
-                self._inject_due(time.monotonic())
-                self._carry_messages()
+                job()
         except BaseException as error:
             self._error = error
-        finally:
-            self._resume_paused(math.inf)
-            self._proxy.close()
 
-    def _inject_due(self, now_s: float) -> None:
-        """Inject the faults that are due, and end the pauses that are over."""
-        while self._planned and self._training_s + self._planned[0].at_s <= now_s:
-            self._inject(self._planned.popleft(), now_s)
-        self._resume_paused(now_s)
+    # the thread for messages
 
     def _carry_messages(self) -> None:
         """Wait for messages, and pass them on as the links let them."""
         now_s = time.monotonic()
         if now_s >= self._next_refresh_s:
             self._next_refresh_s = now_s + REFRESH_S
-            self._proxy.refresh()
-        due_s = min(link.next_s() for link in self.links.values())
+            self._follow_restarts()
+        with self._lock:
+            due_s = min((link.next_s() for link in self.links.values()), default=math.inf)
         self._proxy.wait(min(due_s - now_s, MAX_WAIT_S))
-        now_s = time.monotonic()
-        for direction, frames in self._proxy.receive(BATCH):
-            self.links[direction.edge].put(direction, frames, now_s)
-        for link in self.links.values():
-            for direction, frames in link.take_due(now_s):
-                self._proxy.send(direction, frames)
+        with self._lock:
+            now_s = time.monotonic()
+            for direction, frames in self._proxy.receive(BATCH):
+                self.links[min(direction.edge), max(direction.edge)].put(direction, frames, now_s)
+            for link in self.links.values():
+                for direction, frames in link.take_due(now_s):
+                    self._proxy.send(direction, frames)
 
-    def _inject(self, fault: Fault, now_s: float) -> None:
+    def _follow_restarts(self) -> None:
+        """Give the proxy a new address when a worker has restarted. Without a proxy, that worker's
+        own new address makes its peers connect again at once."""
+        self._proxy.refresh()
+        epochs = [self._contacts.find(worker).epoch for worker in range(len(self._epochs))]
+        if any(0 < before < now for before, now in zip(self._epochs, epochs, strict=True)):
+            self._contacts.publish_via(self._proxy.add_address())
+        self._epochs = list(map(max, self._epochs, epochs))
+
+    # the thread for steps
+
+    def _answer_step(self) -> None:
+        """Wait for a step. Also begin the faults of the merge, and end the pauses that are over."""
+        self._listener.answer(self._on_step, MAX_WAIT_S)
+        with self._lock:
+            now_s = time.monotonic()
+            due = [fault for due_s, fault in self._in_merge if due_s <= now_s]
+            self._in_merge = [each for each in self._in_merge if each[0] > now_s]
+            for fault in due:
+                self._record(fault, self._may_begin(fault, now_s) and self._begin(fault, now_s))
+            self._resume_paused(now_s)
+
+    def _on_step(self, step: Step) -> Damage:
+        """Begin the faults of this step, and return what the worker has to do to its update."""
+        worker = step.worker
+        with self._lock:
+            now_s = time.monotonic()
+            if step.pid != self._steps.get(worker, step).pid:
+                self._restarting.discard(worker)
+                self._damages.pop(worker, None)
+            self._steps[worker] = step
+            later = []
+            for fault in self._planned[worker]:
+                if fault.step > step.number:
+                    later.append(fault)
+                elif fault.after_s:
+                    self._in_merge.append((now_s + fault.after_s, fault))
+                elif self._may_begin(fault, now_s):
+                    begun = replace(fault, step=step.number)
+                    self._record(begun, self._begin(begun, now_s))
+                else:
+                    later.append(fault)
+            self._planned[worker] = later
+            return self._damage(step)
+
+    def _damage(self, step: Step) -> Damage:
+        fault = self._damages.get(step.worker)
+        if fault is None or step.number >= fault.step + max(1, fault.span_steps):
+            return Damage()
+        if fault.kind == "nan":
+            return Damage(values=fault.target)
+        return Damage(factor=fault.amount)
+
+    def _may_begin(self, fault: Fault, now_s: float) -> bool:
+        """Return whether the run can survive `fault` now, and its processes are known."""
+        if fault.edge is None:
+            step = self._steps[fault.worker]
+            if fault.worker in self._restarting or self._communicator(fault.worker) is None:
+                return False
+            if fault.kind in DAMAGING and self._damage(step) != Damage():
+                return False
+        if fault.kind in RESTARTING and not all(map(self._has_ended, self._restarting)):
+            return False
+        return self._silences.allow(fault, now_s)
+
+    def _begin(self, fault: Fault, now_s: float) -> bool:
+        """Begin a fault, and return whether it affects a worker."""
+        worker = fault.worker
         if fault.edge is not None:
             self.links[fault.edge].start(fault, now_s)
-            affected = any(self._statuses[worker]["state"] in RUNNING for worker in fault.edge)
-        else:
-            affected = self._signal_worker(fault, now_s)
-        entry = {"s": round(now_s - self._start_s, 4), **fault.as_dict()}
-        if affected:
+            return not all(map(self._has_ended, fault.edge))
+        if worker in self.killed:
+            return False
+        if fault.kind in RESTARTING:
+            self._restarting.add(worker)
+        if fault.kind in DAMAGING:
+            self._damages[worker] = fault
+            return True
+        processes = self._processes(fault)
+        if fault.kind == "pause":
+            for process in processes:
+                self._paused[process] = max(self._paused.get(process, 0.0), now_s + fault.span_s)
+            return _signal(processes, signal.SIGSTOP)
+        if fault.kind == "kill":
+            self.killed[worker] = self._steps[worker].pid
+        return _signal(processes, signal.SIGKILL)
+
+    def _processes(self, fault: Fault) -> list[int]:
+        """Return the processes that are the target of `fault`."""
+        processes = {
+            "training": self._steps[fault.worker].pid,
+            "communicator": self._communicator(fault.worker),
+        }
+        return [pid for name, pid in processes.items() if pid and fault.target in (name, "both")]
+
+    def _communicator(self, worker: int) -> int | None:
+        """Return the communicator of the process that has made the worker's latest step; None if it
+        has ended, or the status still has that of a process before a restart."""
+        pid = self._statuses[worker].get("communicator")
+        with suppress(ProcessLookupError):
+            if pid is not None and os.getpgid(pid) == self._steps[worker].pid:
+                return pid
+        return None
+
+    def _record(self, fault: Fault, injected: bool) -> None:
+        entry = {"s": round(time.monotonic() - self._start_s, 4), **fault.as_dict()}
+        if injected:
             self.injected.append(fault)
         else:
             self.missed.append(fault)
             entry["missed"] = True
         self._journal(entry)
         self._journal.flush()
-
-    def _signal_worker(self, fault: Fault, now_s: float) -> bool:
-        """Kill or pause the processes of a worker, and return whether one was still there."""
-        assert fault.worker is not None
-        status = self._statuses[fault.worker]
-        if status["state"] not in RUNNING or fault.worker in self.killed:
-            return False
-        keys = PROCESS_KEYS.get(fault.target, ALL_PROCESSES)
-        processes = [status[key] for key in keys if status.get(key) is not None]
-        if fault.kind == "kill":
-            if processes:
-                self.killed.append(fault.worker)
-            return _signal(processes, signal.SIGKILL)
-        for process in processes:
-            self._paused[process] = max(self._paused.get(process, 0.0), now_s + fault.span_s)
-        return _signal(processes, signal.SIGSTOP)
 
     def _resume_paused(self, now_s: float) -> None:
         """Resume the processes whose pause is over."""

@@ -10,26 +10,26 @@ progress, and the whole run has to end.
 
 from __future__ import annotations
 
-import math
 import time
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
-from decent.chaos.faults import KINDS, Fault, Kind, plan_faults
+from decent.chaos.faults import RARE, Fault, FaultSettings, plan_faults
 from decent.chaos.injector import FaultInjector
-from decent.chaos.verdict import judge
+from decent.chaos.verdict import LossLimit, judge
 from decent.chaos.watchdog import Hang, Watchdog, describe_unfinished
 from decent.config import Config, NamedChoice
 from decent.errors import ConfigError
 from decent.folder import write_stored
 from decent.launcher import check_not_simulated, launch
+from decent.observe import find_warnings
 from decent.records import Outcome, Status
+from decent.simulation import simulate
 from decent.transport import configured
-from decent.worker.wire.frames import HEADER_BYTES
 
 FILE = "chaos.json"
 TASK = "decent.chaos.task:PacedTask"
@@ -39,30 +39,13 @@ IDLE = 3.0
 """… and for so many times the time after which a silent peer is declared dead"""
 
 
-@dataclass(frozen=True)
-class FaultSettings:
-    """Which faults there are, how many per second, and for how long.
-
-    They last `duration_s`, which is the time of the training, and `tail_s` more, for the merge.
-    """
-
-    kinds: tuple[Kind, ...] = KINDS
-    rate: float = 4.0
-    duration_s: float = 30.0
-    tail_s: float = 10.0
-
-    def __post_init__(self) -> None:
-        for name, value in (("--rate", self.rate), ("--duration", self.duration_s)):
-            if not (value > 0 and math.isfinite(value)):
-                raise ConfigError(f"{name} {value}", "a finite number above 0")
-
-
 def prepare(config: Config, settings: FaultSettings, shared_memory: bool = False) -> Config:
     """Return the configuration of a run under faults.
 
     Local steps take `simulation.step_s` seconds, and there are as many as the duration holds. The
-    workers write ledgers. Models are sent through the proxy, or with `shared_memory` around it.
-    Raises ConfigError if there can be no proxy between the workers.
+    workers write ledgers, and have a restart for each fault that may end them. Models are sent
+    through the proxy, or with `shared_memory` around it. Raises ConfigError if there can be no
+    proxy between the workers.
     """
     topology = config.make_topology()
     if topology.n < 2:
@@ -85,18 +68,19 @@ def prepare(config: Config, settings: FaultSettings, shared_memory: bool = False
     if config.task.name != TASK:
         options = {"task": config.task.name, "step_s": step_s, **config.task.options}
         config = replace(config, task=NamedChoice(name=TASK, options=options))
-    runtime = replace(config.runtime, ledger=True, shared_memory=shared_memory)
-    return replace(config, runtime=runtime, steps=math.ceil(settings.duration_s / step_s))
+    ends = Counter(fault.worker for fault in plan(config, settings) if fault.kind in RARE)
+    restarts = max([config.runtime.restarts, *ends.values()])
+    runtime = replace(config.runtime, ledger=True, shared_memory=shared_memory, restarts=restarts)
+    return replace(config, runtime=runtime, steps=settings.steps(step_s))
 
 
 def plan(config: Config, settings: FaultSettings) -> list[Fault]:
     """Return the faults of this run."""
     return plan_faults(
         config.seed,
-        settings.kinds,
-        settings.rate,
-        settings.duration_s + settings.tail_s,
+        settings,
         config.make_topology(),
+        config.simulation.step_s,
         config.runtime.dead_s,
     )
 
@@ -106,16 +90,19 @@ def run_chaos(
     settings: FaultSettings,
     out: Path,
     *,
+    loss_within: float | None = None,
     on_status: Callable[[list[Status], int], None] = lambda statuses, injected: None,
 ) -> dict[str, Any]:
     """Make a run in the folder `out`, and return the verdict, which is also written to chaos.json.
 
-    `config` comes from `prepare`. `on_status` gets the statuses of the workers, and the number of
-    faults so far. Raises InputError if the run cannot be made.
+    `config` comes from `prepare`. With `loss_within`, the loss of the merged model may differ by
+    that share from the loss of an undisturbed run. `on_status` gets the statuses of the workers,
+    and the number of faults so far. Raises InputError if the run cannot be made.
     """
     topology = config.make_topology()
-    chunk_kib = configured.choose_chunk_kib(config, remote=False, nbytes=2**62)
-    frame_bytes = max(1024 * chunk_kib, HEADER_BYTES)
+    losses = None
+    if loss_within is not None:
+        losses = LossLimit(undisturbed_loss(config), loss_within)
     idle_s = max(MIN_IDLE_S, IDLE * config.runtime.dead_s)
     watchdog = Watchdog(idle_s, 3 * settings.duration_s + 10 * MIN_IDLE_S)
     latest: list[Status] = []
@@ -123,7 +110,7 @@ def run_chaos(
     hang = ""
     start_s = time.monotonic()
 
-    with FaultInjector(plan(config, settings), topology, out, frame_bytes, config.seed) as injector:
+    with FaultInjector(plan(config, settings), config, out) as injector:
 
         def watch(statuses: list[Status]) -> None:
             latest[:] = statuses
@@ -143,10 +130,29 @@ def run_chaos(
         "edges": len(topology.edges),
         "codec": config.exchange.codec,
         "shared_memory": config.runtime.shared_memory,
+        "averaging": config.averaging,
         "dynamics": config.dynamics.name,
-        **judge(out, topology.n, injector, outcome, hang),
+        **judge(out, topology.n, injector, outcome, hang, losses),
+        "notices": find_warnings(outcome) if outcome else [],
         "interrupted": bool(outcome.get("interrupted")),
         "wall_s": time.monotonic() - start_s,
     }
     write_stored(out / FILE, result)
     return result
+
+
+def undisturbed_loss(config: Config) -> float:
+    """Return the loss of the merged model of the same run without faults.
+
+    `config` comes from `prepare`. The same workers train in virtual time, which takes no longer
+    than their computations. Raises ConfigError if the task measures no loss.
+    """
+    options = dict(config.task.options)
+    name = options.pop("task", "digits")
+    options.pop("step_s", None)
+    outcome = simulate(replace(config, task=NamedChoice(name=name, options=options)))
+    if outcome["interrupted"]:
+        raise KeyboardInterrupt
+    if "loss" not in outcome["merged"]:
+        raise ConfigError(f"the task {name} measures no loss", remedy="leave out --loss-within")
+    return outcome["merged"]["loss"]

@@ -1,9 +1,18 @@
-"""A task whose local steps take a fixed time."""
+"""The task of a chaos run: its local steps take a fixed time, and may be damaged."""
 
 from __future__ import annotations
 
 import time
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from decent.chaos.steps import Damage, announce_step
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from decent.learning import Trainer
 
 
 class PacedTask:
@@ -30,7 +39,36 @@ class PacedTask:
         self._next_step_s += self.step_s
         return self._task.loss(model, batch)
 
+    @contextmanager
+    def around_update(self, trainer: Trainer) -> Iterator[None]:
+        """Let the faults of this step begin, and do their damage to the update."""
+        from decent.runtime import world
+
+        run = world.here().folder
+        damage = Damage()
+        if run is not None:
+            damage = announce_step(run, trainer.worker, trainer.steps + 1)
+        groups = trainer.optimizer.param_groups
+        rates = [group["lr"] for group in groups]
+        for group, lr in zip(groups, rates, strict=True):
+            group["lr"] = damage.factor * lr
+        yield
+        for group, lr in zip(groups, rates, strict=True):
+            group["lr"] = lr
+        if damage.values:
+            _overwrite(trainer.model, damage.values)
+
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self._task, name)
+
+
+def _overwrite(model: nn.Module, values: str) -> None:
+    """Set "one" or "all" of the model's learnable values to "nan" or "inf"."""
+    extent, value = values.split()
+    parameters = [each.detach() for each in model.parameters() if each.requires_grad]
+    if extent == "one":
+        parameters = [parameters[0].view(-1)[:1]]
+    for each in parameters:
+        each.fill_(float(value))

@@ -16,13 +16,19 @@ from decent.records import Status
 @click.option(
     "--faults",
     "kinds",
-    default="kill,pause,partition,delay,duplicate,corrupt,reorder,slow",
-    show_default=True,
     metavar="KINDS",
-    help="Kinds of faults to inject.",
+    help="Kinds of faults to inject, separated by commas: kill, pause, partition, delay, "
+    "duplicate, corrupt, reorder, slow, restart, nan, huge, diverge.  [default: all; in pairs, all "
+    "except huge and diverge]",
 )
 @click.option("--rate", default=4.0, show_default=True, help="Faults per second.")
 @click.option("--duration", default=30.0, show_default=True, help="Seconds of training.")
+@click.option(
+    "--loss-within",
+    type=options.POSITIVE,
+    metavar="PERCENT",
+    help="Also train without faults, and fail if the two losses differ by more than this.",
+)
 @options.flag_for("exchange.codec", metavar="CODEC")
 @click.option(
     "--shared-memory",
@@ -30,43 +36,52 @@ from decent.records import Status
     help="Send models through shared memory. Faults then affect only the message headers.",
 )
 @options.option_group(
-    options.workers, options.seed, options.folder, options.settings, options.as_json
+    options.workers,
+    options.averaging,
+    options.seed,
+    options.folder,
+    options.settings,
+    options.as_json,
 )
 @click.pass_context
 def chaos(
     ctx: click.Context,
     /,
     target: str,
-    kinds: str,
+    kinds: str | None,
     rate: float,
     duration: float,
+    loss_within: float | None,
     shared_memory: bool,
     **given: Any,
 ) -> None:
     """Train with real processes while faults are injected, then audit the run. Messages are
-    delayed, damaged, duplicated and lost; processes are paused and killed. The seed determines all
-    faults.
+    delayed, damaged, duplicated and lost; processes are paused, killed and restarted; workers get
+    NaN in their parameters, or make huge updates. The seed determines all faults.
 
-    Exits with 0 if nothing hung, every change to the remaining models is accounted for, and they
-    were merged; otherwise with 1.
+    Exits with 0 if nothing hung, every change to the remaining models is accounted for, they
+    were merged, and the loss is within its limit; otherwise with 1.
 
     \b
       decent dev chaos
-      decent dev chaos --rate 5 --duration 100 --seed 3 --codec int8
+      decent dev chaos --rate 1.25 --duration 420 --loss-within 5
+      decent dev chaos --averaging pairs --seed 3 --codec topk
       decent dev chaos digits -n 6 --faults partition,pause --json
     """
     from decent import execution
     from decent.chaos import FaultSettings, prepare, run_chaos
-    from decent.chaos.faults import parse_kinds
+    from decent.chaos.faults import default_kinds, parse_kinds
     from decent.cli import run
     from decent.cli.group import INTERRUPTED
     from decent.observe.chaos import render_chaos_result
 
     own = options.Options(**given)
     plan = run.make_plan(target, own)
-    settings = FaultSettings(parse_kinds(kinds), rate, duration)
+    chosen = default_kinds(plan.config.averaging) if kinds is None else parse_kinds(kinds)
+    settings = FaultSettings(chosen, rate, duration)
     config = prepare(plan.config, settings, shared_memory)
     plan = replace(plan, config=config)
+    share = None if loss_within is None else loss_within / 100
     opened = execution.open_run_folder(plan)
     with opened as (folder, record), run.display(plan, own, folder.path) as show:
 
@@ -74,7 +89,7 @@ def chaos(
             record(statuses)
             show(statuses, f"{faults} faults")
 
-        result = run_chaos(config, settings, folder.path, on_status=on_faults)
+        result = run_chaos(config, settings, folder.path, loss_within=share, on_status=on_faults)
     as_json = given["as_json"]
     options.print_result(
         result if as_json else render_chaos_result(result), as_json, soft_wrap=True

@@ -45,6 +45,7 @@ class Task(Protocol):
         optimizer(model)        returns a torch.optim.Optimizer; the default is plain SGD
         batches(data, size)     yields batches without end, drawn from torch's generator; by default
                                 they are passes over the data, each in another random order
+        around_update(trainer)  returns a context manager in which the optimizer makes its step
         keep(model, trainer)    saves the merged model; if models are not merged, every worker
                                 calls it with its own
         alone(config, worker, workers, device)    returns the `Trainer` of a worker whose model is

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import islice
 from typing import Any, Literal
@@ -80,6 +80,7 @@ class Trainer:
         self._data = worker_dataset(task, worker, workers)
         self.samples = len(self._data)  # type: ignore[arg-type]
         self._start_batches(drawn=0)
+        self._around_update = getattr(task, "around_update", nullcontext)
         self._random = torch.get_rng_state()
         make = optimizer or getattr(task, "optimizer", default_optimizer)
         with self._own_randomness():
@@ -169,7 +170,8 @@ class Trainer:
                 loss.backward()  # type: ignore[no-untyped-call]
             if self.recipe is not None:
                 self._apply_recipe(self.recipe)
-            self.optimizer.step()
+            with self._around_update(self):
+                self.optimizer.step()
         self.steps += 1
         if self._average is not None:
             self._average.update(self._optimized, self.steps)

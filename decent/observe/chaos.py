@@ -10,6 +10,7 @@ from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
+from decent.observe.method import AVERAGING
 from decent.observe.table import ABSENT, format_count, format_value, make_label_table, make_table
 
 Result = Mapping[str, Any]
@@ -30,8 +31,8 @@ def render_chaos_result(result: Result) -> RenderableType:
     for kind, counts in result["faults"]["kinds"].items():
         kinds.add_row(kind, str(counts["injected"]), format_value(counts["messages"], ","))
     setup = (
-        f"{result['workers']} workers on {result['edges']} edges, {result['dynamics']}, codec "
-        f"{result['codec']}"
+        f"{result['workers']} workers on {result['edges']} edges, "
+        f"{AVERAGING[result['averaging']]}, {result['dynamics']}, codec {result['codec']}"
     )
     if result["shared_memory"]:
         setup += ", models in shared memory"
@@ -42,6 +43,10 @@ def render_chaos_result(result: Result) -> RenderableType:
         Padding(kinds, (1, 0, 0, 0)),
         Padding(make_label_table(_rows(result)), (1, 0, 0, 0)),
     ]
+    if result["notices"]:
+        parts.append(
+            Text("\n" + "\n".join(f"warning: {each}" for each in result["notices"]), "dim")
+        )
     if result["findings"]:
         parts.append(Text("\n" + "\n".join(result["findings"]), "red"))
     return Group(*parts)
@@ -63,16 +68,25 @@ def _rows(result: Result) -> dict[str, str]:
     exchanges = result["exchanges"]
     audit = result["audit"]
     rows = {label: f"{exchanges[key]:,.0f}" for key, label in LABELS.items()}
+    if result["means"] and not exchanges["started"]:
+        rows = {label: rows[label] for label in (LABELS["damaged"], LABELS["refused"])}
+    if result["means"]:
+        rows = {"means completed": f"{result['means']:,}", **rows}
     rows["messages through the proxy"] = f"{result['messages']['passed']:,}"
     rows["workers killed"] = _numbers(result["killed"])
+    rows["restarts"] = f"{result['restarts']:,}"
     if audit is not None:
         outcome = "passed" if audit["balanced"] else "failed"
-        one_sided = f"{audit['one_sided']:,} of {audit['chunks']:,}"
-        rows["chunks mixed by one worker only"] = one_sided
+        if audit["chunks"]:
+            one_sided = f"{audit['one_sided']:,} of {audit['chunks']:,}"
+            rows["chunks mixed by one worker only"] = one_sided
         rows["audit"] = (
             f"{outcome}: off by {audit['off']:.2g}, rounding explains {audit['bound']:.2g}"
         )
     rows["workers merged"] = _numbers(result["merged_among"])
+    rows["loss of the merged model"] = format_value(result["loss"], ".4g")
+    if result["undisturbed_loss"] is not None:
+        rows["loss without faults"] = f"{result['undisturbed_loss']:.4g}"
     return rows
 
 

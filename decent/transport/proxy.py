@@ -25,6 +25,9 @@ from decent.transport.zeromq import (
     send,
 )
 
+UNNAMED = b"\0"
+"""how ZeroMQ begins the name of a connection that a newer one of the same name has replaced"""
+
 
 class Direction(NamedTuple):
     """One direction of the connection named `route`; `up` goes from the worker that has connected
@@ -49,10 +52,14 @@ class Proxy:
         self._frame_bytes = frame_bytes
         self._poller = zmq.Poller()
         self._router = new_router(self._context, frame_bytes)
-        self._router.bind("tcp://127.0.0.1:*")
         self._poller.register(self._router, zmq.POLLIN)
-        self.address = self._router.getsockopt_string(zmq.LAST_ENDPOINT)
+        self.address = self.add_address()
         self._dealers: dict[bytes, tuple[str, zmq.Socket[Any]]] = {}  # address and socket by route
+
+    def add_address(self) -> str:
+        """Listen at one more address, and return it."""
+        self._router.bind("tcp://127.0.0.1:*")
+        return self._router.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def wait(self, at_most_s: float) -> None:
         """Wait until a message arrives."""
@@ -62,7 +69,8 @@ class Proxy:
         """Yield the messages that have arrived, at most so many from each connection."""
         for frames in receive_messages(self._router, at_most):
             route, *rest = (frame.bytes for frame in frames)
-            yield Direction(route, True), rest
+            if not route.startswith(UNNAMED):
+                yield Direction(route, True), rest
         for route, (_, dealer) in list(self._dealers.items()):
             for frames in receive_messages(dealer, at_most):
                 yield Direction(route, False), [frame.bytes for frame in frames]

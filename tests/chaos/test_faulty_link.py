@@ -15,7 +15,7 @@ EDGE_KINDS = [kind for kind in KINDS if kind not in ("kill", "pause")]
 
 
 def fault(kind: Kind, span_s: float, amount: float = 0.0, index: int = 0, **more: str) -> Fault:
-    return Fault(index, 0.0, kind, (0, 1), None, span_s, amount, **more)
+    return Fault(index, 0.0, kind, edge=(0, 1), span_s=span_s, amount=amount, **more)
 
 
 def message(number: int) -> Frames:

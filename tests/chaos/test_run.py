@@ -15,10 +15,13 @@ from msgspec.structs import replace
 
 from decent import config as configs
 from decent.chaos import FaultSettings, plan, prepare, run_chaos
-from decent.chaos.faults import KINDS
+from decent.chaos.faults import KINDS, RARE, SILENCING, default_kinds
+from decent.chaos.run import undisturbed_loss
+from decent.chaos.verdict import NOT_FINITE
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.formats import add_format_number
+from decent.simulation import simulate
 
 PATIENCE_S = 120.0
 
@@ -57,34 +60,73 @@ def lines(file: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in file.read_text().splitlines()]
 
 
-def test_a_run_survives_its_faults(tmp_path: Path, watcher: Watcher) -> None:
-    settings = FaultSettings(rate=8.0, duration_s=5.0, tail_s=2.0)
-    prepared = prepare(config("seed=7"), settings)
+def faults_of(run: Path) -> list[dict[str, Any]]:
+    """Return the faults that were injected into a run."""
+    return [each for each in lines(run / "faults.jsonl") if "missed" not in each]
+
+
+@pytest.mark.parametrize("averaging", ["all", "pairs"])
+def test_a_run_survives_faults_of_links_and_processes(
+    tmp_path: Path, watcher: Watcher, averaging: str
+) -> None:
+    kinds = tuple(kind for kind in KINDS if kind not in RARE)
+    settings = FaultSettings(kinds, rate=6.0, duration_s=5.0, tail_s=2.0)
+    prepared = prepare(config("seed=7", f"averaging={averaging}"), settings)
     found = run_chaos(prepared, settings, tmp_path, on_status=watcher)
     assert found["ok"], found["findings"]
     assert len(found["killed"]) == 1
     assert {*found["survivors"]} <= {*found["merged_among"]}
     assert found["audit"]["balanced"]
-    assert found["exchanges"]["completed"] > 0
-    assert found["faults"]["kinds"].keys() == {*KINDS}
+    assert found["means"] if averaging == "all" else found["exchanges"]["completed"]
+    assert found["faults"]["kinds"].keys() == {*kinds}
     assert add_format_number(found) == json.loads((tmp_path / "chaos.json").read_text())
-    written = [each for each in lines(tmp_path / "faults.jsonl") if "missed" not in each]
-    planned = [fault.as_dict() for fault in plan(prepared, settings)]
-    injected = [{k: v for k, v in each.items() if k not in ("s", "format")} for each in written]
-    assert injected == json.loads(json.dumps(planned[: len(injected)]))
-    assert len(injected) == found["faults"]["injected"] >= 40
+    planned = plan(prepared, settings)
+    assert found["faults"]["injected"] + found["faults"]["missed"] == len(planned)
+    injected = faults_of(tmp_path)
+    assert len(injected) == found["faults"]["injected"] >= 20
+    for each in injected:
+        fault = planned[each["index"]]
+        assert (each["kind"], each["worker"]) == (fault.kind, fault.worker)
+        assert each["step"] >= fault.step
+        if fault.edge is not None and fault.kind not in SILENCING:  # which is never postponed
+            assert each["step"] == fault.step
+
+
+@pytest.mark.slow
+def test_means_survive_nan_and_huge_updates(tmp_path: Path, watcher: Watcher) -> None:
+    """So short a run has a noisy loss. One huge update that counts multiplies it by thousands."""
+    settings = FaultSettings(rate=1.5, duration_s=15.0, tail_s=1.0)
+    prepared = prepare(config("seed=44", "workers=5", "simulation.step_s=0.05"), settings)
+    found = run_chaos(prepared, settings, tmp_path, loss_within=1.0, on_status=watcher)
+    assert found["ok"], found["findings"]
+    assert found["averaging"] == "all"
+    assert found["means"] > 0
+    workers = {each["kind"]: each["worker"] for each in faults_of(tmp_path)}
+    assert workers.keys() >= {"nan", "huge", "diverge"}
+    assert NOT_FINITE.search((tmp_path / f"workers/{workers['nan']}/log.txt").read_text())
+    named = f"worker {workers['huge']} changed the model far more"
+    assert any(notice.startswith(named) for notice in found["notices"])
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("averaging", ["all", "pairs"])
 @pytest.mark.parametrize("codec", ["exact", "bf16", "fp16", "int8", "topk"])
 @pytest.mark.parametrize("shared_memory", [False, True])
 def test_a_run_survives_with_every_codec(
-    tmp_path: Path, watcher: Watcher, codec: str, shared_memory: bool
+    tmp_path: Path, watcher: Watcher, averaging: str, codec: str, shared_memory: bool
 ) -> None:
-    settings = FaultSettings(rate=8.0, duration_s=10.0)
-    made = prepare(config("seed=2", f"exchange.codec={codec}"), settings, shared_memory)
-    found = run_chaos(made, settings, tmp_path, on_status=watcher)
+    settings = FaultSettings(default_kinds(averaging), rate=4.0, duration_s=15.0)
+    given = config("seed=2", f"averaging={averaging}", f"exchange.codec={codec}")
+    found = run_chaos(
+        prepare(given, settings, shared_memory), settings, tmp_path, on_status=watcher
+    )
     assert found["ok"], found["findings"]
+
+
+def test_the_undisturbed_run_trains_the_same_task() -> None:
+    prepared = prepare(config("task.hidden=8"), FaultSettings(duration_s=2.0))
+    plain = config("task.hidden=8", "steps=20")
+    assert undisturbed_loss(prepared) == simulate(plain)["merged"]["loss"]
 
 
 def test_the_faults_follow_from_the_seed_of_the_run() -> None:
@@ -94,8 +136,8 @@ def test_the_faults_follow_from_the_seed_of_the_run() -> None:
 
 
 def test_the_configuration_is_prepared() -> None:
-    made = prepare(config("task.lr=0.2"), FaultSettings(duration_s=3.0))
-    assert made.steps == 60
+    made = prepare(config("task.hidden=8"), FaultSettings(duration_s=3.0))
+    assert made.steps == 30
     assert made.runtime.ledger is True
     assert not made.runtime.shared_memory
     assert prepare(made, FaultSettings(duration_s=3.0)) == made
@@ -121,6 +163,7 @@ def test_runs_that_cannot_have_a_proxy_are_refused(settings: list[str], words: s
         (["--faults", "kill,earthquake"], "earthquake"),
         (["--rate", "0"], "--rate 0.0"),
         (["--duration", "-1"], "--duration -1.0"),
+        (["--loss-within", "0"], "--loss-within"),
         (["no-such"], "'no-such'"),
         (["script.py"], "decent launch"),
         (["--set", "runtime.encrypt=true"], "encrypted"),

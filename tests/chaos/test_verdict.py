@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,7 +12,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from decent.chaos.verdict import judge
+from decent.chaos.faults import Fault
+from decent.chaos.verdict import LossLimit, judge
 from decent.dynamics import Gossip
 from decent.observe.chaos import headline
 from decent.schedule import Poisson
@@ -26,9 +29,9 @@ def no_step(worker: Worker) -> None:
     pass
 
 
-def injector(*killed: int) -> Any:
+def injector(*killed: int, injected: Sequence[Fault] = ()) -> Any:
     """Return a stand-in for the injector that has killed these workers."""
-    return SimpleNamespace(killed=[*killed], injected=[], missed=[], links={})
+    return SimpleNamespace(killed=[*killed], injected=injected, missed=[], links={})
 
 
 def run(folder: Path, *killed: int) -> dict[str, Any]:
@@ -68,6 +71,48 @@ def test_a_worker_that_ended_without_a_fault(tmp_path: Path) -> None:
     text = findings(judge(tmp_path, N, injector(), run(tmp_path, 2)))
     assert "worker 2 ended after 8.0 s, but no fault had killed it: gone" in text
     assert "worker 2 survived, but its ledger is incomplete" in text
+
+
+@pytest.mark.parametrize(
+    ("kinds", "ends", "explained"),
+    [
+        (["restart"], ["killed by signal 9"], True),
+        (["nan", "restart"], ["the loss is nan", "killed by signal 9"], True),
+        (["diverge"], ["the loss is inf"], True),
+        (["restart"], ["killed by signal 9", "restarted too late"], True),
+        (["restart"], ["killed by signal 9", "KeyError"], False),
+        (["huge"], ["KeyError"], False),
+        (["pause"], ["did not answer for so long that its peers merged without it"], False),
+    ],
+)
+def test_each_end_of_a_worker_needs_a_fault_that_explains_it(
+    tmp_path: Path, kinds: list[Any], ends: list[str], explained: bool
+) -> None:
+    outcome = run(tmp_path, 2)
+    *restarts, death = ({"worker": 2, "at_s": 8.0, "what": what} for what in ends)
+    outcome |= {"restarts": restarts, "faults": [death]}
+    injected = [Fault(0, 0.0, kind, worker=2) for kind in kinds]
+    found = judge(tmp_path, N, injector(injected=injected), outcome)
+    assert found["ok"] == explained, found["findings"]
+
+
+@pytest.mark.parametrize(
+    ("loss", "finding"),
+    [
+        (2.09, ""),
+        (2.11, "not within 5 %"),
+        (1.89, "not within 5 %"),
+        (math.nan, "is nan"),
+        (None, "unknown"),
+    ],
+)
+def test_the_loss_is_compared_with_that_of_an_undisturbed_run(
+    tmp_path: Path, loss: float | None, finding: str
+) -> None:
+    outcome = run(tmp_path) | {"merged": {"loss": loss}}
+    found = judge(tmp_path, N, injector(), outcome, limit=LossLimit(2.0, 0.05))
+    assert found["ok"] == (not finding)
+    assert finding in " ".join(found["findings"])
 
 
 def test_a_hang(tmp_path: Path) -> None:

@@ -1,0 +1,86 @@
+"""Let the workers of a chaos run announce each step, so that faults begin exactly at a step.
+
+Before a worker updates its model, it sends a `Step` to the injector and waits for the answer. The
+injector begins the faults of that step, and answers with the `Damage` that the worker has to do to
+itself. Both are datagrams on the loopback interface; the port is in the run folder.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from decent.errors import RuntimeFault
+from decent.folder import write_stored
+
+FILE = "injector.json"
+LOOPBACK = "127.0.0.1"
+MAX_BYTES = 512
+ANSWER_S = 60.0
+"""how long a worker waits for the injector"""
+
+
+class Step(msgspec.Struct, frozen=True):
+    """The training process `pid` of `worker` is about to make its update number `number`."""
+
+    worker: int
+    number: int
+    pid: int
+
+
+class Damage(msgspec.Struct, frozen=True):
+    """What goes wrong in one update."""
+
+    factor: float = 1.0
+    """of the learning rate"""
+    values: str = ""
+    """the parameters that are overwritten afterwards, and with what, such as "one nan" """
+
+
+class _Address(msgspec.Struct):
+    port: int
+
+
+class StepListener:
+    """The injector's end, which the workers of the run in the folder `run` find there."""
+
+    def __init__(self, run: Path) -> None:
+        self._file = run / FILE
+        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self._socket.bind((LOOPBACK, 0))
+        write_stored(self._file, {"port": self._socket.getsockname()[1]})
+
+    def answer(self, on_step: Callable[[Step], Damage], at_most_s: float) -> None:
+        """Wait for one step, and answer with what `on_step` returns."""
+        self._socket.settimeout(at_most_s)
+        try:
+            data, sender = self._socket.recvfrom(MAX_BYTES)
+            step = msgspec.json.decode(data, type=Step)
+        except (TimeoutError, msgspec.DecodeError):
+            return
+        self._socket.sendto(msgspec.json.encode(on_step(step)), sender)
+
+    def close(self) -> None:
+        self._file.unlink(missing_ok=True)
+        self._socket.close()
+
+
+def announce_step(run: Path, worker: int, number: int) -> Damage:
+    """Tell the injector of the run about a step, and return its answer. Without an injector there
+    is no damage. Raises RuntimeFault if it does not answer."""
+    try:
+        address = msgspec.json.decode((run / FILE).read_bytes(), type=_Address)
+    except FileNotFoundError:
+        return Damage()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as connection:
+        connection.settimeout(ANSWER_S)
+        try:
+            connection.connect((LOOPBACK, address.port))
+            connection.send(msgspec.json.encode(Step(worker, number, os.getpid())))
+            return msgspec.json.decode(connection.recv(MAX_BYTES), type=Damage)
+        except OSError as error:
+            raise RuntimeFault(f"the fault injector does not answer ({error})") from None
