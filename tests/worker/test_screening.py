@@ -188,15 +188,18 @@ def test_clip_limits_a_change_that_no_other_worker_shows_to_be_wrong() -> None:
     assert moved[0.1] == pytest.approx(0.1, rel=0.1)
 
 
-@pytest.mark.parametrize("step_s", [1.0, 1.6, 3.0])
-def test_what_all_workers_write_stays_as_written(step_s: float) -> None:
+@pytest.mark.parametrize("steps_s", [(1, 1), (1, 1.6), (1, 3), (1, 1, 3), (1, 2, 3), (1, 1, 2, 2)])
+@pytest.mark.parametrize(("stride", "value"), [(1e-4, -50.0), (1e-4, 0.5), (0.0, 0.5)])
+def test_what_all_workers_write_stays_as_written(
+    steps_s: tuple[float, ...], stride: float, value: float
+) -> None:
     """They write at the same step, but not at the same time."""
     workers: dict[int, Worker] = {}
     written: dict[int, set[int]] = {}
 
     def load(x: Any, me: int, step: int) -> None:
         if step == 14:
-            x[:] = -50.0
+            x[:] = value
             written[me] = set(range(workers[me].slots.chunks))
 
     def learn(worker: Worker) -> None:
@@ -207,15 +210,16 @@ def test_what_all_workers_write_stays_as_written(step_s: float) -> None:
 
         workers[worker.me] = worker
         worker.context.take_written = take_written
-        worker.slots.array[0] += 1e-4
+        worker.slots.array[0] += stride
         load(worker.slots.array[0], worker.me, worker.context.clock.steps)
 
     c = cluster(
-        family("complete", 2), DEFAULT, Everyone(10.0), steps=STEPS, learner=learn, limits=LIMITS,
-        initial=np.ones((2, VALUES)), paces=[Pace(1.0), Pace(step_s)],
+        family("complete", len(steps_s)), DEFAULT, Everyone(10.0), steps=40, learner=learn,
+        limits=LIMITS, initial=np.ones((len(steps_s), VALUES)), paces=[*map(Pace, steps_s)],
+        clock=StepClock,
     )  # fmt: skip
     c.run(1000.0)
-    np.testing.assert_allclose(c.merges[0].result, -50.0, atol=0.05)
+    np.testing.assert_allclose(c.merges[0].result, value, atol=100 * stride + 1e-12)
     assert named(c) == set()
 
 

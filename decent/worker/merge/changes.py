@@ -19,7 +19,7 @@ import numpy as np
 
 from decent.dynamics.outer import ANCHOR
 from decent.worker.context import Context
-from decent.worker.merge.screening import FAR
+from decent.worker.merge.screening import FAR, has_replaced_values
 from decent.worker.slots import Array, Slots
 from decent.worker.wire.messages import Degree, Report, Verdict
 
@@ -55,6 +55,8 @@ class PartState:
     """the step from which on this worker was left out; None if it is not"""
     dropped: bool = False
     """whether its latest change was dropped"""
+    replaced: bool = False
+    """whether its latest accepted change has replaced values, and so did not count as usual"""
     written: bool = False
     """whether the values that it holds back have some that its script has written"""
 
@@ -74,6 +76,7 @@ class Changes:
         self._parts = [PartState() for _ in parts]
         self._usual = 0.0  # the largest size of a change that was accepted
         self._degree = Degree.SLIGHT  # the highest degree of such a change
+        self._replaced = 0.0  # the largest size of an accepted change that did not count as usual
         self._common = None if slots.system.at_means else slots.array[0].copy()
 
     @property
@@ -118,7 +121,7 @@ class Changes:
             worker=self._context.me,
             step=steps,
             change=min(LARGEST, max(self._usual, *(each.size for each in changes))),
-            usual=self._usual,
+            usual=max(self._usual, self._replaced),
             degree=max(self._degree, *map(self._degree_of, changes, self._parts)),
             means=self._means(last),
             unshared=max(0, steps - last.step),
@@ -142,8 +145,11 @@ class Changes:
                 part.held_at = own.step
             return
         part.held_at = None
-        is_loaded = own.written and own.degree >= Degree.ABRUPT  # such as by load_state_dict
-        if not is_loaded:
+        if has_replaced_values(own) and not part.replaced:  # twice in a row would be usual
+            part.replaced = True
+            self._replaced = max(self._replaced, own.change)
+        else:
+            part.replaced = False
             self._usual = max(self._usual, own.change)
             self._degree = max(self._degree, min(own.degree, Degree.ABRUPT))
 
@@ -207,6 +213,7 @@ class Changes:
             "parts": [asdict(part) for part in self._parts],
             "usual": self._usual,
             "degree": self._degree,
+            "replaced": self._replaced,
             "common": self._common,
         }
 
@@ -215,4 +222,5 @@ class Changes:
         self._parts = [PartState(**part) for part in state["parts"]]
         self._usual = state["usual"]
         self._degree = Degree(state["degree"])
+        self._replaced = state["replaced"]
         self._common = state["common"]

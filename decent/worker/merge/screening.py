@@ -7,7 +7,8 @@ Before any values are sent, each worker reports how much it has changed the comm
                the others may make the same change when they reach its step
     dropped    they have reached that step, and have not. It has the weight 0, and takes the mean
     suspect    its change is far larger, but no majority shows which side is wrong. It counts
-    outdated   it has missed means, so it would pull the model back. It has the weight 0
+    outdated   it has missed means, or a write that most scripts have made, so it would pull the
+               model back. It has the weight 0
 
 An outer step continues in the direction of the mean change. So there is none if a script has
 written some of the values, or if an outage has made the change far larger than the next ones.
@@ -48,11 +49,14 @@ def judge_mean(reports: Sequence[Report]) -> Verdict:
         return Verdict()
     reached = median_low(each.step for each in accepted) - LAG
     dropped = [each for each in refused if each.held_at is not None and each.held_at <= reached]
+    early, late = _find_uneven_writes(accepted)
+    accepted = [each for each in accepted if each not in early]
+    current = [each for each in accepted if each not in late]
     return Verdict(
-        held=_workers(each for each in refused if each not in dropped),
+        held=_workers(each for each in (*refused, *early) if each not in dropped),
         dropped=_workers(dropped),
-        suspect=_workers(suspect),
-        outdated=_workers(_find_missed_means(accepted)),
+        suspect=_workers(each for each in suspect if each not in early),
+        outdated=_workers([*late, *_find_missed_means(current)]),
         plain=any(each.written or each.delayed for each in accepted),
     )
 
@@ -105,6 +109,28 @@ def _is_far(report: Report, median: Report) -> bool:
     elif report.degree == Degree.ABRUPT and median.degree < Degree.ABRUPT:
         factor = FAR_IF_ABRUPT
     return report.degree > Degree.SLIGHT and report.change > factor * ahead * _level(median)
+
+
+def _find_uneven_writes(reports: Sequence[Report]) -> tuple[list[Report], list[Report]]:
+    """Find scripts that have replaced values at a step which other workers have not reached.
+
+    A mean of both would have neither the old values nor the new ones. So the smaller side waits:
+    return the writers that have to be held, and the others that are outdated.
+    """
+    writers = [each for each in reports if has_replaced_values(each)]
+    if not writers:
+        return [], []
+    step = min(each.step if each.held_at is None else each.held_at for each in writers)
+    behind = [each for each in reports if not each.written and each.step < step + LAG]
+    if not behind:
+        return [], []
+    return ([], behind) if 2 * len(writers) > len(reports) else (writers, [])
+
+
+def has_replaced_values(report: Report) -> bool:
+    """Return whether a change seems to come from a write such as `load_state_dict`."""
+    is_first = report.degree > Degree.SLIGHT and not report.usual
+    return report.written and (is_first or report.degree >= Degree.ABRUPT)
 
 
 def _find_missed_means(reports: Sequence[Report]) -> list[Report]:
