@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Any
 from decent.chaos.steps import Damage, announce_step
 
 if TYPE_CHECKING:
-    from torch import nn
-
     from decent.learning import Trainer
 
 
@@ -56,7 +54,7 @@ class PacedTask:
         for group, lr in zip(groups, rates, strict=True):
             group["lr"] = lr
         if damage.values:
-            _overwrite(trainer.model, damage.values)
+            _overwrite(trainer, damage.values)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -64,10 +62,10 @@ class PacedTask:
         return getattr(self._task, name)
 
 
-def _overwrite(model: nn.Module, values: str) -> None:
+def _overwrite(trainer: Trainer, values: str) -> None:
     """Set "one" or "all" of the model's learnable values to "nan" or "inf"."""
     extent, value = values.split()
-    parameters = [each.detach() for each in model.parameters() if each.requires_grad]
+    parameters = [each.detach() for each in trainer.model.parameters() if each.requires_grad]
     if extent == "one":
         parameters = [parameters[0].view(-1)[:1]]
     for each in parameters:
