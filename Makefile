@@ -25,7 +25,7 @@ help:
 	@echo "make test-slow  the other tests: several machines, Slurm, Ray, Trainers, long runs"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
-	@echo "make chaos      500 faults in a real run of 6 workers, for each codec: 12 minutes"
+	@echo "make chaos      500 faults in a real run with means, then 200 in pairs: 12 minutes"
 	@echo "make bench-gpu  what gossip costs training on a GPU, for three sizes"
 	@echo "make check      ruff and mypy"
 	@echo "make surface    list what a release offers, for the tests; make surface RELEASE=COMMIT"
@@ -50,8 +50,8 @@ test:
 	@$(call timed,tests,$(BIN)/python -m pytest $(PARALLEL) -m "$(MARKS)")
 
 chaos: $(BASE)
-	@for codec in exact bf16 fp16 int8 topk; do \
-		$(BIN)/decent dev chaos --rate 5 --duration 100 --codec $$codec || exit $$?; done
+	$(BIN)/decent dev chaos --rate 1.25 --duration 420 --loss-within 5
+	$(BIN)/decent dev chaos --averaging pairs --rate 2 --duration 100
 
 bench-gpu: $(BASE)
 	@for params in 25000000 350000000 1000000000; do for rate in 0.01 0.1 1; do \
