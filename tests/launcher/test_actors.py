@@ -12,28 +12,50 @@ from typing import Any
 import pytest
 
 from launcher.averaging import Probe, both_ways, check_one_model, options_for, until
-from launcher.jobs import PATIENCE_S, alive
+from launcher.jobs import PATIENCE_S, alive, below
 
 pytest.importorskip("ray")
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def cluster() -> Iterator[Any]:
     from ray.cluster_utils import Cluster
 
     soon = {"health_check_period_ms": 500, "health_check_failure_threshold": 2}
     soon["worker_niceness"] = 0  # else whatever else runs here comes first
     made = Cluster(initialize_head=True, head_node_args={"num_cpus": 0, "_system_config": soon})
-    yield made
-    made.shutdown()
+    try:
+        for _ in range(2):
+            add_node(made)
+        yield made
+    finally:
+        made.shutdown()
+
+
+def add_node(cluster: Any) -> None:
+    """Add a node for one worker. Ray allows it 30 s to start, which a busy machine may exceed."""
+    try:
+        cluster.add_node(num_cpus=1)
+    except Exception as error:  # Ray has no type for it
+        if "timed out" not in str(error).lower():
+            raise
+        cluster.add_node(num_cpus=1)
+
+
+def node_of(cluster: Any, pid: int) -> Any:
+    """Return the node on which a process runs, or None if it is on none that the cluster lists."""
+    for node in cluster.worker_nodes:
+        if pid in below(node.all_processes["raylet"][0].process.pid):
+            return node
+    return None
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @both_ways
 def test_a_worker_whose_node_is_lost_continues_on_another(
     cluster: Any, tmp_path: Path, averaging: str
 ) -> None:
-    nodes = [cluster.add_node(num_cpus=1) for _ in range(2)]
     probe = Probe(tmp_path, 2)
     words = ["--engine", "ray", "-n", "2", "--restarts", "1", *options_for(averaging)]
     run = subprocess.Popen(
@@ -44,9 +66,10 @@ def test_a_worker_whose_node_is_lost_continues_on_another(
     try:
         probe.learn_from_each_other(run)
         before = probe.pids()
-        cluster.remove_node(nodes[0], allow_graceful=False)
+        node = node_of(cluster, before[0]) or node_of(cluster, before[1])
+        cluster.remove_node(node, allow_graceful=False)
         until(lambda: not all(map(alive, before)), "a worker has ended with its node", run)
-        cluster.add_node(num_cpus=1)
+        add_node(cluster)
         probe.learn_from_each_other(run)
         probe.stop()
         assert run.wait(PATIENCE_S) == 0

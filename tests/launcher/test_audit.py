@@ -9,7 +9,8 @@ import torch
 from cli.conftest import decent
 
 from decent.learning import load_state
-from launcher.jobs import Job, KillAt, config
+from launcher.averaging import both_ways, check_outcome, config_with
+from launcher.jobs import SCRIPT, Job, KillAt, Statuses, config
 
 
 def audited(job: Job, code: int = 0) -> str:
@@ -34,11 +35,34 @@ def test_a_run_of_three_balances(job: Job) -> None:
     assert len(chunks) <= 3  # of five
 
 
-@pytest.mark.slow
+UNTIL_ENOUGH = """
+from pathlib import Path
+while not Path(__file__).with_name("enough").exists():
+    if (sys.argv[1], me, gossip.steps) == ("merging", 1, 40):
+        break
+    optimizer.zero_grad()
+    model(torch.randn(8, 4)).square().mean().backward()
+    optimizer.step()
+    gossip.step()
+    time.sleep(0.02)
+gossip.merge()
+"""
+
+
 @pytest.mark.parametrize("state", ["training", "merging"])
-def test_survivors_balance(job: Job, state: str) -> None:
-    settings = config(3, steps=3000 if state == "training" else 300, topology__rate=1.0)
-    job.run(settings, act=KillAt(1, state, 200))
+@both_ways
+def test_survivors_balance(job: Job, state: str, averaging: str) -> None:
+    """Worker 1 is killed. If that is in the merge, it waits there for the others."""
+    kill = KillAt(1, state, 40)
+
+    def act(statuses: Statuses) -> None:
+        kill(statuses)
+        if statuses[1]["state"] == "dead":
+            (job.folder / "enough").touch()
+
+    outcome = job.run(config_with(averaging, 3), SCRIPT + UNTIL_ENOUGH, [state], act=act)
+    assert outcome["merged_among"] == [0, 2]
+    check_outcome(averaging, outcome)
     assert "incomplete ledgers of worker 1" in audited(job)
 
 

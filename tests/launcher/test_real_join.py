@@ -106,7 +106,7 @@ def wait_until(process: subprocess.Popen[bytes], folder: Path, key: str) -> None
         ("script", "all"),
         ("task", "pairs"),
         pytest.param("script", "pairs", marks=pytest.mark.exhaustive),
-        pytest.param("task", "all", marks=pytest.mark.slow),
+        pytest.param("task", "all", marks=pytest.mark.exhaustive),
     ],
 )
 def test_a_friend_joins_a_project(

@@ -24,7 +24,7 @@ def test_learning_rates_and_batch_sizes_are_those_that_ddm_tuning_chose(name: st
         assert {key: own["expert"][key] for key in best} == best, contender
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not DEBIAN.is_dir(), reason="needs dataset-fashion-mnist")
 def test_a_fast_comparison_of_dense_models_and_experts_is_as_expected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

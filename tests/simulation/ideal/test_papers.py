@@ -44,7 +44,7 @@ def test_dadao_replays_the_reference(name: str) -> None:
 
 @pytest.mark.parametrize(
     ("replicas", "seed"),
-    [(4000, 2), pytest.param(20_000, 5, marks=pytest.mark.slow)],
+    [(4000, 2), pytest.param(20_000, 5, marks=pytest.mark.exhaustive)],
 )
 def test_dadao_has_the_exact_moments(replicas: int, seed: int) -> None:
     """The mean and mean square error of every worker are within three standard errors."""
