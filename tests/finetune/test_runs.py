@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from launcher.averaging import check_run_folder
 
 import decent
 from decent.learning.task import load, option_names
@@ -59,6 +60,7 @@ def test_workers_train_one_adapter_on_texts_of_their_own(
 ) -> None:
     result = decent.run("finetune", tmp_path / "run", settings=settings)
     assert result.ok, result.summary["faults"]
+    check_run_folder("pairs", result.folder)
     held_out = result.summary["held_out"]
     check_comparison(held_out)
     assert held_out is not None
@@ -72,6 +74,20 @@ def test_workers_train_one_adapter_on_texts_of_their_own(
     for me in range(2):
         own = json.loads(RunFolder(result.folder).worker(me).result.read_text())
         assert own["held_out"] == held_out
+
+
+@pytest.mark.slow
+def test_by_default_all_workers_average_their_adapters(
+    settings: dict[str, Any], tmp_path: Path
+) -> None:
+    del settings["topology.rate"]
+    result = decent.run("finetune", tmp_path / "run", settings=settings | {"steps": 100})
+    assert result.ok, result.summary["faults"]
+    check_run_folder("all", result.folder)
+    held_out = result.summary["held_out"]
+    assert held_out is not None
+    initial, *_, merged = (each["of_workers"] for each in held_out["models"])
+    assert all((merged[me] or 9) < (initial[me] or 0) for me in "01")
 
 
 def test_a_simulation_compares_the_same_models(settings: dict[str, Any], tmp_path: Path) -> None:
