@@ -72,6 +72,8 @@ class Machines:
         self.home, self._place, self._threads = home, place, ThreadPoolExecutor()
         (home / "script.py").write_text(SCRIPT)
         self._enough = home / "enough"
+        self._workers = workers
+        self._latest: dict[int, dict[str, Any]] = {}  # the status of each worker, on any machine
         words = str(steps), str(self._enough)
         script = Script(file=str(home / "script.py"), arguments=words)
         settings = {"runtime__dead_s": 6, "runtime__silent_s": 2} | settings
@@ -81,11 +83,21 @@ class Machines:
         self, name: str, workers: tuple[int, ...], act: Callable[[Statuses], None] = lambda s: None
     ) -> Future[dict[str, Any]]:
         share = Share(workers, self._place, may_start_over=True)
-        return self._threads.submit(share.launch, self._config, self.home / name, on_status=act)
+
+        def on_status(statuses: Statuses) -> None:
+            self._latest.update({each["worker"]: each for each in statuses})
+            act(statuses)
+
+        return self._threads.submit(
+            share.launch, self._config, self.home / name, on_status=on_status
+        )
 
     def enough(self, statuses: Statuses) -> None:
-        """End the training of all machines once these workers have averaged with others."""
-        if have_averaged(statuses):
+        """End the training of all machines once these workers have averaged with others, and no
+        worker that trains is still missed by another."""
+        training = [each for each in [*self._latest.values()] if each["state"] == "training"]
+        absent = self._workers - len(training)
+        if have_averaged(statuses) and all(each.get("silent", 0) <= absent for each in training):
             self._enough.touch()
 
     def merged(self, name: str) -> bytes:
