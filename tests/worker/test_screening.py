@@ -309,3 +309,16 @@ def test_the_reports_of_any_number_of_workers_fit_into_a_message() -> None:
     ready = m.Ready(src=1, dst=0, epoch=0, round=0, dead=(), reports=sent)
     packet = frames.decode(frames.encode(Packet(ready), "run"), "run", np.dtype("f4"), 1)
     assert packet.message.reports[0] == reports[-1]
+
+
+def test_a_late_change_is_compared_with_the_present_ones() -> None:
+    """It is no larger than those at the start, but the decayed learning rate cannot repair it."""
+
+    def report(worker: int, change: float, degree: m.Degree, step: int = 1000) -> m.Report:
+        return m.Report(worker=worker, step=step, change=change, usual=1.0, degree=degree)
+
+    others = [report(worker, 0.01, m.Degree.ORDINARY) for worker in range(3)]
+    for degree in (m.Degree.ABRUPT, m.Degree.SUSPENDED):
+        assert screening.judge_mean([*others, report(3, 1.0, degree)]).held == (3,)
+        assert screening.judge_mean([*others, report(3, 0.02, degree)]).held == ()
+        assert screening.judge_mean([*others, report(3, 1.0, degree, step=500)]).held == ()

@@ -108,7 +108,13 @@ def _is_far(report: Report, median: Report) -> bool:
         factor = FAR_AGAIN
     elif report.degree == Degree.ABRUPT and median.degree < Degree.ABRUPT:
         factor = FAR_IF_ABRUPT
-    return report.degree > Degree.SLIGHT and report.change > factor * ahead * _level(median)
+    limit = factor * _level(median)
+    is_behind = report.step < (1 - BEHIND) * median.step
+    if report.degree >= Degree.ABRUPT and not is_behind and median.change > 0:
+        # What remains of a ruined model is far larger than the others' changes once their learning
+        # rate has decayed, and that rate could not repair the damage.
+        limit = min(limit, FAR_IF_ABRUPT * median.change)
+    return report.degree > Degree.SLIGHT and report.change > ahead * limit
 
 
 def _find_uneven_writes(reports: Sequence[Report]) -> tuple[list[Report], list[Report]]:
