@@ -23,6 +23,7 @@ REMEDIES = {
     "bandwidth": "lower topology.rate, or choose an exchange.codec that sends less",
 }
 """a reason for skipped exchanges → what to do"""
+MORE_OFTEN = "average more often: by a lower schedule.every, or in pairs by a higher topology.rate"
 
 
 def contribution(
@@ -87,5 +88,5 @@ def _explain(result: WorkerResult) -> str:
         why = "it was not merged, and completed no exchange"
     if reason:
         why += f" (skipped {skipped[reason]} times: {reason})"
-    remedy = REMEDIES.get(reason, "a higher topology.rate lets workers exchange more often")
+    remedy = REMEDIES.get(reason, MORE_OFTEN)
     return f"{why}. To lose less, {remedy}"

@@ -378,6 +378,7 @@ class Worker:
         """Continue at the neighbour's step. The other slots are as at the start of a run."""
         self.context.clock.advance(steps, self.context.now_s)
         self.checkpoints.step = steps
+        self.context.stats.shared_steps = steps  # it has nothing that the others lack
         time = self.context.time
         self.slots.reset(self.dynamics.initial(vector), time)
         self.momentum.meter.start(time)
