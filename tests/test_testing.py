@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from worker.common import examples
 from worker.ledgers import Ledgers, as_written
 
-from decent.dynamics import Gossip
+from decent.dynamics import Diloco, Gossip
 from decent.errors import ConfigError
 from decent.observe.audit.balance import audit
-from decent.schedule import Never, stream, takes_means
+from decent.schedule import Everyone, Never, stream, takes_means
 from decent.testing import (
     Limits,
     Network,
@@ -23,6 +23,7 @@ from decent.testing import (
     after_step,
     cluster,
     kill,
+    lose,
     magnify,
     methods,
     poison,
@@ -119,3 +120,20 @@ def test_survivors_of_deaths_end_with_one_good_model(averaging: str, data: st.Da
 @given(st.data())
 def test_means_keep_damaged_workers_from_the_model(data: st.DataObject) -> None:
     survive(data, "all", deaths=True, damage=True)
+
+
+@pytest.mark.filterwarnings("ignore:invalid value")
+def test_neighbours_in_the_tree_of_an_earlier_mean_are_not_declared_dead() -> None:
+    """Workers that miss a mean cut the ring, so its tree connects workers without an edge."""
+    ring = family("ring", 6)
+    faults = [
+        poison(3, 24, math.inf),
+        after_step(0, 20, lose(0.3, for_s=2)),
+        magnify(5, 14, 1e3, 4),
+    ]
+    run = cluster(
+        ring, Diloco(momentum=0.5), Everyone(5), initial=np.zeros((6, VALUES)), steps=STEPS,
+        learner=descend, network=Network(ring, Link(0.3)), codec=codecs.get("int8"), faults=faults,
+    ).run(400.0)  # fmt: skip
+    assert run.finished()
+    assert run.alive == [0, 1, 2, 4, 5]

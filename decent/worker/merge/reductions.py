@@ -129,6 +129,7 @@ class Reductions(dict[int, Reduction]):
 
     def send_heartbeats(self) -> None:
         """Send signs of life along the trees."""
+        self._forget_former_neighbours()
         if self.means is not None:
             self.means.send_heartbeats()
             if self.means.open:
@@ -137,6 +138,14 @@ class Reductions(dict[int, Reduction]):
             reduction.send_heartbeats()
         if all(reduction.closed for reduction in self.values()):
             self.tree_neighbours.clear()
+
+    def _forget_former_neighbours(self) -> None:
+        """Stop watching workers that were next to this one only in a tree that is no longer used.
+        They send no signs of life any more, and would be declared dead."""
+        reductions = [*self.values(), *(self.means or {}).values()]
+        present = {peer for each in reductions if not each.closed for peer in each.peers()}
+        for peer in self.tree_neighbours.keys() - present:
+            del self.tree_neighbours[peer]
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Handle a message about any round."""
