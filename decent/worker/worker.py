@@ -372,6 +372,7 @@ class Worker:
 
     def start_download(self) -> None:
         """Read the parameters from a neighbour that has some. Call this before `start`."""
+        self.means.downloading = True
         self.download = Download(self.slots, self.context, self.peers, self._on_downloaded)
 
     def _on_downloaded(self, vector: Array, steps: int) -> None:

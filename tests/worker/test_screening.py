@@ -268,6 +268,20 @@ def test_a_worker_that_falls_silent_in_a_mean_changes_no_sum(worker: int, at_s: 
     np.testing.assert_allclose(c.total(), start, atol=1e-12)
 
 
+@pytest.mark.parametrize("at_s", [38.9, 39.3, 39.6, 39.8, 40.0])
+def test_a_worker_takes_no_part_in_a_mean_while_it_reads_the_model(at_s: float) -> None:
+    """It would contribute its initial values, and add the mean's difference to what it has read."""
+    largest = []
+
+    def note(x: Any, me: int, step: int) -> None:
+        if step > 35:
+            largest.append(np.abs(x - 1).max())
+
+    limits = replace(LIMITS, chunk=8, window=1)
+    train(act=note, faults=[kill(2, 5.0), rejoin(2, at_s)], limits=limits)
+    assert max(largest) < 0.5
+
+
 def test_a_worker_that_joins_does_not_get_a_huge_change() -> None:
     c = train(4, adding(1e3, 0, 21, STEPS), faults=[kill(3, 5.0), rejoin(3, 44.0)])
     assert named(c) == {0}

@@ -68,6 +68,7 @@ class Means(Reductions):
     weight: float = 1.0
     changes: Changes | None = None  # set by `begin_reporting`
     begun: int = 0  # the number of the next part
+    downloading: bool = False  # has no parameters yet, so it takes part in no mean
     over: bool = False  # no further part is begun
     _called: int = 0  # the parts before this number are due
     _asked: float = 0.0  # local time at which the schedule has last asked for a mean
@@ -120,6 +121,7 @@ class Means(Reductions):
         """Leave out the present parts, to which this worker may have contributed before it
         restarted. Parameters from a neighbour are `up_to_date`, those of a checkpoint are not."""
         self._returned = True
+        self.downloading = False
         if self.changes is not None:
             self.changes.start_again(up_to_date)
 
@@ -339,7 +341,7 @@ class Means(Reductions):
             self.context.send(message.src, m.Close, round=message.round, dead=message.dead)
         elif me in message.dead:
             self._leave_out(number)
-        elif number < self.begun or self.over or self._returned:
+        elif number < self.begun or self.over or self._returned or self.downloading:
             self._leave_out(number + AHEAD - 1 if self._returned else number)
             self.context.send(message.src, m.DeadWorkers, round=message.round, dead=(me,))
         else:
