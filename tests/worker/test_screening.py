@@ -171,6 +171,21 @@ def test_healthy_workers_count_at_any_speed(steps_s: list[float], shape: str, co
     assert named(c) | named(c, "suspect") | named(c, "outdated") == set()
 
 
+def test_restarts_late_in_a_run_raise_no_alarm() -> None:
+    """The restarted workers do not know how large changes were at the highest learning rate."""
+    faults = [kill(1, 51.0), rejoin(1, 52.0), kill(2, 61.0), rejoin(2, 62.0)]
+    c = train(lr=lambda me, step: 0.1 * (1 - step / STEPS) ** 3, faults=faults)
+    assert named(c) == set()
+
+
+@pytest.mark.parametrize("n", [2, 3])
+def test_a_slow_worker_that_diverges_after_the_end_of_the_others_is_left_out(n: int) -> None:
+    paces = [Pace(3.0 if me == 1 else 1.0) for me in range(n)]
+    c = train(n, adding(1e3, 1, 45, 50), paces=paces)
+    assert named(c) == {1}
+    assert error(c) < GOOD
+
+
 def test_two_workers_with_unlike_learning_rates_both_count() -> None:
     """Nothing shows whether one rate is too high or the other too low."""
     c = train(2, lr=lambda me, step: 0.03 if me else 1e-5)

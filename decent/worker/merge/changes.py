@@ -75,7 +75,8 @@ class Changes:
         self._clip = clip
         self._parts = [PartState() for _ in parts]
         self._usual = 0.0  # the largest size of a change that was accepted
-        self._degree = Degree.SLIGHT  # the highest degree of such a change
+        self._unseen = 0.0  # the same since the last mean with all living workers
+        self._degree = Degree.SLIGHT  # the highest degree of these unseen changes
         self._replaced = 0.0  # the largest size of an accepted change that did not count as usual
         self._common = None if slots.system.at_means else slots.array[0].copy()
 
@@ -112,15 +113,15 @@ class Changes:
         return report, self._unclipped(change.distance / math.sqrt(values / self._slots.values))
 
     def report_on_model(self) -> tuple[Report, float]:
-        """Return the same for the final merge. Changes that were accepted count too, because the
-        workers that had finished have not seen them."""
+        """Return the same for the final merge. Changes that were accepted count too, if workers
+        that had finished have not seen them."""
         changes = list(map(self._measure, self._chunks, self._parts))
         steps = self._context.clock.steps
         last = self._parts[-1]
         report = Report(
             worker=self._context.me,
             step=steps,
-            change=min(LARGEST, max(self._usual, *(each.size for each in changes))),
+            change=min(LARGEST, max(self._unseen, *(each.size for each in changes))),
             usual=max(self._usual, self._replaced),
             degree=max(self._degree, *map(self._degree_of, changes, self._parts)),
             means=self._means(last),
@@ -151,7 +152,13 @@ class Changes:
         else:
             part.replaced = False
             self._usual = max(self._usual, own.change)
+            self._unseen = max(self._unseen, own.change)
             self._degree = max(self._degree, min(own.degree, Degree.ABRUPT))
+
+    def on_seen_by_all(self) -> None:
+        """Note that all living workers have taken part in a mean."""
+        self._unseen = 0.0
+        self._degree = Degree.SLIGHT
 
     def trusted_values(self, chunk: int) -> Array:
         """Return a copy of `chunk` for a worker that joins: the present parameters, or the common
@@ -212,6 +219,7 @@ class Changes:
         return {
             "parts": [asdict(part) for part in self._parts],
             "usual": self._usual,
+            "unseen": self._unseen,
             "degree": self._degree,
             "replaced": self._replaced,
             "common": self._common,
@@ -221,6 +229,7 @@ class Changes:
         """Continue from a checkpoint."""
         self._parts = [PartState(**part) for part in state["parts"]]
         self._usual = state["usual"]
+        self._unseen = state["unseen"]
         self._degree = Degree(state["degree"])
         self._replaced = state["replaced"]
         self._common = state["common"]

@@ -280,15 +280,18 @@ class Means(Reductions):
             if self._move(chunk, ours[where], mean[where], reduction.verdict) is None:
                 self.context.fail_diverged()
                 return
+        among = reduction.among
+        dead = {peer.id for peer in self.peers.values() if peer.state == "dead"}
+        has_all_living = len(dead.union(among)) == self.topology.n
         if self.changes is not None and reduction.report is not None:
             means, part = divmod(number, self.parts)
             self.changes.on_mean(part, means + 1, mean, reduction.report, reduction.verdict)
+            if has_all_living:
+                self.changes.on_seen_by_all()
         self._count_verdict(reduction)
-        among = reduction.among
         if self._sends_differences and not reduction.encoding.unchanged:
             self._latest[number % self.parts] = mean
-            dead = {peer.id for peer in self.peers.values() if peer.state == "dead"}
-            if len(dead.union(among)) == self.topology.n:
+            if has_all_living:
                 self._common[number % self.parts] = mean
         stats = self.context.stats
         stats.models_sent += reduction.models_sent() * len(ours) / self.slots.values

@@ -43,7 +43,7 @@ def most_important(reports: Iterable[Report]) -> tuple[Report, ...]:
 
 def judge_mean(reports: Sequence[Report]) -> Verdict:
     """Return the verdict on one part of a mean during the run."""
-    refused, suspect = _find_far(reports)
+    refused, suspect = _find_far(reports, strict_from=Degree.ABRUPT)
     accepted = [each for each in reports if each not in refused]
     if not accepted:
         return Verdict()
@@ -62,8 +62,9 @@ def judge_mean(reports: Sequence[Report]) -> Verdict:
 
 
 def judge_merge(reports: Sequence[Report]) -> Verdict:
-    """Return the verdict on the final merge."""
-    refused, suspect = _find_far(reports)
+    """Return the verdict on the final merge. A slow worker reports changes from any time after the
+    others' end, so these are not compared with the others' last ones."""
+    refused, suspect = _find_far(reports, strict_from=Degree.SUSPENDED)
     accepted = [each for each in reports if each not in refused]
     if not accepted:
         return Verdict()
@@ -75,16 +76,17 @@ def judge_merge(reports: Sequence[Report]) -> Verdict:
     )
 
 
-def _find_far(reports: Sequence[Report]) -> tuple[list[Report], list[Report]]:
+def _find_far(reports: Sequence[Report], strict_from: Degree) -> tuple[list[Report], list[Report]]:
     """Return the workers whose changes are far larger than the median: those that have to be left
-    out, and those that are only suspect."""
+    out, and those that are only suspect. Changes of the degree `strict_from` or higher are also
+    compared with the median's present change."""
     witnesses = sorted((each for each in reports if _level(each) > 0), key=_level)
     if len(witnesses) == 1 and any(each.step == 0 for each in reports):
         return _abrupt(witnesses), []  # until another worker has made a step
     if not witnesses:
         return [], []
     median = witnesses[(len(witnesses) - 1) // 2]
-    far = [each for each in witnesses if _is_far(each, median)]
+    far = [each for each in witnesses if _is_far(each, median, each.degree >= strict_from)]
     if 2 * len(far) < len(witnesses):
         return far, []
     abrupt = _abrupt(far)
@@ -101,7 +103,7 @@ def _level(report: Report) -> float:
     return max(report.change, report.usual)
 
 
-def _is_far(report: Report, median: Report) -> bool:
+def _is_far(report: Report, median: Report, strict: bool) -> bool:
     ahead = max(1.0, report.step / max(1, median.step))  # as the learning rate in a warm-up
     factor = FAR
     if report.degree == Degree.SUSPENDED:
@@ -110,7 +112,7 @@ def _is_far(report: Report, median: Report) -> bool:
         factor = FAR_IF_ABRUPT
     limit = factor * _level(median)
     is_behind = report.step < (1 - BEHIND) * median.step
-    if report.degree >= Degree.ABRUPT and not is_behind and median.change > 0:
+    if strict and not is_behind and median.change > 0:
         # What remains of a ruined model is far larger than the others' changes once their learning
         # rate has decayed, and that rate could not repair the damage.
         limit = min(limit, FAR_IF_ABRUPT * median.change)
