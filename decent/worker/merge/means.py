@@ -393,6 +393,7 @@ class Means(Reductions):
             first = self._first_tree(each["round"] - FIRST_MEAN)
             encoding = self._encoding(each["reference"])
             reduction = self.begin(each["round"], each["vector"], each["weight"], first, encoding)
+            reduction.started = True  # a peer may have a result with this contribution
             reduction.report = msgspec.convert(each["report"], m.Report | None)
             if each["steps"] is not None:
                 self._open[reduction.round] = each["steps"]
