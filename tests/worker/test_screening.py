@@ -328,6 +328,12 @@ def test_how_far_is_too_far(changes: Any, degree: m.Degree, dropped: tuple[int, 
     assert screening.judge_merge(reports).dropped == dropped
 
 
+def test_the_only_worker_that_has_trained_waits_in_a_mean_but_counts_in_the_merge() -> None:
+    reports = [m.Report(0, 0, 0.0), m.Report(1, 10, 5.0, degree=m.Degree.ABRUPT)]
+    assert screening.judge_mean(reports).held == (1,)
+    assert not screening.judge_merge(reports).leaves_out(1)
+
+
 def test_the_reports_of_any_number_of_workers_fit_into_a_message() -> None:
     most = 2**32 - 1
     reports = [

@@ -44,6 +44,9 @@ def most_important(reports: Iterable[Report]) -> tuple[Report, ...]:
 def judge_mean(reports: Sequence[Report]) -> Verdict:
     """Return the verdict on one part of a mean during the run."""
     refused, suspect = _find_far(reports, strict_from=Degree.ABRUPT)
+    witnesses = [each for each in reports if _level(each) > 0]
+    if len(witnesses) == 1 and any(each.step == 0 for each in reports):
+        refused = _abrupt(witnesses)  # until another worker has made a step
     accepted = [each for each in reports if each not in refused]
     if not accepted:
         return Verdict()
@@ -81,8 +84,6 @@ def _find_far(reports: Sequence[Report], strict_from: Degree) -> tuple[list[Repo
     out, and those that are only suspect. Changes of the degree `strict_from` or higher are also
     compared with the median's present change."""
     witnesses = sorted((each for each in reports if _level(each) > 0), key=_level)
-    if len(witnesses) == 1 and any(each.step == 0 for each in reports):
-        return _abrupt(witnesses), []  # until another worker has made a step
     if not witnesses:
         return [], []
     median = witnesses[(len(witnesses) - 1) // 2]
