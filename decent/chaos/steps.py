@@ -33,7 +33,7 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """What goes wrong in one update."""
+    """The damage to one update."""
 
     factor: float = 1.0
     """of the learning rate"""

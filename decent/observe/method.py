@@ -1,4 +1,4 @@
-"""Say in words how the workers of a run average their models."""
+"""Describe how the workers of a run average their models."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the first line and the summary of a run say about a round-based method.
+"""A round-based method as the first line and the summary of a run describe it.
 
 Such a method replaces the schedule and the dynamics of its configuration, and many do not use the
 topology either. This module is outside of `rounds`, which needs torch.

@@ -1,4 +1,4 @@
-"""What the summary of a run says about its graph."""
+"""The graph of a run, in its summary."""
 
 from __future__ import annotations
 
