@@ -57,11 +57,15 @@ def check_outcome(averaging: str, outcome: Mapping[str, Any]) -> None:
 
 
 def check_run_folder(averaging: str, folder: Path) -> None:
-    """Check the counters of the merged workers in the summary of a run."""
+    """Check the counters of the merged workers in the summary of a run.
+
+    A machine lacks those of other machines if the rendezvous has ended before it could read them.
+    """
     summary = read_json(folder / "summary.json")
     assert summary["averaging"] == averaging
     workers = summary["workers"]
-    check_counters(averaging, [workers[me]["exchanges"] for me in summary["merged_among"]])
+    counters = [workers[me]["exchanges"] for me in summary["merged_among"]]
+    check_counters(averaging, [each for each in counters if each is not None])
 
 
 def hears(folder: Path, me: int, peer: int) -> bool:
@@ -143,8 +147,12 @@ class Probe:
 def check_one_model(averaging: str, folders: Iterable[Path], workers: int) -> None:
     """Check that the run folders of all machines have the same model, merged from all workers."""
     models = set()
+    known = set()
     for folder in folders:
-        assert read_json(folder / "summary.json")["merged_among"] == [*range(workers)]
+        summary = read_json(folder / "summary.json")
+        assert summary["merged_among"] == [*range(workers)]
         check_run_folder(averaging, folder)
         models.add((folder / "merged.safetensors").read_bytes())
+        known |= {each["id"] for each in summary["workers"] if each["exchanges"] is not None}
+    assert known >= {*range(workers)}
     assert len(models) == 1
