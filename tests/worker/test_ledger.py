@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.dynamics import Acid, Array, Dadao
-from decent.schedule import Poisson
+from decent.dynamics import Acid, Array, Dadao, Gossip
+from decent.observe.audit.balance import audit
+from decent.schedule import Never, Poisson
 from decent.testing import Cluster, Network
 from decent.topology import family
 from decent.worker import Driver, Ledger, RunSettings, Worker
@@ -124,6 +125,24 @@ def test_entries_are_few_and_have_what_the_audit_needs() -> None:
     assert len(exchange.mix) == 6
     workers[0].close(200.0)
     assert len(lines) == len(events)  # closed is closed
+
+
+@pytest.mark.parametrize("factor", [1e6, 1e13, 1e17])
+def test_small_steps_balance_long_after_a_huge_one_was_undone(factor: float) -> None:
+    lines: list[Entry] = []
+    rng = np.random.default_rng(0)
+    start = rng.normal(size=(1, 50)).astype(np.float32)
+    graph = family("line", 2)
+    driver = Driver(ledger=Ledger(lines.append, 0, every=10))
+    worker = Worker(0, graph, Gossip(), Never(), start.copy(), RunSettings(steps=50), driver)
+    worker.start(0.0)
+    for step in range(1, 51):
+        with worker.measured_step():
+            worker.slots.array[0] += rng.normal(size=50) * (factor if step == 5 else 0.01)
+        if step == 5:
+            worker.slots.overwrite(0, step, "x", start[0])
+        worker.advance(step, float(step))
+    assert audit({0: lines}).findings == []
 
 
 def test_a_ledger_does_not_change_the_state() -> None:

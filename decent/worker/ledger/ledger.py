@@ -112,7 +112,10 @@ class Accounts(Checkpointed):
         expected = inverse @ last.expected
         held = inverse @ self._now.expected
         off = held - expected
-        sizes = np.maximum(last.sizes, self._now.sizes)
+        # After a huge step, the step meter's totals round later steps more than the state does.
+        precision = np.finfo(self._stepped.dtype).eps / np.finfo(self._slots.array.dtype).eps
+        totals = precision * np.abs(self._stepped).max(1)
+        sizes = np.max([last.sizes, self._now.sizes, totals], axis=0)
         tolerance = np.where(sizes > 0, sizes * (last.events + 1), 1.0)
         worst = int((np.abs(off).max((1, 2)) / tolerance).argmax())
         events = last.events.astype(int).tolist()
@@ -153,7 +156,9 @@ class Accounts(Checkpointed):
         if chunk in self.kept:
             moved = self._probes(chunk, difference)
             self._move(chunk, lambda _: np.outer(self._slots.system.basis[:, slot], moved))
-            self._now.steps[self.kept[chunk], slot] += moved
+            row = self.kept[chunk]
+            self._now.steps[row, slot] += moved
+            self._now.sizes[row] = max(self._now.sizes[row], np.linalg.norm(difference))
 
     def _move(self, chunk: int, change: Callable[[Sums], Sums]) -> None:
         """Add `change(expected)` to what is expected of `chunk`."""
