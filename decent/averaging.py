@@ -1,12 +1,14 @@
 """Decide how the workers of a run average their models. No other module has a default for this.
 
-    averaging   topology            schedule              dynamics               codec
-    "all"       complete, or        everyone, every = 10  diloco, momentum 0.5   int8
-                exponential > 16
-    "pairs"     ring                poisson               a2cid2                 exact
+    averaging            topology            schedule              dynamics               codec
+    "all"                complete            continuous            gossip                 exact
+    "all", of the whole  complete, or        everyone, every = 10  diloco, momentum 0.5   int8
+    model at intervals   exponential > 16
+    "pairs"              ring                poisson               a2cid2                 exact
 
 A key that is set keeps its value. The others come from the row that `averaging` names or, without
-it, from the row that the other keys ask for (`asked_for`). If they ask for none, that is "all".
+it, from the row that the other keys ask for (`asked_for`). If they ask for none, that is "all". Its
+second row is for runs that the first cannot serve (`_fits_continuous`).
 
 The functions here work on `Keys`, the dotted keys of a configuration that concern this choice. A
 complete configuration lists in `defaulted` the keys that the user has not set. So it can be stored
@@ -31,13 +33,28 @@ DEFAULTS: dict[Averaging, Keys] = {
     "all": {"schedule.name": "everyone", "dynamics.name": "diloco", "exchange.codec": "int8"},
     "pairs": {"schedule.name": "poisson", "dynamics.name": "a2cid2", "exchange.codec": "exact"},
 }
+CONTINUOUS: Keys = {
+    "schedule.name": "continuous",
+    "dynamics.name": "gossip",
+    "exchange.codec": "exact",
+}
+"""replace the defaults of "all" where they fit"""
+MOST_CONTINUOUS = 8
+"""the largest run with continuous means by default: each worker sends to all others"""
+SCHEDULES_OF_ALL = ("continuous", "everyone")
 OPTIONS_FOR_ALL: Keys = {"schedule.every": 10, "dynamics.momentum": 0.5}
-"""options of the default schedule and dynamics of "all\""""
+"""the default options of "everyone" and "diloco\""""
 MOST_CONNECTED = 16
 """the largest run in which all workers are connected to each other by default"""
 
 RATES = ("topology.rate", "topology.models")
-OPTIONS_OF_MEANS = ("schedule.every", "schedule.base", "dynamics.lr", "dynamics.momentum")
+OPTIONS_OF_MEANS = (
+    "schedule.scale_lr",
+    "schedule.every",
+    "schedule.base",
+    "dynamics.lr",
+    "dynamics.momentum",
+)
 OPTIONS_OF_PAIRS = (
     "schedule.redistribute",
     "schedule.intensity",
@@ -56,6 +73,7 @@ def keys_in(tables: Mapping[str, Any]) -> Keys:
     for name in TABLES:
         keys |= {f"{name}.{key}": value for key, value in _table(tables.get(name)).items()}
     keys["exchange.codec"] = _table(tables.get("exchange")).get("codec")
+    keys["exchange.clip"] = _table(tables.get("exchange")).get("clip") or None
     keys.pop("topology.seed", None)
     return {key: value for key, value in keys.items() if _is_set(key, value)}
 
@@ -85,10 +103,12 @@ def asked_for(keys: Keys, method: str = "network") -> Averaging | None:
     if keys.get("averaging") in ("all", "pairs"):
         chosen: Averaging = keys["averaging"]
         return chosen
-    if keys.get("schedule.name", "everyone") != "everyone":
+    if keys.get("schedule.name", "everyone") not in SCHEDULES_OF_ALL:
         return "pairs"
     without_name = {key for key in keys if f"{_table_of(key)}.name" not in keys}
     if without_name.intersection(OPTIONS_OF_MEANS):
+        return "all"
+    if keys.get("schedule.name") == "continuous":
         return "all"
     # With means, the outer step of diloco follows each mean, and `every` is not used.
     own_outer_steps = "dynamics.name" in keys and "dynamics.every" in keys
@@ -113,9 +133,17 @@ def complete(
     keys = dict(keys)
     if method != "network" and "exchange.codec" in defaulted:
         del keys["exchange.codec"]
+    if keys.get("schedule.name") == "continuous" and "schedule.name" in defaulted:
+        others = {k: v for k, v in keys.items() if not (k in CONTINUOUS and k in defaulted)}
+        if not _fits_continuous(others, workers, method):  # a later source has changed that
+            keys = others | {"schedule.name": "everyone"}
+            defaulted &= keys.keys()
     asking = {k: v for k, v in keys.items() if not (k == "topology.name" and k in defaulted)}
     averaging = asked_for(asking, method) or "all"
     defaults = DEFAULTS[averaging] | {"topology.name": default_graph(averaging, workers)}
+    is_named = keys.get("schedule.name") == "continuous"
+    if averaging == "all" and (is_named or _fits_continuous(keys, workers, method)):
+        defaults = CONTINUOUS | {"topology.name": "complete"}
     if method != "network":  # there are no messages to encode
         defaults["exchange.codec"] = "exact"
 
@@ -124,7 +152,7 @@ def complete(
     if averaging == "all" and not was_complete:
         for key, value in OPTIONS_FOR_ALL.items():
             name = f"{_table_of(key)}.name"
-            if keys.get(name, defaults[name]) == defaults[name]:
+            if keys.get(name, defaults[name]) == DEFAULTS["all"][name]:
                 defaults[key] = value
     defaulted |= defaults.keys() - keys.keys()
     keys = defaults | keys
@@ -133,6 +161,26 @@ def complete(
         defaulted.add("averaging")
     _check(keys, defaulted)
     return keys, defaulted
+
+
+def _fits_continuous(keys: Keys, workers: int | None, method: str) -> bool:
+    """Return whether a run over all workers gets continuous means, if it has these keys. It does
+    not if they name any part of the means at intervals, or another graph."""
+    fitting = ("averaging", "schedule.scale_lr", "topology.name", "exchange.codec")
+    return (
+        method == "network"
+        and (workers or 0) <= MOST_CONTINUOUS
+        and keys.get("topology.name", "complete") == "complete"
+        and keys.get("exchange.codec", "exact") == "exact"
+        and all(key in fitting for key in keys)
+    )
+
+
+def replaces_continuous(keys: Keys, changes: Keys) -> bool:
+    """Return whether `changes` name continuous means in place of another schedule, or the other way
+    round. Then the defaults that came with the former schedule do not fit any more."""
+    names = {keys.get("schedule.name"), changes.get("schedule.name", keys.get("schedule.name"))}
+    return len(names) == 2 and "continuous" in names
 
 
 def default_graph(averaging: Averaging, workers: int | None) -> str:
@@ -165,6 +213,10 @@ def with_arguments(
 
     # As on the command line, a schedule of means alone does not undo a choice of pairs.
     changes = wanted == "pairs" or "averaging" in arguments
+    if replaces_continuous(keys, arguments):
+        kept = {
+            k: v for k, v in kept.items() if k in own or _table_of(k) in ("averaging", "topology")
+        }
     if changes and wanted != keys["averaging"]:
         adjusted = {_table_of(key) for key in own if _table_of(key) in TABLES} | {"topology"}
         kept = {k: v for k, v in kept.items() if k in own or _table_of(k) in adjusted}
@@ -185,7 +237,7 @@ def _averaging_of_schedule(keys: Keys) -> Averaging | None:
         name = _table(keys.get("schedule.base")).get("name", "poisson")
     if not isinstance(name, str) or ":" in name:
         return None
-    return "all" if name == "everyone" else "pairs"
+    return "all" if name in SCHEDULES_OF_ALL else "pairs"
 
 
 # contradictions
@@ -205,6 +257,8 @@ def _check(keys: Keys, defaulted: Collection[str]) -> None:
             key="schedule.every",
             value=keys["schedule.every"],
         )
+    if schedule == "continuous":
+        _check_continuous(keys, defaulted)
     if schedule != "everyone" or "schedule.name" not in defaulted or "schedule.base" in keys:
         return
     for key in (*RATES, "dynamics.name"):
@@ -224,6 +278,18 @@ def _check(keys: Keys, defaulted: Collection[str]) -> None:
             key="dynamics.every",
             value=keys["dynamics.every"],
         )
+
+
+def _check_continuous(keys: Keys, defaulted: Collection[str]) -> None:
+    """Raise ConfigError for a key that continuous means would ignore."""
+    for key in (*RATES, "exchange.codec", "exchange.clip"):
+        if key in keys and key not in defaulted and keys[key] != CONTINUOUS.get(key):
+            raise ConfigError(
+                f"{key} has no effect on continuous means",
+                remedy=f'remove {key}, or set schedule = "everyone"',
+                key=key,
+                value=keys[key],
+            )
 
 
 def check_schedule(averaging: Averaging, schedule: str, takes_means: bool) -> None:

@@ -102,8 +102,8 @@ class ScheduleTable(NamedChoice, frozen=True):
     """When workers exchange models."""
 
     name: str = "auto"
-    """The schedule: "poisson", "periodic", "one_peer", "window", "everyone", "never", or your own.
-    "auto": that of `averaging`."""
+    """The schedule: "continuous", "everyone", "poisson", "periodic", "one_peer", "window", "never",
+    or your own. "auto": that of `averaging`."""
 
 
 class DynamicsTable(NamedChoice, frozen=True):
@@ -450,8 +450,10 @@ class Config(Strict, frozen=True):
             _dynamics.system_on(dynamics, graph)
         schedule = self.make_schedule()
         if self.averaging is not None and "averaging" not in self.defaulted:
-            means = _schedule.takes_means(schedule)
+            means = _schedule.averages_all(schedule)
             _averaging.check_schedule(self.averaging, self.schedule.name, means)
+        if isinstance(schedule, _schedule.Continuous):
+            _dynamics.check_continuous(graph, dynamics)
         _merge.are_workers_independent(self.make_merge(), schedule)
         if self.runtime.gpus_per_worker > 1 and not self.script.is_set:
             raise ConfigError(
@@ -551,7 +553,8 @@ def _remove_replaced_defaults(
     asking = _averaging.keys_in(data)
     if "topology.name" in defaulted:
         asking.pop("topology.name", None)
-    if wanted is not None and _averaging.asked_for(asking) not in (None, wanted):
+    is_other = wanted is not None and _averaging.asked_for(asking) not in (None, wanted)
+    if is_other or _averaging.replaces_continuous(asking, changed):
         _overrides.remove(data, defaulted)
     data["defaulted"] = [key for key in defaulted if key not in changed]
 

@@ -381,7 +381,7 @@ def _write_summary(
 
 
 def add_comparison(plan: Plan, result: Result) -> Result:
-    """Train without communication and with all-reduce too, and add their results to the summary."""
+    """Train alone, without communication and with all-reduce, and add that to the summary."""
     return _write_summary(plan, result.folder, result.outcome, simulation.compare(plan.config))
 
 

@@ -36,7 +36,8 @@ class Method(NamedTuple):
 
 EVERYONE = {"name": "everyone", "every": 10}
 DILOCO = {"name": "diloco", "momentum": 0.5}
-ALL = Method("all", "complete", EVERYONE, DILOCO, "int8")
+ALL = Method("all", "complete", {"name": "continuous"}, {"name": "gossip"}, "exact")
+WHOLE = Method("all", "complete", EVERYONE, DILOCO, "int8")
 PAIRS = Method("pairs", "ring", {"name": "poisson"}, {"name": "a2cid2"}, "exact")
 
 
@@ -119,9 +120,12 @@ ADJUSTED = {
     "seed=3": ALL,
     "averaging=all": ALL,
     "merge.name=weighted": ALL,
-    "schedule.every=50": ALL._replace(schedule=EVERYONE | {"every": 50}),
-    "dynamics.momentum=0": ALL._replace(dynamics=DILOCO | {"momentum": 0}),
-    "exchange.codec=bf16": ALL._replace(codec="bf16"),
+    "schedule.every=50": WHOLE._replace(schedule=EVERYONE | {"every": 50}),
+    "dynamics.momentum=0": WHOLE._replace(dynamics=DILOCO | {"momentum": 0}),
+    "schedule.scale_lr=false": ALL._replace(schedule={"name": "continuous", "scale_lr": False}),
+    "schedule=everyone": WHOLE,
+    "exchange.clip=2": WHOLE,
+    "exchange.codec=bf16": WHOLE._replace(codec="bf16"),
 }
 
 
@@ -140,21 +144,25 @@ def test_every_way_to_start_has_the_same_default(planned: Callable[..., Config],
     [
         ("launch --averaging pairs train.py", PAIRS),
         ("launch --set averaging=pairs --averaging all train.py", ALL),
-        ("launch -n 17 train.py", ALL._replace(graph="exponential")),
-        ("launch --invite 16 train.py", ALL._replace(graph="exponential")),
+        ("launch -n 17 train.py", WHOLE._replace(graph="exponential")),
+        ("launch --invite 16 train.py", WHOLE._replace(graph="exponential")),
         ("launch --invite 2 digits", PAIRS._replace(graph="complete")),
         ("launch --invite 2 --set topology=star train.py", PAIRS._replace(graph="star")),
         ("launch digits", PAIRS),
+        ("launch digits --set schedule=continuous", ALL),
         ("launch digits --averaging all", ALL),
         ("launch text --averaging all", ALL),
-        ("launch means train.py", ALL),
+        ("launch means train.py", WHOLE),
         ("launch means --averaging pairs train.py", PAIRS._replace(graph="complete")),
-        ("launch means --set topology=ring train.py", ALL._replace(graph="ring")),
-        ("launch means --set dynamics=gossip train.py", ALL._replace(dynamics={"name": "gossip"})),
+        ("launch means --set topology=ring train.py", WHOLE._replace(graph="ring")),
+        (
+            "launch means --set dynamics=gossip train.py",
+            WHOLE._replace(dynamics={"name": "gossip"}),
+        ),
         ("simulate --method ideal", PAIRS),
         ("simulate --method dpsgd empty.toml", PAIRS),
-        ("simulate --method ideal --averaging all", ALL._replace(codec="exact")),
-        ("simulate --method ideal means", ALL._replace(codec="exact")),
+        ("simulate --method ideal --averaging all", WHOLE._replace(codec="exact")),
+        ("simulate --method ideal means", WHOLE._replace(codec="exact")),
     ],
 )
 def test_flags_and_included_files(planned: Callable[..., Config], way: str, expected: Any) -> None:
@@ -177,7 +185,7 @@ def test_a_configuration_that_is_made_in_python_follows_the_same_rules() -> None
     assert method_of(Config(averaging="pairs")) == PAIRS
     assert method_of(Config(topology=TopologyTable(rate=0.1))) == PAIRS
     adjusted = Config(schedule=ScheduleTable(options={"every": 3}))
-    assert method_of(adjusted) == ALL._replace(schedule=EVERYONE | {"every": 3})
+    assert method_of(adjusted) == WHOLE._replace(schedule=EVERYONE | {"every": 3})
 
 
 # what follows from the keys that are set
@@ -206,11 +214,15 @@ def test_a_configuration_that_is_made_in_python_follows_the_same_rules() -> None
             "schedule=everyone dynamics=scaffnew",
             Method("all", "ring", {"name": "everyone"}, {"name": "scaffnew"}, "exact"),
         ),
-        ("schedule=everyone", ALL),
-        ("dynamics=diloco", ALL),
-        ("averaging=all topology=ring", ALL._replace(graph="ring")),
-        ("averaging=all dynamics=gossip", ALL._replace(dynamics={"name": "gossip"})),
-        ("schedule.every=10 topology=ring", ALL._replace(graph="ring")),
+        ("schedule=continuous", ALL),
+        ("exchange.codec=exact", ALL),
+        ("schedule=continuous workers=20", ALL),
+        ("workers=9", WHOLE),
+        ("schedule=everyone", WHOLE),
+        ("dynamics=diloco", WHOLE),
+        ("averaging=all topology=ring", WHOLE._replace(graph="ring")),
+        ("averaging=all dynamics=gossip", WHOLE._replace(dynamics={"name": "gossip"})),
+        ("schedule.every=10 topology=ring", WHOLE._replace(graph="ring")),
         ("averaging=pairs dynamics=diloco", PAIRS._replace(dynamics={"name": "diloco"})),
     ],
 )
@@ -232,6 +244,8 @@ def test_the_averaging_follows_from_what_is_named(words: str, expected: Method) 
         ("text", "schedule.every=5", "this run averages in pairs"),
         ("digits", "schedule.every=5", "this run averages in pairs"),
         (None, "dynamics.every=5", "Set schedule.every instead"),
+        (None, "schedule=continuous exchange.codec=int8", "no effect on continuous means"),
+        (None, "schedule=continuous topology.rate=0.1", "no effect on continuous means"),
         (None, "averaging=pair", "Did you mean pairs"),
     ],
 )
@@ -277,6 +291,14 @@ OF_ALL = {
     "dynamics.momentum": [0, 0.9],
     "dynamics.lr": [1.0],
 }
+ASK_FOR_WHOLE_MEANS = ("workers", "exchange.codec", "exchange.clip")
+OF_CONTINUOUS = {
+    key: values for key, values in VALUES.items() if key not in ASK_FOR_WHOLE_MEANS
+} | {
+    "workers": [2, 8],
+    "averaging": ["all"],
+    "schedule.name": ["continuous"],
+}
 OF_PAIRS = {
     "averaging": ["pairs"],
     "topology.name": ["ring", "star"],
@@ -285,7 +307,8 @@ OF_PAIRS = {
     "dynamics.name": ["a2cid2", "gossip"],
 }
 SOURCES = [
-    *((source, VALUES | OF_ALL) for source in (None, "means", "finetune", stored(Config()))),
+    *((source, OF_CONTINUOUS) for source in (None, "finetune", stored(Config()))),
+    *((source, VALUES | OF_ALL) for source in ("means", stored(configs.load("means")))),
     *((source, VALUES | OF_PAIRS) for source in ("digits", {"averaging": "pairs"})),
     (stored(configs.load("digits")), VALUES | OF_PAIRS),
 ]
@@ -365,6 +388,6 @@ def test_machines_agree_whether_a_value_is_set_or_the_default() -> None:
     def terms(*words: str) -> Terms:
         return Terms.of(configs.load(None, words, Script(module="json")), [0])
 
-    terms("averaging=all", "schedule.every=10").check(terms(), "the first machine")
+    terms("averaging=all", "schedule=continuous").check(terms(), "the first machine")
     with pytest.raises(ConfigError, match="Add --set averaging=all"):
         terms("averaging=pairs").check(terms(), "the first machine")

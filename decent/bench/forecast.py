@@ -7,6 +7,7 @@ all workers begins when it is due, or as soon as the one before it is done.
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections import defaultdict
@@ -21,12 +22,13 @@ from decent.dynamics import system_on
 from decent.learning.trainer import Trainer
 from decent.learning.vector import Layout
 from decent.runtime.usage import peak_mb
-from decent.schedule import Everyone
+from decent.schedule import Continuous, Everyone
 from decent.schedule.preview import preview
 from decent.topology import Link, Topology, recommended_rate
 from decent.topology.capacity import VALUE_BITS, exchange_times, merge_s
 from decent.topology.edges import Edge
 from decent.worker import spanning_trees
+from decent.worker.continuous import sender, sparse
 from decent.worker.exchange import codecs
 from decent.worker.exchange.codecs import Codec
 from decent.worker.merge.means import PARTS
@@ -113,23 +115,55 @@ def forecast(
             "every": max(schedule.every, mean_s / step_s),
         }
         possible = schedule.every / means["every"]
+        state += 3 * measured.parameters  # the latest means, and the sums of the final merge
+    sent_bytes = possible * planned.sum() * message_bytes
+    merging_s = merge_s(topology, merged_values, loads, uplink_bps)
+    continuous = None
+    if isinstance(schedule, Continuous) and topology.n > 1:
+        state += measured.parameters * 4 // itemsize  # the common model
+        continuous = _forecast_continuous(topology, measured.parameters, step_s, uplink_bps)
+        sent_bytes = continuous["sent_bits"] * measured.parameters * config.steps / 8
+        merging_s = min(merging_s, sender.end_s(config.steps * step_s))
     return {
         "parameters": measured.parameters,
         "step_s": step_s,
         "measured_step_s": measured.step_s,
         "run_s": config.steps * step_s,
-        "merge_s": merge_s(topology, merged_values, loads, uplink_bps),
+        "merge_s": merging_s,
         "training_bytes": measured.training_bytes,
         "gossip_bytes": state * itemsize,
         "models_per_step": models_per_step,
-        "sent_bytes": round(possible * planned.sum() * message_bytes),
+        "sent_bytes": round(sent_bytes),
         "means": means,
+        "continuous": continuous,
         "edges": [
             {"between": [topology.name(worker) for worker in workers], **edge}
             for workers, edge in zip(topology.edges, edges, strict=True)
         ],
         "relay_mbps": topology.relay_bps and topology.relay_bps / 1e6,
         "recommended_rate": recommended_rate(topology, values, step_s, uplink_bps),
+    }
+
+
+def _forecast_continuous(
+    topology: Topology, parameters: int, step_s: float, uplink_bps: float | None
+) -> dict[str, Any]:
+    """Return how many `bits` per parameter and step a worker's links carry to all others together
+    (None: no limit), how many it sends, the `steps` of a round, and which `share` of the values
+    a round sends."""
+    peers = topology.n - 1
+    everywhere = dict.fromkeys(topology.edges, 1.0)
+    one_bit = parameters / VALUE_BITS  # for each parameter, as values in single precision
+    many = 1e6  # so that the latency does not count
+    to_all_s = merge_s(topology, many * one_bit, everywhere, uplink_bps) / many
+    bits = peers * step_s / to_all_s if to_all_s else math.inf
+    steps = math.ceil(sender.shortest_round_s(parameters, topology.n) / step_s)
+    per_round = min(sender.MOST_BITS, sender.FILL * bits * steps / peers)
+    return {
+        "bits": bits if bits < math.inf else None,
+        "sent_bits": per_round * peers / steps,
+        "steps": steps,
+        "share": sparse.share_for(per_round),
     }
 
 

@@ -262,7 +262,7 @@ run = option_group(
     click.option(
         "--compare",
         is_flag=True,
-        help="Also train without communication, and with synchronous all-reduce, and compare.",
+        help="Also train on one machine alone, without communication, and with all-reduce.",
     ),
     as_json,
     trusted_code,

@@ -109,7 +109,7 @@ def plan(
         options.print_result(found | {"steps": config.steps, "models_sent": sent}, as_json)
     else:
         shown = [render_forecast(found)]
-        if not found["means"]:
+        if not (found["means"] or found["continuous"]):
             shown = [render_models_sent(sent, config.steps, topology), "", *shown]
         options.print_result(Group(Text(planned.title), "", *shown), as_json)
 

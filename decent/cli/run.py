@@ -107,7 +107,9 @@ def execute(
     interrupted = result.summary["interrupted"]
     if options.compare and not interrupted:
         console = make_console(stderr=True)
-        with observe.show_busy(console, "training without communication, and with all-reduce"):
+        with observe.show_busy(
+            console, "training alone, without communication, and with all-reduce"
+        ):
             result = execution.add_comparison(plan, result)
     print_summary(result.summary, result.folder, options.as_json, again)
     click.echo(_report(result), err=options.as_json)

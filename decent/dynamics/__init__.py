@@ -16,7 +16,7 @@ from decent.dynamics.acid import Acid
 from decent.dynamics.dadao import Dadao
 from decent.dynamics.diloco import Diloco, with_schedule
 from decent.dynamics.gasloc import Gasloc
-from decent.dynamics.gossip import Gossip
+from decent.dynamics.gossip import Gossip, check_continuous
 from decent.dynamics.noloco import Noloco
 from decent.dynamics.scaffnew import Scaffnew
 from decent.dynamics.system import (
@@ -34,6 +34,7 @@ __all__ = ["Acid", "Array", "Dadao", "Diloco", "Dynamics", "Gasloc", "Gossip", "
 __all__ += [
     "State",
     "System",
+    "check_continuous",
     "conserved_projection",
     "exchange",
     "get",

@@ -16,7 +16,12 @@ from typing import ClassVar
 
 import numpy as np
 
-from decent.dynamics.system import State, System, check_positive
+from decent.dynamics.system import Dynamics, State, System, check_positive
+from decent.errors import ConfigError
+from decent.topology import Topology
+
+MOST_CONTINUOUS = 256
+"""the most workers with continuous means: each message has a number for every worker"""
 
 
 @dataclass(frozen=True)
@@ -45,3 +50,18 @@ class Gossip:
 
     def initial(self, x: State) -> State:
         return x[np.newaxis].copy()
+
+
+def check_continuous(topology: Topology, dynamics: Dynamics) -> None:
+    """Raise ConfigError if continuous means cannot be used with this graph or these dynamics."""
+    if not isinstance(dynamics, Gossip):
+        raise ConfigError(
+            f"continuous means have no momentum and no outer step, unlike {dynamics.name!r}",
+            remedy='use the dynamics "gossip", or set schedule = "everyone"',
+        )
+    is_complete = all(len(topology.neighbours(me)) == topology.n - 1 for me in range(topology.n))
+    if topology.n > MOST_CONTINUOUS or not is_complete:
+        raise ConfigError(
+            f"continuous means need an edge between every two of up to {MOST_CONTINUOUS} workers",
+            remedy='use the topology "complete", or set schedule = "everyone"',
+        )

@@ -90,15 +90,17 @@ class ResultWriter:
         else:
             self._metrics.update(metrics)
 
-    def begin_merge(self, model: nn.Module, steps: int) -> None:
-        """Save this worker's own `model` before the merge. Raises ModelError the second time."""
+    def begin_merge(self, model: nn.Module, steps: int, save: bool = True) -> None:
+        """Note that the merge begins, and `save` this worker's own `model`. Raises ModelError the
+        second time."""
         if self.ended != "training":
             raise ModelError(
                 "merge() was called twice, but a run has only one merge",
                 remedy="use mean() for further means",
             )
         self.ended = "merging"
-        self.save_own_model(model, steps)
+        if save:
+            self.save_own_model(model, steps)
 
     def save_own_model(self, model: nn.Module, steps: int) -> None:
         """Save this worker's own model in its folder."""

@@ -15,6 +15,9 @@ from decent.topology.capacity import IN_USE
 
 MOST = 12
 """the most edges that are shown"""
+GOOD_BITS = 1.0
+LEAST_BITS = 0.1
+"""bits per parameter and step: the middle and the slowest link of experiments/worth"""
 
 
 def render_forecast(forecast: dict[str, Any]) -> RenderableType:
@@ -22,6 +25,8 @@ def render_forecast(forecast: dict[str, Any]) -> RenderableType:
     is too slow."""
     rows = make_label_table(dict(_rows(forecast)))
     edges = sorted(forecast["edges"], key=lambda edge: edge["made"])
+    if forecast["continuous"]:
+        return Group(rows, "", _verdict(forecast["continuous"]["bits"]))
     if not edges or forecast["means"]:
         return rows
     table = make_table(
@@ -37,6 +42,16 @@ def render_forecast(forecast: dict[str, Any]) -> RenderableType:
             f"{edge['made']:.0%}",
         )
     return Group(rows, Padding(table, (1, 0)), *_advice(forecast, edges[0]))
+
+
+def _verdict(bits: float | None) -> str:
+    """Return what to expect of links that carry so many bits per parameter and step."""
+    if bits is None or bits >= GOOD_BITS:
+        return "The links are fast enough for this model."
+    remedy = "Make steps longer by gradient accumulation, or train an adapter"
+    if bits >= LEAST_BITS:
+        return f"The links are slow for this model: further machines will help less. {remedy}."
+    return f"More machines will hardly help on these links, and one alone may be faster. {remedy}."
 
 
 def _format_speed(mbps: float | None) -> str:
@@ -67,6 +82,15 @@ def _rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
         if means["every"] > means["asked"]:
             every = f"every {means['every']:.0f} steps, because one takes {means['takes_s']:.2g} s"
         yield "mean over all workers", every
+    continuous = forecast["continuous"]
+    if continuous is not None:
+        if continuous["bits"] is not None:
+            yield "a worker's links carry", f"{continuous['bits']:.2g} bits per parameter and step"
+        often = "each step" if continuous["steps"] == 1 else f"every {continuous['steps']} steps"
+        yield (
+            "a worker sends",
+            f"the largest {100 * continuous['share']:.2g} % of its changes, after {often}",
+        )
     memory = f"{decimal(forecast['gossip_bytes'])} for exchanges"
     if forecast["training_bytes"] is not None:
         memory = f"{decimal(forecast['training_bytes'])} for training, {memory}"

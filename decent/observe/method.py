@@ -23,4 +23,7 @@ def planned_method(config: Config) -> MethodNames:
 
 def describe_method(method: MethodNames) -> str:
     """Return a text such as "averaging in pairs (a2cid2, poisson)"."""
-    return f"{AVERAGING[method['averaging']]} ({method['dynamics']}, {method['schedule']})"
+    how = f"{method['dynamics']}, {method['schedule']}"
+    if method["schedule"] == "continuous":  # there is no choice of dynamics
+        how = "continuous"
+    return f"{AVERAGING[method['averaging']]} ({how})"

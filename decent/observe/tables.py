@@ -197,6 +197,7 @@ def metrics_table(summary: Summary) -> Table:
     rows = [
         ("workers' own models, mean", summary["local_mean"], ""),
         (merged, summary["merged"], "bold green"),
+        ("one machine alone, as many steps", compare.get("alone", {}).get("merged"), "dim"),
         ("merged, without exchanges before", isolated.get("merged"), "dim"),
         (synchronous, all_reduce.get("merged"), "dim"),
     ]

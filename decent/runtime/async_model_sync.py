@@ -266,7 +266,7 @@ class AsyncModelSync(ModelSync):
             return  # the script's graph would repeat what is queued now
         waiting = [*self._waiting]
         sent = sum(each.size for each in self._buckets) - sum(each.size for each in waiting)
-        with self._changing_model():
+        with self.changing_model():
             for bucket in waiting:
                 if sent and sent + bucket.size > self._max_sent:
                     break

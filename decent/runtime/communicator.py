@@ -10,6 +10,7 @@ Messages are dictionaries. The training process sends {do: …}:
     merge     round, weight, vector: take the mean over all workers
     taken     the training process has copied what this worker adds to the merge
     cut       take a checkpoint
+    common    send the common model of continuous means
     leave     within_s: exchange once more with each neighbour, because the worker leaves
     close     end
 
@@ -19,6 +20,7 @@ The communicator sends:
     fixed     the shared state holds what this worker adds to the merge, until `taken`
     merged    round; among: the workers in the mean; weight: of this one; vector
     cut       the checkpoint's span, or None if none was taken
+    common    its values
     left      the neighbours with which the last exchange is complete
     stats     counters, at the end
     error     the error's type, and its text
@@ -45,6 +47,7 @@ from decent.runtime.locks import ChunkLock
 from decent.runtime.network import Network
 from decent.runtime.shared_state import SharedState
 from decent.worker import Driver, Packet, Reduction, RunSettings, Worker
+from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.slots import copy_in_slices
 
 LINGER_S = 10.0
@@ -79,6 +82,7 @@ class Communicator:
                 steps=spec.steps,
                 limits=spec.limits,
                 codec=spec.codec,
+                lr_power=spec.lr_power,
                 checkpoint_every=spec.checkpoint_every,
             ),
             Driver(
@@ -222,6 +226,8 @@ class Communicator:
                 self._showing = False
             elif message["do"] == "cut":
                 self._checkpoint()
+            elif message["do"] == "common":
+                self.worker.deferred.run("common", self._show_common, self.now())
             elif message["do"] == "leave":
                 self._advance()
                 self._leaving = True
@@ -241,6 +247,10 @@ class Communicator:
         number = message["round"]
         self._merges[number] = self.worker.reduce(number, vector, message["weight"], now_s)
         self._send_packets()
+
+    def _show_common(self) -> None:
+        assert isinstance(self.worker.means, ContinuousMeans)
+        self._tell(common=self.worker.means.common_model().data)
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""

@@ -75,6 +75,7 @@ class Spec:
     announced: str = ""  # HOST or HOST:PORT at which other networks reach this worker
     phase: int = 1  # which training of the script this is
     weight: float = 1.0  # in means over all workers before the merge
+    lr_power: float = 0.0  # how far continuous means may raise the step size
     shared_memory: bool = True  # for payloads to workers of this machine
     codec: Codec = field(default_factory=Codec)
     encrypt: bool = False

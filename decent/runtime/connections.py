@@ -98,7 +98,7 @@ class Connections:
             return False
         what = f"payloads do not get through between worker {self._spec.me} and worker {peer.id}"
         worker.context.trace("fault", what=what, peer=peer.id)
-        if worker.download is None:  # else the peer may only have no model yet
+        if not worker.joining:  # else the peer may only have no model yet
             print(f"{what}: trying a relay", flush=True)
         return self._connect(worker, peer.id, route)
 

@@ -39,6 +39,7 @@ class Demand:
         self._used_before = 0
         worker.slots.before_change = self._before_change
         worker.context.before_use = self._before_use
+        worker.context.set_lr_factor = shared.set_lr_factor
         worker.context.take_written = shared.take_written
 
     def plan(self) -> None:
@@ -46,7 +47,7 @@ class Demand:
         worker = self._worker
         system = worker.slots.system
         time = worker.context.time
-        planned = math.inf if worker.finished else worker.agenda.next_time
+        planned = worker.next_use
         if system.every < math.inf:
             planned = min(planned, system.every * (time // system.every + 1))
         if system.relative.flow[:, 0].any():  # the drift depends on the parameters

@@ -23,7 +23,14 @@ from decent import merge as merge_package
 from decent.averaging import Averaging
 from decent.dynamics import Dynamics
 from decent.errors import ModelError, RuntimeFault
-from decent.learning import Layout, check_no_shared_memory, check_savable, learnable, unfrozen
+from decent.learning import (
+    Layout,
+    check_no_shared_memory,
+    check_savable,
+    learnable,
+    step_size,
+    unfrozen,
+)
 from decent.learning.arithmetic import arithmetic_environment
 from decent.learning.buffers import Replica
 from decent.learning.frozen import FrozenParameters
@@ -40,8 +47,10 @@ from decent.runtime.schedulers import Schedulers
 from decent.runtime.session import PeerSession, Session, spec_of
 from decent.runtime.worker_group import group_of
 from decent.runtime.world import World, resolve
+from decent.schedule import Continuous
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology
+from decent.worker.continuous.step_size import MOST_RATIO
 
 Vector = np.ndarray[Any, Any]
 LEAVE_S = 60.0
@@ -153,9 +162,11 @@ class Gossip:
         """whether the end of the `with` block has merged"""
         atexit.register(self.close)
 
+        lr_power = step_size.power_for(method.schedule, optimizers) if workers > 1 else 0.0
+        self._rates = step_size.ScaledRates(optimizers if lr_power else [])
         self._checkpointer.restore()
         if workers > 1 and self._group.is_first:
-            self._join(method, optimizers)
+            self._join(method, optimizers, lr_power)
         self._synchronise_group()
         found = self._checkpointer.found
         read = found.get("read") if found else None
@@ -171,14 +182,14 @@ class Gossip:
         self._report(state="training")
         self.world.stop.patient = True
 
-    def _join(self, method: Method, optimizers: list[Optimizer]) -> None:
+    def _join(self, method: Method, optimizers: list[Optimizer], lr_power: float) -> None:
         """Start the communicator, and wait until all workers can begin."""
         layout = Layout.of(self._model)
         self._result.note(parameters=layout.numel)
         if self.world.config.runtime.record:
             self._result.note(arithmetic=arithmetic_environment())
         weight = self._merge.weight(self._samples)
-        spec = spec_of(self.world, self.topology, method, layout, self._planned, weight)
+        spec = spec_of(self.world, self.topology, method, layout, self._planned, weight, lr_power)
         self._session = session = PeerSession(
             self.world,
             spec,
@@ -190,6 +201,10 @@ class Gossip:
         )
         self._report(state="starting", communicator=session.pid)
         self._steps = session.start()
+        if isinstance(method.schedule, Continuous) and method.schedule.scale_lr:
+            largest = min(MOST_RATIO, self.topology.n)
+            told = step_size.describe(optimizers, lr_power, largest)
+            print(f"worker {self.world.me}: {told}", flush=True)
         self._report(state="ready")
         self.world.wait_for_start()
 
@@ -243,9 +258,11 @@ class Gossip:
     def _synchronise_group(self) -> None:
         """Let the other processes of this worker take part in what rank 0 has done."""
         if self._group.is_first:
+            self._group.lr_factor = self._session.lr_factor
             self._group.let_continue()
         else:
             self._group.follow()
+        self._rates.set_factor(self._group.lr_factor)
 
     @property
     def steps(self) -> int:
@@ -344,6 +361,7 @@ class Gossip:
             self._result.ended = "training"
             self._merged_on_exit = False
         self.world.readers.end()
+        self._rates.close()
         if not self._group.is_first:
             self._group.follow()
             self._result.set_merged(self._group.broadcast(), self._apart)
@@ -355,11 +373,13 @@ class Gossip:
         self._result.check_included()
         model = self._whole_model
         with unfrozen(self._learnable):
-            self._result.begin_merge(model, self._steps)
+            saves = self._session.saves_own_model
+            self._result.begin_merge(model, self._steps, saves)
             if self._session.joined:
                 self._report(state="merging", step=self._steps)
             keep_own = partial(self._result.save_own_model, model, self._steps)
-            self._result.set_merged(self._session.merge(weight, keep_own), self._apart)
+            among = self._session.merge(weight, keep_own if saves else lambda: None)
+            self._result.set_merged(among, self._apart)
             if self._session.merged_weight is not None:  # 0 if this model was left out
                 weight = self._session.merged_weight
                 self._result.note(weight=weight)
@@ -381,15 +401,15 @@ class Gossip:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Let the model have the result of the last outer step, to evaluate or save it:
+        """Let the model have the workers' common parameters, to evaluate or save it:
 
             with gossip.averaged():
                 accuracy = evaluate(model)
 
-        With means over all workers, all have the same result, which is better than the parameters
-        of any one of them. Changes to the model in the block are lost.
+        These are the common model of continuous means, or the result of the last outer step.
+        Changes to the model in the block are lost.
 
-        Raises ConfigError if the run has no outer steps: they need dynamics such as "diloco".
+        Raises ConfigError if the run has neither.
         """
         with self._session.averaged():
             yield
@@ -424,10 +444,13 @@ class Gossip:
             return self._stats
         self._closed = True
         self.world.readers.end()
+        self._rates.close()
         atexit.unregister(self.close)
         try:
             if self._result.ended == "training":  # perhaps because this process has to stop
                 self.world.stop.heed(self._save_before_stop, self._while_waiting)
+                self._save_unmerged()
+            elif self._result.ended == "merging" and not self._session.saves_own_model:
                 self._save_unmerged()
         finally:
             self.world.stop.patient = False

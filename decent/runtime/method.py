@@ -17,7 +17,15 @@ from decent.config import Config, NamedChoice
 from decent.dynamics import Diloco, Dynamics
 from decent.errors import ConfigError
 from decent.records import MethodNames
-from decent.schedule import SCHEDULES, Modulated, Never, Schedule, takes_means
+from decent.schedule import (
+    SCHEDULES,
+    Continuous,
+    Modulated,
+    Never,
+    Schedule,
+    averages_all,
+    takes_means,
+)
 from decent.topology import Topology
 from decent.worker.exchange import codecs
 from decent.worker.exchange.codecs import Codec
@@ -106,11 +114,13 @@ def _name_for_rules(schedule: Schedule) -> str:
     """Return a name of the schedule from which the rules can tell whether it takes means."""
     if takes_means(schedule):
         return "everyone"
+    if isinstance(schedule, Continuous):
+        return "continuous"
     name = _name_of(schedule)
-    return f"{name}()" if name == "everyone" else name  # a function that is only called so
+    return f"{name}()" if name in rules.SCHEDULES_OF_ALL else name  # a function with that name
 
 
 def _averaging_of(schedule: Schedule) -> Averaging | None:
     if isinstance(schedule, Never):
         return None
-    return "all" if takes_means(schedule) else "pairs"
+    return "all" if averages_all(schedule) else "pairs"

@@ -126,6 +126,8 @@ class ModelSync:
         """whether `after_optimizers` has dealt with the communicator's changes in this step"""
         self._in_turn = False
         """whether it has used the time that synchronising may take, which then covers the copy"""
+        self._lr_factor = 1.0
+        """that of the shared state at the last synchronisation"""
         self._writes: ScriptWrites | None = None
         self._written = np.zeros(len(shared.copied), bool)
         """the chunks to which the script has written since they were copied to the vector"""
@@ -146,6 +148,11 @@ class ModelSync:
         """The number of local steps whose effect all of the vector has."""
         return min(self._shared.steps, int(self._shared.copied.min()))
 
+    @property
+    def lr_factor(self) -> float:
+        """The factor for the learning rates. With `every_step`, a replay finds the same one."""
+        return self._lr_factor if self._every_step else self._shared.lr_factor
+
     # around the steps of optimizers
 
     def before_optimizer(self) -> None:
@@ -162,7 +169,7 @@ class ModelSync:
             self._writes.remember()
 
     @contextmanager
-    def _changing_model(self) -> Iterator[None]:
+    def changing_model(self) -> Iterator[None]:
         """Keep what this class writes to the model apart from what the script has written."""
         if self._writes is None:
             yield
@@ -199,7 +206,7 @@ class ModelSync:
         self._check_process()
         self.check()
         self._corrected = False
-        with self._changing_model():
+        with self.changing_model():
             self._sync()
 
     def copy_to_model(self) -> None:
@@ -207,7 +214,7 @@ class ModelSync:
 
         The communicator must not change the vector meanwhile.
         """
-        with self._changing_model():
+        with self.changing_model():
             self._copy_to_model()
 
     def replace(self, vector: Vector) -> None:
@@ -242,7 +249,7 @@ class ModelSync:
 
     def _step(self) -> None:
         if self._every_step:
-            with self._changing_model():
+            with self.changing_model():
                 self._sync()
             return
         shared = self._shared
@@ -255,7 +262,7 @@ class ModelSync:
         else:
             is_due = not self._corrected and self._is_correction_due()
         if is_due:
-            with self._changing_model():
+            with self.changing_model():
                 self._synchronise(wanted, steps, take_over=not self._corrected)
 
     def _sync(self) -> None:
@@ -276,6 +283,7 @@ class ModelSync:
             copied = wanted | (shared.changed != 0)
         runs = _runs(copied)
         with self._lock(shared.span(runs[0][0], runs[-1][1]) if runs else slice(0, 0)):
+            self._lr_factor = shared.lr_factor
             changed = shared.changed != 0
             if take_over:
                 taken = changed & copied if self._rounds else changed

@@ -30,6 +30,7 @@ from decent.folder import read_stored
 from decent.learning.arithmetic import arithmetic_environment
 from decent.learning.model_file import load_state
 from decent.learning.result import read_merged_among
+from decent.learning.step_size import power_for
 from decent.run_folder import RunFolder
 from decent.runtime.communicator import Communicator
 from decent.runtime.locks import ChunkLock
@@ -164,7 +165,8 @@ class Replayed(Communicator):
         dynamics = method.dynamics
         weight = config.make_merge().weight(training.trainer.samples)
         world = World(me, topology.n, config=config, folder=run)
-        spec = spec_of(world, topology, method, training.layout, config.steps, weight)
+        lr_power = power_for(method.schedule, [training.trainer.optimizer])
+        spec = spec_of(world, topology, method, training.layout, config.steps, weight, lr_power)
         self.tape = Tape(RunFolder(run).worker(me).tape)
         spec = replace(self.tape.as_recorded(spec), trace=False, record=False)
         shared = spec.shared_state()

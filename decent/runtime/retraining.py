@@ -11,6 +11,7 @@ import torch
 
 from decent.config import Config
 from decent.learning import Layout, Trainer, add_residual
+from decent.learning.step_size import ScaledRates
 from decent.runtime.model_sync import ModelSync
 from decent.runtime.shared_state import SharedState
 
@@ -28,6 +29,7 @@ class Training:
         self.trainer = Trainer.of(config, me, n)
         self.layout = Layout.of(self.trainer.model)
         self._steps = config.steps
+        self._rates = ScaledRates([self.trainer.optimizer])
         self._disturbance = torch.Generator().manual_seed(me) if disturbed else None
 
     def begin(self, shared: SharedState, residual: bool) -> None:
@@ -55,6 +57,7 @@ class Training:
                 if self._disturbance is not None:
                     self._disturb(self._disturbance)
             self.model_sync.sync()
+            self._rates.set_factor(self.model_sync.lr_factor)
             self._read = None
             yield self.trainer.steps
 

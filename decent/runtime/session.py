@@ -36,6 +36,7 @@ from decent.runtime.method import Method
 from decent.runtime.model_sync import ModelSync, ParameterAccess
 from decent.runtime.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
+from decent.schedule import Continuous
 from decent.topology import Topology
 from decent.transport import configured
 from decent.worker import Span
@@ -71,6 +72,8 @@ class Session:
     """the process id of the communicator"""
     factors_off: float | None = None
     """how far the mean factors of low-rank adapters were off (see `run_adapters`)"""
+    saves_own_model = True
+    """whether this worker's own model is saved before the merge"""
     merged_weight: float | None = None
     """this worker's weight in the merge, if a communicator has decided it"""
 
@@ -82,6 +85,11 @@ class Session:
         self._grouped = uses_process_group and exists
         if self._grouped and world.n > 1:  # all begin with the parameters of rank 0
             load_vector(model, self.mean(to_vector(model), float(world.me == 0)))
+
+    @property
+    def lr_factor(self) -> float:
+        """The factor for the learning rates in the next step."""
+        return 1.0
 
     def step(self, thorough: bool) -> None:
         """Count a local step. With `thorough`, check model and communicator too."""
@@ -233,7 +241,12 @@ class PeerSession(Session):
         self._lock = TrainingLock(shared.fd, inside)
         every_step = spec.record or has_residual
         self._model_sync = self._make_model_sync(model, access, every_step)
-        if system.at_means and not spec.record:  # a replay could not repeat when they are seen
+        self._is_continuous = isinstance(spec.schedule, Continuous)
+        # With continuous means it is nearly the merged model, and a large one takes long to write.
+        is_large = shared.state[0].nbytes > configured.WHOLE_MERGE_BYTES[False]
+        self.saves_own_model = not (self._is_continuous and is_large)
+        uses_writes = system.at_means or self._is_continuous
+        if uses_writes and not spec.record:  # a replay could not repeat when they are seen
             self._model_sync.watch_writes()
         self._hooks = OptimizerHooks(
             model, optimizers, self._model_sync, shared, self._lock, has_residual
@@ -291,6 +304,10 @@ class PeerSession(Session):
                 'replace them (init = "own" keeps each worker\'s)'
             )
         return steps
+
+    @property
+    def lr_factor(self) -> float:
+        return self._model_sync.lr_factor
 
     def step(self, thorough: bool) -> None:
         self._model_sync.step(thorough)
@@ -350,6 +367,22 @@ class PeerSession(Session):
         if self._merged:  # the model is the mean of all
             yield
             return
+        common = self._common_model()
+        own = to_vector(self._model)
+        with self._model_sync.changing_model():
+            load_vector(self._model, common)
+        try:
+            yield
+        finally:
+            with self._model_sync.changing_model():
+                load_vector(self._model, own)
+
+    def _common_model(self) -> Vector:
+        """Return the common model of continuous means, or the result of the last outer step."""
+        if self._is_continuous:
+            self._communicator.send(do="common")
+            values = self._communicator.wait_for("common")["common"]
+            return np.frombuffer(values, self._shared.state.dtype).copy()
         slots = system_on(self._spec.dynamics, self._spec.topology).slots
         if ANCHOR not in slots:
             raise ConfigError(
@@ -357,14 +390,9 @@ class PeerSession(Session):
                 "averaged model",
                 remedy='use the dynamics "diloco"',
             )
-        own = to_vector(self._model)
         with self._lock.without_inside():
-            shared = self._shared.state[slots.index(ANCHOR)].copy()
-        load_vector(self._model, shared)
-        try:
-            yield
-        finally:
-            load_vector(self._model, own)
+            anchor: Vector = self._shared.state[slots.index(ANCHOR)].copy()
+        return anchor
 
     def leave(self, within_s: float) -> list[int]:
         self._model_sync.sync()
@@ -466,6 +494,7 @@ def spec_of(
     layout: Layout,
     steps: int | None,
     weight: float,
+    lr_power: float = 0.0,
 ) -> Spec:
     """Return everything that this worker's communicator has to know."""
     config = world.config
@@ -490,6 +519,7 @@ def spec_of(
         seed=config.seed,
         steps=steps,
         weight=weight,
+        lr_power=lr_power,
         origin_s=world.origin_s,
         folder=str(world.folder),
         address=configured.address_of(config, topology, world.me, announced),

@@ -93,6 +93,7 @@ class SharedState:
         memory = mmap.mmap(self.fd, size)
         self.integers = np.frombuffer(memory, np.int64, 8)
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=64)
+        self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self.residual = np.frombuffer(memory, np.float64, slots, offset=1024)
         self.state: np.ndarray[Any, Any] = np.frombuffer(
             memory, dtype, slots * values, offset=self.start
@@ -114,6 +115,7 @@ class SharedState:
         set by training, and cleared by the communicator"""
         if fd is None:
             self.copied[:] = NEVER
+            self.set_lr_factor(1.0)
         self.step_sums: np.ndarray[Any, Any] = np.frombuffer(
             memory, np.float64, measured_chunks * PROBES, offset=sums_start
         ).reshape(measured_chunks, PROBES)
@@ -150,6 +152,15 @@ class SharedState:
         found = bool(marks.any())
         marks[:] = 0
         return found
+
+    @property
+    def lr_factor(self) -> float:
+        """The factor for the learning rates; written by the communicator while it has the lock."""
+        return float(self._lr_factor[0])
+
+    def set_lr_factor(self, factor: float) -> None:
+        """Set `lr_factor`."""
+        self._lr_factor[0] = factor
 
     @property
     def stepped_s(self) -> float:

@@ -26,11 +26,15 @@ from decent.runtime.world import World
 
 CONTINUE, ACCESS, MODEL_STATE, OPTIMIZER_STATE, LOAD_OPTIMIZER = range(5)
 """the commands of rank 0"""
+FACTOR_UNITS = 1 << 16
+"""commands are integers, so the factor of the learning rates is sent as a multiple of 1/this"""
 
 
 class SingleProcess:
     """A process that trains a worker alone: a group of one."""
 
+    lr_factor = 1.0
+    """for the learning rates; rank 0 sets it, and `let_continue` passes it on"""
     is_first = True
     """whether this is rank 0"""
     access: ParameterAccess | None = None
@@ -114,7 +118,8 @@ class WorkerGroup(SingleProcess):
 
     def let_continue(self) -> None:
         self._write_back()
-        self._send(CONTINUE)
+        self._send(CONTINUE, round(self.lr_factor * FACTOR_UNITS))
+        self.lr_factor = round(self.lr_factor * FACTOR_UNITS) / FACTOR_UNITS
 
     def gather(self, parameter: nn.Parameter) -> Tensor:
         """Return a parameter that can be read and written as a whole.
@@ -153,6 +158,7 @@ class WorkerGroup(SingleProcess):
         while True:
             command, *arguments = self._receive()
             if command == CONTINUE:
+                self.lr_factor = arguments[0] / FACTOR_UNITS
                 return
             if command == ACCESS:
                 start, stop, action = arguments

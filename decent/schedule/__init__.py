@@ -17,7 +17,15 @@ from decent.schedule.base import (
     takes_means,
 )
 from decent.schedule.intensity import Modulated, Window
-from decent.schedule.kinds import Everyone, Never, OnePeer, Periodic, Poisson
+from decent.schedule.kinds import (
+    Continuous,
+    Everyone,
+    Never,
+    OnePeer,
+    Periodic,
+    Poisson,
+    averages_all,
+)
 
 __all__ = [
     "EVERYONE",
@@ -25,6 +33,7 @@ __all__ = [
     "Agenda",
     "Clock",
     "Contact",
+    "Continuous",
     "Everyone",
     "Modulated",
     "Moment",
@@ -35,6 +44,7 @@ __all__ = [
     "Schedule",
     "View",
     "Window",
+    "averages_all",
     "get",
     "in_blocks",
     "stream",

@@ -39,6 +39,7 @@ SCHEDULES = {
     "periodic": "decent.schedule.kinds:Periodic",
     "one_peer": "decent.schedule.kinds:OnePeer",
     "never": "decent.schedule.kinds:Never",
+    "continuous": "decent.schedule.kinds:Continuous",
     "everyone": "decent.schedule.kinds:Everyone",
     "window": "decent.schedule.intensity:Window",
 }

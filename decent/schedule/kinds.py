@@ -14,7 +14,7 @@ from typing import Any, ClassVar, cast
 import numpy as np
 
 from decent.errors import ScheduleError
-from decent.schedule.base import EVERYONE, Contact, Schedule, Times, View, Workers, get
+from decent.schedule.base import EVERYONE, Contact, Schedule, Times, View, Workers, get, takes_means
 
 BLOCK = 32
 
@@ -111,6 +111,29 @@ class Never:
 
     def contacts(self, view: View) -> Iterator[Contact]:
         return iter(())
+
+
+@dataclass(frozen=True)
+class Continuous:
+    """Continuous means: after each step, a worker sends all others its largest changes, as many as
+    its links carry. It needs the complete graph.
+
+    With `scale_lr`, the optimizers' learning rates are raised with the number of workers.
+    """
+
+    scale_lr: bool = True
+
+    def contacts(self, view: View) -> Iterator[Contact]:
+        raise ScheduleError(
+            "continuous means have no times of contacts, which another schedule, an intensity or "
+            "an ideal simulation would need",
+            remedy='use the schedule "everyone" there',
+        )
+
+
+def averages_all(schedule: Schedule) -> bool:
+    """Return whether a schedule has means over all workers, continuous ones or at intervals."""
+    return isinstance(schedule, Continuous) or takes_means(schedule)
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ import math
 import numpy as np
 
 from decent.schedule.base import EVERYONE, Agenda, Schedule, Times, View
+from decent.schedule.kinds import Continuous
 from decent.topology import Topology
 
 MAX_WORKERS = 64
@@ -23,6 +24,8 @@ def preview(
     mean over all n workers sends n − 1 models up a tree, and as many down.
     """
     sent = np.zeros(parts)
+    if isinstance(schedule, Continuous):  # they depend on the links
+        return sent
     count = min(topology.n, MAX_WORKERS)
     workers = np.unique(np.linspace(0, topology.n - 1, count).round().astype(int))
     for worker in workers.tolist():

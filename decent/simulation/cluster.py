@@ -254,7 +254,7 @@ class Cluster:
     def _next_step(self, worker: Worker) -> None:
         """Plan the worker's next step, or let it join the merge after its last one."""
         planned = worker.steps or 0
-        if worker.download is not None:  # it has no parameters yet
+        if worker.joining:  # it has no parameters yet
             self.at(self.now_s + RETRY_S, lambda: self._run(worker, self._next_step))
         elif self.learner is not None and worker.context.clock.steps < planned:
             slowdown = self.slowdown.get(worker.me, 1.0)

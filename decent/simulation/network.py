@@ -36,6 +36,8 @@ class Network:
     loss: float = 0.0  # share of messages that are lost, if the link has no own value
     duplicate: float = 0.0  # share of messages that arrive twice
     corrupt: float = 0.0  # share of payloads with a flipped bit
+    uplink_bps: float | None = None  # of each worker, which all its links share
+    header_bytes: int = HEADER_BYTES
     cut: set[frozenset[int]] = field(default_factory=set)  # links on which all messages are lost
     bytes_carried: int = 0
     _free_s: dict[tuple[int, int], float] = field(default_factory=dict)
@@ -80,16 +82,19 @@ class Network:
 
     def _sent_s(self, pair: tuple[int, int], packet: Packet, now_s: float) -> float:
         """Return the time at which the last byte is sent; packets of a link wait in a queue."""
-        size = packet.nbytes + HEADER_BYTES
+        size = packet.nbytes + self.header_bytes
         self.bytes_carried += size
         bandwidth = self.link(pair).bandwidth_bps or self.default.bandwidth_bps
-        if bandwidth is None:
-            return now_s
-        if isinstance(packet.message, SideChannel):
-            return now_s + 8 * size / bandwidth
-        start_s = max(now_s, self._free_s.get(pair, 0.0))
-        self._free_s[pair] = start_s + 8 * size / bandwidth
-        return self._free_s[pair]
+        sent_s = now_s
+        for queue, bps in (((pair[0], -1), self.uplink_bps), (pair, bandwidth)):
+            if bps is None:
+                continue
+            if isinstance(packet.message, SideChannel):
+                sent_s += 8 * size / bps
+            else:
+                sent_s = max(sent_s, self._free_s.get(queue, 0.0)) + 8 * size / bps
+                self._free_s[queue] = sent_s
+        return sent_s
 
     def _stream(self, pair: tuple[int, int]) -> np.random.Generator:
         if pair not in self._streams:

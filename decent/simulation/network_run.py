@@ -21,6 +21,7 @@ from decent.learning.held_out import compares_models, held_out_table
 from decent.learning.optimizer import check_step_size
 from decent.learning.result import ResultWriter
 from decent.learning.run_adapters import merge_adapters
+from decent.learning.step_size import ScaledRates, power_for
 from decent.learning.vector import Vector, learnable
 from decent.merge import average, check_live, sets
 from decent.records import Fault, HeldOut, Outcome, Status, WorkerResult
@@ -50,6 +51,7 @@ class NetworkRun:
         n = self.topology.n
         self.trainers = [Trainer.of(config, me, n) for me in range(n)]
         check_step_size(self.dynamics, [trainer.optimizer for trainer in self.trainers])
+        self._rates = [ScaledRates([trainer.optimizer]) for trainer in self.trainers]
         self.losses = [math.nan] * n
         self._journals: list[Journal] = []
         self._folders: list[WorkerFolder | None] = [None] * n
@@ -129,10 +131,12 @@ class NetworkRun:
                     config, vector.shape[1], vector.dtype.itemsize, links_modelled
                 ),
                 codec=codecs.get(**msgspec.structs.asdict(config.exchange)),
+                lr_power=power_for(config.make_schedule(), [trainer.optimizer]),
                 follow=config.simulation.momentum == "achieved",
             ),
             Driver(record=self._journal(trace), ledger=ledger),
         )
+        worker.context.set_lr_factor = self._rates[me].set_factor
         worker.means.weight = self.weights[me]
         if config.merge.of == "rest":
             worker.reductions.freeze = worker.slots.freeze_at_rest

@@ -19,7 +19,7 @@ from decent.learning import Trainer
 from decent.learning.devices import torch_threads
 from decent.learning.task import complete_config
 from decent.records import Outcome
-from decent.schedule import takes_means
+from decent.schedule import averages_all, takes_means
 from decent.simulation.ideal.run import IdealRun
 from decent.simulation.network_run import NetworkRun
 from decent.simulation.rounds import METHODS
@@ -48,7 +48,7 @@ def simulate(
     interrupted = False
     workers = config.make_topology().n
     config = complete_config(config, workers, out)
-    if workers == 1 and config.method.name == "network" and takes_means(config.make_schedule()):
+    if workers == 1 and config.method.name == "network" and averages_all(config.make_schedule()):
         config = _without_averaging(config)  # a real worker alone takes no means either
     with torch_threads(config.runtime.threads):
         run = _kind(config)(config, out, **options)
@@ -93,10 +93,10 @@ def _kind(config: Config) -> Callable[..., NetworkRun | StackedRun]:
 
 
 def compare(config: Config) -> dict[str, Any]:
-    """Return the results of two other methods with the same steps on the same data.
+    """Return the results of other methods with the same steps on the same data.
 
-    `isolated` has no exchanges before the merge. `all-reduce` is synchronous data-parallel SGD at
-    the best of several learning rates.
+    `alone` is one machine that has the data of all. `isolated` has no exchanges before the merge.
+    `all-reduce` is synchronous data-parallel SGD at the best of several learning rates.
     """
     isolated = simulate(_without_averaging(config))
     workers = config.make_topology().n
@@ -106,10 +106,22 @@ def compare(config: Config) -> dict[str, Any]:
         synchronous = tuned_all_reduce(
             lambda: [Trainer.of(config, me, workers) for me in range(workers)], config.steps
         )
+        alone = _alone([Trainer.of(config, me, workers) for me in range(workers)], config.steps)
     return {
+        "alone": {"merged": alone},
         "isolated": {"local_mean": mean, "merged": isolated["merged"]},
         "all-reduce": synchronous,
     }
+
+
+def _alone(trainers: Sequence[Trainer], steps: int) -> dict[str, float]:
+    """Return the task's measures of the first trainer's model after so many steps of its own. It
+    takes the batches of all workers in turn."""
+    first = trainers[0]
+    for step in range(steps):
+        source = trainers[step % len(trainers)]
+        first.update([source.next_batch() for _ in range(source.parts)])
+    return first.evaluate()
 
 
 def all_reduce(trainers: Sequence[Trainer], steps: int) -> tuple[dict[str, float], float]:

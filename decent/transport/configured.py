@@ -32,6 +32,9 @@ WINDOW = {False: 4, True: 64}
 """the most chunks in flight, on one machine and between machines. On one machine, few chunks stay
 in the cache and in shared memory; between machines, flow control finds the best number below
 this"""
+WHOLE_MERGE_BYTES = {False: 1 << 26, True: 1 << 16}
+"""the largest model that the final merge of continuous means sends whole, on one machine and
+between machines"""
 RETRY_LEAST_S = {False: 0.25, True: 0.4}
 """the shortest time before a message is repeated. TCP itself may pause for 0.2 s and a round trip
 to measure an empty link (BBR)"""
@@ -61,6 +64,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
         chunk,
         bandwidth=bandwidth,
         max_open=exchange.max_open,
+        merges_whole=values * itemsize <= WHOLE_MERGE_BYTES[remote],
         alone=config.merge.alone,
         start_s=runtime.start_s,
         silent_s=runtime.silent_s,

@@ -93,7 +93,7 @@ class CheckpointCoordinator:
         if message.cut <= self.context.cut:
             return False
         self.wanted = max(self.wanted, message.cut)
-        if not isinstance(message, m.ExchangeMessage | m.ReduceMessage):
+        if not isinstance(message, m.ExchangeMessage | m.ReduceMessage | m.ContinuousMessage):
             return False
         if len(self.waiting) < MAX_WAITING:
             payload = None

@@ -62,6 +62,8 @@ class Limits:
     """whether workers report their changes before a mean, so that some may be left out"""
     skips_silent: bool = True
     """whether means during the run continue without a peer that is silent, and not yet dead"""
+    merges_whole: bool = True
+    """whether the final merge after continuous means sends whole models, because that is cheap"""
     alone: bool = False
     """whether one worker of several may end with a merge of its own model only"""
 
@@ -93,6 +95,7 @@ class Stats(Checkpointed):
     abandoned: int = 0
     means: int = 0  # over all workers, during the run
     means_due: int = 0  # how many of these the schedule has asked for
+    lr_factor: float = 1.0  # by which continuous means have last raised the learning rate
     models_sent: float = 0.0
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -153,6 +156,9 @@ class Context:
     """returns whether a script has written to these chunks, apart from optimizer steps, since the
     last call"""
 
+    set_lr_factor: Callable[[float], None] = lambda factor: None
+    """is called inside the guard of the state, with the factor for the optimizer's learning rate"""
+
     def __post_init__(self) -> None:
         self.bucket = TokenBucket(self.limits.bandwidth)
 
@@ -184,6 +190,15 @@ class Context:
         """Note that an exchange with `peer` is complete: it has the effect of all steps so far."""
         self.stats.shared_steps = self.clock.steps
         self.stats.exchanged_s[str(peer)] = round(self.now_s, 3)
+
+    def count_far_change(self, worker: int, left_out: bool) -> None:
+        """Note that a change of `worker` was far larger than the others', and trace the first."""
+        counts = self.stats.left_out if left_out else self.stats.suspect
+        count = counts[str(worker)] = counts.get(str(worker), 0) + 1
+        if count <= MAX_TRACED_REFUSALS:
+            self.trace(
+                "fault", what="change left out" if left_out else "change suspect", peer=worker
+            )
 
     def trace(self, event: str, **fields: Any) -> None:
         """Write an event to the trace, with the local time `t` and the seconds `s`."""

@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from decent.worker.wire.messages import Content
+
 Array = np.ndarray[Any, Any]
 
 
@@ -41,6 +43,12 @@ class Instrument:
 
     def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
         """Handle that this worker changes one `slot` of `chunk` by `difference`, on its own."""
+
+    def on_sparse(self, chunk: int, positions: Array, values: Array) -> None:
+        """Handle that `values` are added to the parameters at `positions`, all in `chunk`."""
+
+    def on_update(self, content: Content, positions: Array, values: Array) -> None:
+        """Handle that an update of continuous means adds `values` to the common model."""
 
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]

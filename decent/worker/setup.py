@@ -28,6 +28,8 @@ class RunSettings:
     follow: bool = True
     """whether the momentum follows the achieved rates; if not, it uses the nominal ones, as in the
     papers"""
+    lr_power: float = 0.0
+    """how far continuous means may raise the step size (see `learning.step_size`)"""
     checkpoint_every: int = 0
     """A checkpoint is due every so many steps, and when another worker has taken one."""
 

@@ -258,6 +258,31 @@ class Slots:
         )
         self._resting[chunk] = False
 
+    def add_sparse(self, positions: Array, values: Array) -> None:
+        """Add `values` to the parameters at ascending `positions`. There must be no other slot."""
+        for chunk, part in self.split(positions):
+            self.before_change(chunk, True)
+            self.instrument.on_sparse(chunk, positions[part], values[part])
+        self.array[0][positions] += values
+
+    def split(self, positions: Array) -> Iterator[tuple[int, slice]]:
+        """Yield each chunk that has some of the ascending `positions`, and which of them."""
+        chunks = range(positions[0] // self.chunk, positions[-1] // self.chunk + 1)
+        edges = np.searchsorted(positions, np.arange(chunks.start, chunks.stop + 1) * self.chunk)
+        for chunk, start, stop in zip(chunks, edges.tolist(), edges[1:].tolist(), strict=False):
+            if start < stop:
+                yield chunk, slice(start, stop)
+
+    def assign(self, chunks: range, values: Array) -> None:
+        """Set the parameters in these chunks to exactly `values`. There must be no other slot."""
+        start = self.span(chunks[0]).start
+        for chunk in chunks:
+            span = self.span(chunk)
+            new = values[span.start - start : span.stop - start]
+            self.instrument.on_overwrite(chunk, 0, new - self.array[0, span])
+            self.before_change(chunk, True)
+            self.array[0, span] = new
+
     def plain(self) -> Array:
         """Return a copy of the state in the slots of the paper."""
         result = self.array.copy()

@@ -18,17 +18,19 @@ import math
 from contextlib import AbstractContextManager
 from functools import partial
 
-from decent.dynamics import Dynamics, system_on, with_schedule
-from decent.schedule import EVERYONE, Agenda, Never, Schedule, View, takes_means
+from decent.dynamics import Dynamics, check_continuous, system_on, with_schedule
+from decent.schedule import EVERYONE, Agenda, Continuous, Never, Schedule, View, takes_means
 from decent.topology import Topology
 from decent.worker.checkpoint import CheckpointCoordinator, Part, Tree
 from decent.worker.context import Context
+from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.deferred import DeferredWork
 from decent.worker.exchange.exchanges import Exchanges
 from decent.worker.exchange.mixing import Mixing
 from decent.worker.merge.means import Means
+from decent.worker.merge.merges import Merges
 from decent.worker.merge.reduction import Reduction
-from decent.worker.merge.reductions import FIRST_MEAN, Reductions
+from decent.worker.merge.reductions import FIRST_MEAN
 from decent.worker.merge.uncalled_means import UncalledMeans
 from decent.worker.pace import Momentum, RateMeter, check_system
 from decent.worker.peers.departure import LEFT, Departure
@@ -86,9 +88,9 @@ class Worker:
         check_system(dynamics.name, system, isolated=isinstance(schedule, Never))
         self.slots = slots = Slots(state, system, context.limits.chunk)
         rates = topology.neighbours(me)
-        self.agenda = Agenda(
-            schedule, View.of(topology, me, settings.seed, settings.steps), means=True
-        )
+        contacts = Never() if isinstance(schedule, Continuous) else schedule
+        view = View.of(topology, me, settings.seed, settings.steps)
+        self.agenda = Agenda(contacts, view, means=True)
         meter = RateMeter(sum(rates.values()) * codec.mixed_share, self.agenda.moment)
         self.momentum = Momentum(
             dynamics, topology, slots, meter, codec.mixed_share, settings.follow
@@ -104,24 +106,27 @@ class Worker:
         }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates})
         self.exchanges = Exchanges(context, Mixing(context, slots, meter, codec), self.peers)
-        kind_of_means = Means if context.limits.calls_to_means else UncalledMeans
-        self.means: Means = kind_of_means(
-            context,
-            topology,
-            self.peers,
-            slots.freeze,
-            codec=codec,
-            slots=slots,
-        )
-        if takes_means(schedule) and context.limits.screens:
-            self.means.begin_reporting()
-        self.reductions = Reductions(
+        self.means: Means | ContinuousMeans
+        tree_neighbours: dict[int, Peer] = {}
+        if isinstance(schedule, Continuous):
+            check_continuous(topology, dynamics)
+            self.identity["schedule"] = "continuous"
+            self.means = ContinuousMeans(
+                context, slots, self.peers, self._continue_at, settings.lr_power
+            )
+        else:
+            kind = Means if context.limits.calls_to_means else UncalledMeans
+            self.means = kind(context, topology, self.peers, slots.freeze, codec=codec, slots=slots)
+            tree_neighbours = self.means.tree_neighbours
+            if takes_means(schedule) and context.limits.screens:
+                self.means.begin_reporting()
+        self.reductions = Merges(
             context,
             topology,
             self.peers,
             slots.freeze,
             means=self.means,
-            tree_neighbours=self.means.tree_neighbours,
+            tree_neighbours=tree_neighbours,
         )
         self.membership = Membership(context, self.identity, self.exchanges, self.reductions)
         self.departure = Departure(context, self.exchanges)
@@ -164,12 +169,28 @@ class Worker:
 
         A worker that has restarted needs only one neighbour, and its parameters.
         """
-        if self.download is not None:
+        if self.joining:
             return False
         peers = self.peers.values()
         if self.reductions.returned and any(peer.met for peer in peers):
             return True
         return all(peer.met or peer.state == "dead" for peer in peers)
+
+    @property
+    def joining(self) -> bool:
+        """Whether this worker has no parameters yet, and reads those of a peer."""
+        if isinstance(self.means, ContinuousMeans):
+            return not self.means.recovery.has_parameters
+        return self.download is not None
+
+    @property
+    def next_use(self) -> float:
+        """The local time at which the parameters are next needed for an exchange or a mean."""
+        if self.finished:
+            return math.inf
+        if isinstance(self.means, ContinuousMeans):
+            return max(self.means.sender.next_step, self.context.clock.steps + 1)
+        return self.agenda.next_time
 
     @property
     def progress(self) -> float | None:
@@ -183,6 +204,8 @@ class Worker:
         for peer in self.peers.values():
             peer.begin(now_s)
         self.context.clock.advance(self.context.clock.steps, now_s)
+        if isinstance(self.means, ContinuousMeans):
+            self.means.start()
         self.poll(now_s)
 
     def measured_step(self) -> AbstractContextManager[object]:
@@ -232,7 +255,7 @@ class Worker:
         """Return the local step after which `poll` has something to do."""
         if self.deferred.waiting:
             return self.context.clock.steps + 1
-        return math.inf if self.finished else self.agenda.next_time
+        return self.next_use
 
     def receive(self, packet: m.Packet, now_s: float) -> None:
         """Handle a packet from a peer. Count and drop it if this worker cannot accept it."""
@@ -254,7 +277,7 @@ class Worker:
             self.context.trace("damaged", peer=message.src, what=message.kind)
         elif isinstance(message, m.ReduceMessage):
             if message.round < FIRST_MEAN or not self.checkpoints.defer(packet):
-                self.reductions.receive(message, packet.payload)
+                self._handle_when_free(packet)
         elif isinstance(message, m.Hello):
             self.membership.on_hello(message)
         elif peer is None:
@@ -263,13 +286,17 @@ class Worker:
             self.membership.greet(peer)
         else:
             self.membership.on_sign_of_life(peer)
-            if not self.checkpoints.defer(packet):
+            may_wait = not (self.joining and isinstance(message, m.ContinuousMessage))
+            if not (may_wait and self.checkpoints.defer(packet)):
                 self._handle_when_free(packet)
 
     def _handle_when_free(self, packet: m.Packet) -> None:
         """Handle a packet now, or when the optimizer does not use the state any more."""
         if isinstance(packet.message, m.ReduceMessage):
-            self.reductions.receive(packet.message, packet.payload)
+            if packet.message.round < FIRST_MEAN:
+                self.reductions.receive(packet.message, packet.payload)
+            elif isinstance(self.means, Means):
+                self.means.receive(packet.message, packet.payload)
         elif isinstance(packet.message, USES_STATE):
             action = partial(self._handle, packet)
             self.deferred.run_or_drop(packet.key, action, self.context.now_s)
@@ -295,19 +322,22 @@ class Worker:
             self.exchanges.on_settled(peer, message)
         elif isinstance(message, m.Beat):
             self.membership.on_heartbeat(peer, message)
+        elif isinstance(message, m.Gone):
+            self.membership.on_end(peer.id, message.reason)
+        elif isinstance(self.means, ContinuousMeans):
+            if isinstance(message, m.ContinuousMessage):
+                self.means.receive(message, packet.payload)
         elif isinstance(message, m.Show) and self.download is None:
             send_parameters(self.context, self.slots, message, self.means.values_to_show)
         elif isinstance(message, m.Shown) and self.download is not None:
             assert packet.payload is not None
             self.download.receive(message, packet.payload)
-        elif isinstance(message, m.Gone):
-            self.membership.on_end(peer.id, message.reason)
 
     def _reason_to_decline(self) -> str:
         """Return why this worker takes part in no exchange now, or an empty text."""
         if self.reductions.started:
             return "merging"
-        return "joining" if self.download is not None else ""
+        return "joining" if self.joining else ""
 
     # contacts and momentum
 
@@ -318,10 +348,10 @@ class Worker:
         if self.finished or self.download is not None:
             return
         for peer in self.agenda.due(self.context.time, self.progress, self.peers.suspended):
-            if peer == EVERYONE:
-                self.means.request()
-            else:
+            if peer != EVERYONE:
                 self.exchanges.start(self.peers[peer])
+            elif isinstance(self.means, Means):
+                self.means.request()
 
     def refresh(self, now_s: float) -> None:
         """Let every chunk drift to `now_s`, before a gradient is computed. Raise Busy if the guard
@@ -349,7 +379,7 @@ class Worker:
     def checkpoint_step(self) -> float:
         """The step after which a checkpoint is due. After its part of the merge is fixed, a worker
         takes no more checkpoints."""
-        if self.reductions.started or self.download is not None:
+        if self.reductions.started or self.joining:
             return math.inf
         return self.checkpoints.due_step
 
@@ -372,21 +402,28 @@ class Worker:
 
     def start_download(self) -> None:
         """Read the parameters from a neighbour that has some. Call this before `start`."""
-        self.means.downloading = True
-        self.download = Download(self.slots, self.context, self.peers, self._on_downloaded)
+        self.means.begin_download()
+        if isinstance(self.means, Means):
+            self.download = Download(self.slots, self.context, self.peers, self._on_downloaded)
 
     def _on_downloaded(self, vector: Array, steps: int) -> None:
-        """Continue at the neighbour's step. The other slots are as at the start of a run."""
+        """Take a neighbour's parameters. The other slots are as at the start of a run."""
+        self.download = None
+        self._continue_at(steps, vector)
+
+    def _continue_at(self, steps: int, vector: Array | None = None) -> None:
+        """Continue at the step of the peer whose parameters this worker has read: `vector`, unless
+        they are in the slots already."""
         self.context.clock.advance(steps, self.context.now_s)
         self.checkpoints.step = steps
         self.context.stats.shared_steps = steps  # it has nothing that the others lack
         time = self.context.time
-        self.slots.reset(self.dynamics.initial(vector), time)
+        if vector is not None:
+            self.slots.reset(self.dynamics.initial(vector), time)
         self.momentum.meter.start(time)
         for _ in self.agenda.due(time, self.progress):
             pass  # contacts that were due before this worker came
         self.means.return_late(up_to_date=True)
-        self.download = None
         self._report_restart()
 
     def _report_restart(self) -> None:
@@ -405,8 +442,12 @@ class Worker:
         """Begin to leave the run on purpose; see `departure`. There are no more local steps."""
         self.finished = True
         self.context.now_s = now_s
-        is_refused = self.means.changes is not None and self.means.changes.refused
-        self.departure.begin(0.0 if is_refused else within_s)  # it would spoil its neighbours
+        if isinstance(self.means, ContinuousMeans):
+            self.means.leave()
+            self.departure.begin(within_s, self.means.received_by)
+        else:
+            is_refused = self.means.changes is not None and self.means.changes.refused
+            self.departure.begin(0.0 if is_refused else within_s)  # it would spoil its neighbours
         self.poll(now_s)
 
     def leave(self, reason: str) -> None:
@@ -428,6 +469,7 @@ class Worker:
         self.finished = True
         self.refresh(now_s)
         self.exchanges.mixing.check(vector)
+        self.means.end()
         reduction = self.reductions.begin(round, vector, weight)
         self.poll(now_s)
         return reduction

@@ -33,7 +33,7 @@ PAIRS: MethodNames = {
     "dynamics": "gossip",
     "codec": "exact",
 }
-BY_DEFAULT = "8 workers (graph: complete) · averaging over all workers (diloco, everyone)"
+BY_DEFAULT = "8 workers (graph: complete) · averaging over all workers (continuous)"
 CHOSEN = "8 workers (graph: line) · averaging in pairs (gossip, poisson)"
 
 

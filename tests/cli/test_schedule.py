@@ -39,8 +39,24 @@ def test_a_script_is_run_to_measure_its_steps(tmp_path: Path) -> None:
     found = json.loads(decent(*words).stdout)
     assert (found["parameters"], found["steps"]) == (100_100, 5000)
     assert found["step_s"] == pytest.approx(0.1, rel=0.5)
-    # two thirds of the model go over each link, each way, in 16 bits, and there are latencies
-    assert found["means"]["every"] > found["means"]["asked"] == 10
+    assert found["continuous"]["bits"] == pytest.approx(3e6 * found["step_s"] / 100_100, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("uplink", "verdict"),
+    [("1Mbit", "fast enough"), ("3kbit", "will help less"), ("100bit", "will hardly help")],
+)
+def test_a_plan_says_whether_more_machines_help(uplink: str, verdict: str) -> None:
+    """The model has 9,610 parameters."""
+    shown = decent("plan", "-n", "4", "--step", "1", "--set", f"exchange.bandwidth={uplink}")
+    assert shown.exit_code == 0, shown.stderr
+    assert verdict in " ".join(shown.stdout.split())
+
+
+def test_means_at_intervals_come_less_often_on_slow_links() -> None:
+    words = ("plan", "means", "-n", "4", "--step", "0.01", "--link", "bandwidth=1Mbit", "--json")
+    means = json.loads(decent(*words).stdout)["means"]
+    assert means["every"] > means["asked"] == 10
 
 
 def test_a_script_without_steps_cannot_be_measured(tmp_path: Path) -> None:

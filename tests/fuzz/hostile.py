@@ -15,6 +15,8 @@ import numpy as np
 from msgspec import UNSET
 
 from decent.worker import Packet, Worker
+from decent.worker.continuous import sparse
+from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.wire import messages as m
 
 HUGE = [2**31, 2**32, 2**53 - 1]
@@ -23,6 +25,7 @@ UNKNOWN = tuple(range(10_000, 15_000))
 KINDS = tuple(m.message_classes())
 WAVES = tuple(kind for kind in KINDS if issubclass(kind, m.ReduceMessage))
 EXCHANGES = tuple(kind for kind in KINDS if issubclass(kind, m.ExchangeMessage))
+CONTINUOUS = tuple(kind for kind in KINDS if issubclass(kind, m.ContinuousMessage))
 ANSWERS = ("Reply", "Decline")
 REALS = [0.0, 0.5, -0.5, 1.0, 1e-300, 1e300, -1e300]
 WORDS = ["", "merging", "both ends started at once", "the difference is not finite", "x" * 9000]
@@ -45,6 +48,8 @@ class Liar:
 
     def sign(self, kind: type[m.Message], **given: Any) -> Packet:
         """Return a packet of this kind with the given fields; the others are drawn."""
+        if issubclass(kind, m.ContinuousMessage):
+            return self._continuous(kind)
         chunk, payload = self.chunk(), None
         if issubclass(kind, m.WithPayload):
             payload = self.coded(chunk) if issubclass(kind, m.Coded) else self.whole()
@@ -85,6 +90,79 @@ class Liar:
             case "reason":
                 return self.random.choice(WORDS)
         return getattr(self, name)()
+
+    def _continuous(self, kind: type[m.Message]) -> Packet:
+        """Return a packet of continuous means, most of whose fields fit the victim's state."""
+        choice = self.random.choice
+        n = self.victim.topology.n
+        means = self.victim.means
+        mark = m.Mark(1, 0, (0,) * n, (0,) * n)
+        if isinstance(means, ContinuousMeans):
+            mark = means.replica.history.mark
+
+        def counts() -> tuple[int, ...]:
+            near = tuple(self._near(count, 0.9) for count in mark.counts)
+            return choice([near] * 9 + [(), (0,) * m.MAX_REPORTS])
+
+        root = self._near(mark.root, 0.9)
+        origin = self._near(self.src % n, 0.8)
+        number = self._near(mark.counts[origin % n] + 1, 0.7)
+        seconds = choice([0.0, 1e-320, 1.0, m.LONGEST_S])
+        timing = m.Timing(choice([0.0, -1e12, 1e12]), seconds, choice([1e-320, 1.0, 1e15]))
+        layers, payload = self._sparse()
+        previous = self._near(mark.checks[origin % n], 0.95)
+        fields = {
+            "src": self.src,
+            "dst": self.victim.me,
+            "epoch": self.epoch(),
+            "cut": 0,
+            "content": m.Content(root, origin, number, previous, self._near(0, 0.9), layers),
+            "timing": choice([None, timing]),
+            "sent_s": choice([self.victim.context.now_s] * 20 + [-1e12]),
+            "root": root,
+            "generation": self._near(mark.generation, 0.99),
+            "complete": self.random.random() < 0.9,
+            "counts": counts(),
+            "forgotten": counts(),
+            "stage": choice([*m.Stage]),
+            "weight": choice([0.0, 1.0, 1e-320, 1e200]),
+            "report": self._report(),
+            "round_s": seconds,
+            "dropped": self._near(0, 0.9),
+            "receipt": choice([None, m.Receipt(timing, choice([0.0, m.LONGEST_S]))]),
+            "begins": self.random.random() < 0.5,
+            "origin": origin,
+            "first": number,
+            "last": self._near(number, 0.5),
+            "chunk": self._near(0, 0.8),
+            "asked_s": choice([0.0, -1e300, 1e300]),
+            "mark": m.Mark(root, mark.generation, counts(), counts()),
+        }
+        message = kind(**{name: fields[name] for name in kind.__struct_fields__})
+        if kind is m.Values:
+            size = choice([4, 8, 3]) * self.victim.slots.values
+            payload = np.frombuffer(self.random.randbytes(size), np.uint8)
+        if issubclass(kind, m.WithPayload):
+            return Packet(message, payload, m.checksum(payload))
+        return Packet(message)
+
+    def _sparse(self) -> tuple[tuple[m.Layer, ...], np.ndarray[Any, Any]]:
+        """Return the layers and the payload of an update: valid, damaged or far too large."""
+        size = self.victim.slots.values
+        values = np.array([self.random.gauss(0, 1) for _ in range(size)], np.float32)
+        encoded = sparse.encode(values, self.random.choice([0.05, 0.5]), 1e-6)
+        assert encoded is not None
+        layers, payload = encoded.layers, encoded.payload
+        draw = self.random.random()
+        if draw < 0.2:
+            payload[self.random.randrange(payload.size)] ^= 1 << self.random.randrange(8)
+        elif draw < 0.3:
+            payload = np.frombuffer(self.random.randbytes(self.random.randint(1, 99)), np.uint8)
+        elif draw < 0.4:
+            layers = (m.Layer(2**32 - 1, 1),) * self.random.randint(1, m.MAX_LAYERS)
+        elif draw < 0.5:
+            layers = tuple(m.Layer(layer.count, 2**62 - 1) for layer in layers)
+        return layers, payload
 
     def greeting(self) -> dict[str, Any]:
         """Return the fields of a Hello. They are valid in half of the cases."""

@@ -19,8 +19,9 @@ from .mutations import RUN, Tally
 FLOAT = np.dtype("<f4")
 LIMIT = 64
 VALUES = np.arange(LIMIT, dtype=FLOAT)
-BYTES = VALUES.view(np.uint8)
 
+BYTES = VALUES.view(np.uint8)
+TIMING = m.Timing(2.0, 0.5, 1e6)
 PACKETS = [
     Packet(m.Hello(1, 0, 2**41, {"layout": "d" * 40, "values": 10**6}, True, 1.5, -1)),
     Packet(m.Refuse(1, -1, 7, "no, for a reason")),
@@ -32,6 +33,29 @@ PACKETS = [
     Packet(m.Decline(1, 0, 7, 7, 300, 4, "merging")),
     Packet(m.Settled(1, 0, 7, 7, 300)),
     Packet(m.Show(1, 0, 7, 4, 1.5)),
+    Packet(m.Update(1, 0, 7, m.Content(9, 1, 3, 5, 0, (m.Layer(4, 900),)), TIMING), BYTES),
+    Packet(
+        m.Status(
+            1,
+            0,
+            7,
+            2.5,
+            9,
+            0,
+            True,
+            (4, 3),
+            (2, 3),
+            m.Stage.ENDING,
+            1.0,
+            m.Report(1, 30, 0.01),
+            0.5,
+            0,
+            m.Receipt(TIMING, 0.4),
+        )
+    ),
+    Packet(m.Missing(1, 0, 7, 9, 0, 3, 4)),
+    Packet(m.Read(1, 0, 7, 2, 1.5, True)),
+    Packet(m.Values(1, 0, 7, 2, 1.5, m.Mark(9, 0, (4, 3), (77, 5))), BYTES),
     Packet(m.Shown(1, 0, 7, 4, 1.5, 300), VALUES),
     Packet(m.Ready(1, 0, 7, 0, (2, 300))),
     Packet(m.Begin(1, 0, 7, 0, ())),
@@ -66,7 +90,10 @@ def again_the_same(packet: Packet) -> None:
         assert payload.dtype == packet.payload.dtype
         assert payload.tobytes() == packet.payload.tobytes()
         assert check == m.checksum(payload)
-        assert 0 < payload.nbytes <= LIMIT * FLOAT.itemsize
+        most = LIMIT * FLOAT.itemsize
+        if isinstance(packet.message, m.ContinuousMessage):
+            most = wired.largest_payload(LIMIT, FLOAT)
+        assert 0 < payload.nbytes <= most
 
 
 def test_every_kind_of_message_is_tried() -> None:

@@ -87,8 +87,15 @@ def test_far_too_large_steps_are_left_out(job: Job, n: int) -> None:
     assert decent("report", "--audit", job.folder / "run").exit_code == 0
 
 
-def test_a_worker_that_is_done_early_is_left_out_of_the_merge(job: Job) -> None:
+def test_a_worker_that_is_done_early_follows_the_common_model(job: Job) -> None:
     summary, x = run(job, 2, "steps = 80 if me else 4")
+    assert (x - 1).abs().max() < 0.2
+    assert summary["left_out"] == []
+    assert decent("report", "--audit", job.folder / "run").exit_code == 0
+
+
+def test_means_at_intervals_leave_out_a_worker_that_is_done_early(job: Job) -> None:
+    summary, x = run(job, 2, "steps = 80 if me else 4", settings=["schedule=everyone"])
     assert (x - 1).abs().max() < 0.2
     [notice] = summary["notices"]
     assert notice.startswith("worker 0 had far fewer steps")

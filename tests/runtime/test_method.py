@@ -41,8 +41,10 @@ def described(config: Config, arguments: dict[str, Any]) -> str:
 @pytest.mark.parametrize(
     ("words", "arguments", "expected"),
     [
-        ("", {}, "all complete everyone diloco int8"),
-        ("", {"averaging": "all"}, "all complete everyone diloco int8"),
+        ("", {}, "all complete continuous gossip exact"),
+        ("", {"averaging": "all"}, "all complete continuous gossip exact"),
+        ("", {"schedule": "everyone"}, "all complete everyone diloco int8"),
+        ("means", {"schedule": "continuous"}, "all complete continuous gossip exact"),
         ("", {"averaging": "pairs"}, "pairs complete poisson a2cid2 exact"),
         ("", {"schedule": "periodic"}, "pairs complete periodic a2cid2 exact"),
         ("", {"schedule": late}, "pairs complete late a2cid2 exact"),

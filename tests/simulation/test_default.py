@@ -19,7 +19,8 @@ def simulate(folder: Path, words: str, compare: bool = False) -> Summary:
 def test_the_summary_names_the_means_and_has_no_warning(tmp_path: Path, method: str) -> None:
     summary = simulate(tmp_path, f"workers=2 averaging=all method={method}")
     names = [summary[key] for key in ("averaging", "method", "schedule", "dynamics")]
-    assert names == ["all", method, "everyone", "diloco"]
+    how = ["continuous", "gossip"] if method == "network" else ["everyone", "diloco"]
+    assert names == ["all", method, *how]
     assert summary["workers"][0]["exchanges"]["means"] >= 5
     assert summary["notices"] == []
 

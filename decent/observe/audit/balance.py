@@ -2,6 +2,7 @@
 
     ledger    each ledger balances by itself (see `ledgers`)
     edge      both ends of an exchange mixed the same difference: d_i + d_j = 0, for each chunk
+    updates   the updates of continuous means have added the same to every worker's common model
     merge     the merged model is the mean of the workers' models before the merge
     total     Σ_i ℓᵀ(state_i − state_i at the start − steps_i) = 0, over the workers with a complete
               ledger
@@ -34,7 +35,7 @@ from decent.observe.audit.ledgers import (
     build_ledgers,
     largest_magnitude,
 )
-from decent.worker.ledger.entries import Balance, Entry, Mean, Sums
+from decent.worker.ledger.entries import Balance, Entry, Mean, Sums, Updates
 from decent.worker.ledger.probes import PROBES
 
 NORM = 1e-5
@@ -116,6 +117,7 @@ def audit(entries: Mapping[int, Iterable[Entry]]) -> AuditReport:
     report.findings += [each for ledger in all_ for each in ledger.findings]
     report.findings += _check_merges(ledgers)
     report.findings += _check_means(ledgers)
+    report.findings += _check_updates(ledgers)
     report.findings.sort(key=lambda finding: finding.s)
     if spaces:
         _check_total(ledgers, conserved_projection(np.zeros_like(spaces[0]), *spaces), report)
@@ -240,6 +242,23 @@ def _check_means(ledgers: Ledgers) -> Iterator[Finding]:
         if len(each) == len(among) and not off <= bound:
             what = f"mean {number} over {len(among)} workers has changed the sum of their models"
             yield Finding(what, [*among], min(mean.s for mean in each.values()), off, bound)
+
+
+def _check_updates(ledgers: Ledgers) -> Iterator[Finding]:
+    """Check that the same updates of continuous means have added the same at all workers."""
+    first_seen: dict[tuple[int, ...], tuple[int, Updates]] = {}
+    for ledger in ledgers.values():
+        for entry in ledger.updates:
+            key = entry.root, entry.origin, entry.first, entry.last, entry.check
+            worker, expected = first_seen.setdefault(key, (ledger.worker, entry))
+            off = largest_magnitude(entry.added - expected.added)
+            bound = SLACK * ledger.eps * entry.size
+            if not off <= bound:
+                what = (
+                    f"updates {entry.first}–{entry.last} of worker {entry.origin} have changed the "
+                    f"common model differently at workers {worker} and {ledger.worker}"
+                )
+                yield Finding(what, [worker, ledger.worker], entry.s, off, bound)
 
 
 def _is_complete(mean: Mean, closed: Ledgers) -> bool:

@@ -98,6 +98,7 @@ class WorkerLedger:
         self.chunks: dict[ChunkKey, RecordedChunk] = {}
         self.in_flight: dict[ChunkKey, str] = {}  # → why it is not in this ledger
         self.means: dict[int, schema.Mean] = {}  # by number
+        self.updates: list[schema.Updates] = []
         self.merge: schema.Merge | None = None
         self.closed = False
         self.gaps = 0  # places where entries are missing, because the disk was full
@@ -122,6 +123,9 @@ class WorkerLedger:
                 check_shape(entry.mix, len(self.opened.slots))
                 check_shape(entry.moved, PROBES)
                 self.means[entry.number] = entry
+            case schema.Updates():
+                check_shape(entry.added, PROBES)
+                self.updates.append(entry)
             case schema.Merge():
                 check_shape(entry.before, PROBES)
                 check_shape(entry.after, PROBES)

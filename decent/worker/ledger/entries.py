@@ -114,6 +114,21 @@ class Mean(Entry):
     moved: Sums
 
 
+class Updates(Entry):
+    """The updates of worker `origin` from number `first` to `last` have `added` this [PROBES] to
+    the measured chunks of the common model that began as `root`. `check` identifies the update
+    before the last, and `size` is the sum of their norms."""
+
+    s: float
+    root: Count
+    origin: Count
+    first: Count
+    last: Count
+    check: Count
+    size: Number
+    added: Sums
+
+
 class Merge(Entry, omit_defaults=True):
     """The final merge: the sums of this worker's model, of the result, and of what this worker has
     added to its contribution by rounding."""
@@ -147,6 +162,6 @@ def decode_array(kind: Any, value: Any) -> Any:
     return np.array(value, np.float64)[()]
 
 
-ANY = Opened | Exchange | InFlight | Balance | Mean | Merge | Closed | Gap
+ANY = Opened | Exchange | InFlight | Balance | Mean | Updates | Merge | Closed | Gap
 decoded: Callable[[bytes], Entry] = msgspec.json.Decoder(ANY, dec_hook=decode_array).decode
 """decodes one line of a file. Invalid lines raise ValueError, RecursionError or OverflowError"""

@@ -6,7 +6,8 @@ linear, so for a probe p and a chunk c the sums ⟨p, slot_s[c]⟩ follow the sa
 
     local step      row 0 moves by ⟨p, x_after − x_before⟩, measured during the optimizer's step
     exchange        slot s moves by b[s]·⟨p, m_peer − m_own⟩
-    overwriting     one slot moves by ⟨p, new − old⟩, which counts as a local step
+    overwriting     one slot moves by ⟨p, new − old⟩, which counts as a local step. So does
+                    what continuous means add; their updates have entries of their own
     drift, rebase   the same small matrix that is applied to the rows
 
 So the sums that are *expected* are known in double precision without the state, for any constants,
@@ -35,9 +36,12 @@ from decent.worker.ledger import entries
 from decent.worker.ledger.entries import Number, Sums
 from decent.worker.ledger.probes import PROBES, Probes, StepMeter, kept_chunks
 from decent.worker.slots import Array, Slots
+from decent.worker.wire.messages import Content
 
 EVERY = 100
 """local steps from one balance to the next"""
+UPDATES = 50
+"""updates of one worker that are added up in one entry"""
 MIXED_BEFORE = "mixed before its ledger began"
 
 
@@ -211,6 +215,7 @@ class Ledger(Instrument):
         self._kept = kept
         self._stepped = stepped
         self._exchanges: dict[tuple[int, bool], entries.Exchange] = {}  # (peer, initiator) → latest
+        self._updates: dict[int, entries.Updates] = {}  # origin → its latest ones
         self._closed = resumed
         self._written = written
 
@@ -280,6 +285,34 @@ class Ledger(Instrument):
 
     def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
         self._accounts.on_overwrite(chunk, slot, difference)
+
+    def on_sparse(self, chunk: int, positions: Array, values: Array) -> None:
+        if chunk in self._accounts.kept:
+            self._accounts.on_overwrite(chunk, 0, self._dense(chunk, positions, values))
+
+    def on_update(self, content: Content, positions: Array, values: Array) -> None:
+        if self._closed:
+            return
+        entry = self._updates.get(content.origin)
+        if entry is None or (entry.root, entry.last + 1) != (content.root, content.number):
+            entry = self._updates[content.origin] = entries.Updates(
+                0.0, content.root, content.origin, content.number, 0, 0, Number(0), np.zeros(PROBES)
+            )
+        entry.s = self._s
+        entry.last = content.number
+        entry.check = content.previous
+        entry.size += np.linalg.norm(values)
+        for chunk, part in self._slots.split(positions):
+            if chunk in self._accounts.kept:
+                entry.added += self.probes(chunk, self._dense(chunk, positions[part], values[part]))
+        if content.number % UPDATES == 0:
+            self._write(self._updates.pop(content.origin))
+
+    def _dense(self, chunk: int, positions: Array, values: Array) -> Array:
+        """Return a chunk that has `values` at these `positions` of the vector, and else zeros."""
+        dense = np.zeros(self._slots.size(chunk), values.dtype)
+        dense[positions - self._slots.span(chunk).start] = values
+        return dense
 
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]
@@ -387,6 +420,8 @@ class Ledger(Instrument):
             self._write(self._accounts.balance(self._s, step, self._context.keep_alive))
 
     def _write_closed(self) -> None:
+        while self._updates:
+            self._write(self._updates.popitem()[1])
         self._write(entries.Closed(self._s))
         self._closed = True
 

@@ -31,6 +31,8 @@ class Encoding:
     """a chunk is sent unchanged if rounding would change it by more than this share of its norm"""
     unchanged: bool = False
     """send all chunks unchanged, because no peer is on another machine"""
+    is_result: bool = False
+    """the reference is this worker's contribution, so nothing is sent if all workers have it"""
 
     @cached_property
     def checksum(self) -> int:

@@ -25,7 +25,7 @@ after its training ends; the others continue without it. They also do while it i
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -117,6 +117,10 @@ class Means(Reductions):
         self._called = max(self._called, (number // self.parts + 1) * self.parts)
         self._begin_next()
 
+    def begin_download(self) -> None:
+        """Take part in no mean until `return_late`: this worker has no parameters yet."""
+        self.downloading = True
+
     def return_late(self, up_to_date: bool) -> None:
         """Leave out the present parts, to which this worker may have contributed before it
         restarted. Parameters from a neighbour are `up_to_date`, those of a checkpoint are not."""
@@ -134,7 +138,17 @@ class Means(Reductions):
     def end(self) -> None:
         self.over = True
 
-    def poll(self, exchanging: bool = False) -> None:
+    def trees(self) -> Iterable[Reduction]:
+        return self.values()
+
+    def on_silence(self, peer: int) -> None:
+        """Continue without a silent `peer` where that is safe: in means that lack this worker's
+        values so far. Of any other, the peer may have the result, and use it when it wakes up."""
+        for reduction in self.values():
+            if self.context.limits.skips_silent and not reduction.started:
+                self._exclude(reduction, {peer})
+
+    def poll(self) -> None:
         self._begin_next()
         super().poll()
         for reduction in self.values():
@@ -400,10 +414,3 @@ class Means(Reductions):
             if each["result"] is not None:
                 verdict = msgspec.convert(each["verdict"], m.Verdict)
                 reduction.hold(each["result"], each["among"], each["total"], verdict)
-
-    def send_heartbeats(self) -> None:
-        for reduction in self.values():
-            reduction.send_heartbeats()
-
-    def tell_excluded(self, peer: int) -> None:
-        """Do nothing: a worker that was excluded from one part may take part in the next."""

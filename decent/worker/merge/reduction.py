@@ -359,6 +359,7 @@ class Reduction:
                 return not self._begun
             case m.Begin() if message.src == self.parent and not self._begun:
                 self._begin(message.reference, message.verdict or m.Verdict())
+                return self.result is not None
             case m.Partial() | m.Result():
                 return self._on_chunk(message, payload)
             case m.Taken():
@@ -423,6 +424,12 @@ class Reduction:
         self.rounded = None
         for child in self.children:
             self._send(child, m.Begin, reference=reference, verdict=self._sent_verdict)
+        if self._agreed and self.encoding.is_result:
+            self._values = self.vector
+            self.total = 1.0
+            self._have.update(range(self.chunks))
+            self._on_complete()
+            return
         for chunk in range(self.chunks):
             if not self._place(chunk).children:
                 self._on_sum(chunk)
@@ -489,11 +496,14 @@ class Reduction:
         for receiver in self._receivers(chunk):
             self._stream_to(receiver).queue.append(chunk)
         if len(self._have) == self.chunks:
-            self.result = self._values
-            dead, existed = self._expected
-            self._source = None
-            self.among = tuple(worker for worker in range(self.topology.n) if worker not in dead)
-            self._from_earlier_tree = existed or dead != self.dead
+            self._on_complete()
+
+    def _on_complete(self) -> None:
+        self.result = self._values
+        dead, existed = self._expected
+        self._source = None
+        self.among = tuple(worker for worker in range(self.topology.n) if worker not in dead)
+        self._from_earlier_tree = existed or dead != self.dead
 
     def _close(self) -> None:
         if not self.closed:

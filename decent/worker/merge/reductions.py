@@ -42,8 +42,6 @@ class Reductions(dict[int, Reduction]):
     freeze: Callable[[], object]
     returned: bool = False
     """this worker has restarted. If its peers have merged without it, it has nothing to do"""
-    means: Reductions | None = None
-    """the means during the run, which come before the final merge"""
     tree_neighbours: dict[int, Peer] = field(default_factory=dict)
     """peers next to this worker in a tree that are not its neighbours in the topology"""
     _early: dict[tuple[int, int], m.ReduceMessage] = field(default_factory=dict)
@@ -70,8 +68,6 @@ class Reductions(dict[int, Reduction]):
         if not 0 <= weight <= MAX_WEIGHT:
             allowed = f"a number from 0 to {MAX_WEIGHT:g}"
             raise ModelError(f"a worker's weight in a merge must be {allowed}, not {weight}")
-        if self.means is not None:
-            self.means.end()
         reduction = Reduction(
             self.context,
             self.topology,
@@ -96,62 +92,23 @@ class Reductions(dict[int, Reduction]):
         """Return whether a mean begins without `peer`."""
         return peer.state == "dead"
 
-    def poll(self, exchanging: bool = False) -> None:
-        """Send what is due. A merge waits while this worker has an open exchange or mean."""
-        if self.means is not None:
-            self.means.poll()
-            exchanging = exchanging or self.means.open
-        if exchanging:
-            return
+    def poll(self) -> None:
+        """Send what is due."""
         for reduction in list(self.values()):
-            if reduction.round == 0 and not reduction.polled and self.means is not None:
-                self.means.prepare_merge(reduction)
             reduction.poll()
             self._check_result(reduction)
 
-    @property
-    def open(self) -> bool:
-        """Whether a mean has this worker's contribution, and its result is not used yet."""
-        return any(not reduction.closed for reduction in self.values())
-
-    def end(self) -> None:
-        """Note that training is over."""
-
-    def prepare_merge(self, merge: Reduction) -> None:
-        """Give the final `merge`, which follows these means, its encoding and report."""
-
-    def next_s(self, exchanging: bool = False) -> float:
+    def next_s(self) -> float:
         """Return when `poll` has something to do."""
-        means_s = math.inf if self.means is None else self.means.next_s()
-        if exchanging or (self.means is not None and self.means.open):
-            return means_s
-        return min((reduction.next_s() for reduction in self.values()), default=means_s)
+        return min((reduction.next_s() for reduction in self.values()), default=math.inf)
 
     def send_heartbeats(self) -> None:
         """Send signs of life along the trees."""
-        self._forget_former_neighbours()
-        if self.means is not None:
-            self.means.send_heartbeats()
-            if self.means.open:
-                return
         for reduction in self.values():
             reduction.send_heartbeats()
-        if all(reduction.closed for reduction in self.values()):
-            self.tree_neighbours.clear()
-
-    def _forget_former_neighbours(self) -> None:
-        """Stop watching workers that were next to this one only in a tree that is no longer used.
-        They send no signs of life any more, and would be declared dead."""
-        reductions = [*self.values(), *(self.means or {}).values()]
-        present = {peer for each in reductions if not each.closed for peer in each.peers()}
-        for peer in self.tree_neighbours.keys() - present:
-            del self.tree_neighbours[peer]
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Handle a message about any round."""
-        if self.means is not None and message.round >= FIRST_MEAN:
-            self.means.receive(message, payload)
-            return
         peer = self.peers.get(message.src) or self.tree_neighbours.get(message.src)
         if peer is not None and peer.greeted and peer.hear(self.context.now_s):
             self.context.trace("heard again", peer=peer.id)
@@ -170,25 +127,10 @@ class Reductions(dict[int, Reduction]):
             reduction.receive(message, payload)
             self._check_result(reduction)
 
-    def tell_excluded(self, peer: int) -> None:
-        """If a merge has begun without `peer`, tell it so."""
-        for reduction in self.values():
-            if peer in reduction.dead:
-                self._send_dead(peer, reduction)
-
     def exclude(self, dead: set[int]) -> None:
         """Continue every mean without the workers `dead`."""
-        if self.means is not None:
-            self.means.exclude(dead)
         for reduction in self.values():
             self._exclude(reduction, dead)
-
-    def skip_silent(self, peer: int) -> None:
-        """Continue without a silent `peer` where that is safe: in means that lack this worker's
-        values so far. Of any other, the peer may have the result, and use it when it wakes up."""
-        for reduction in self.values():
-            if self.context.limits.skips_silent and not reduction.started:
-                self._exclude(reduction, {peer})
 
     def _send_dead(self, to: int, reduction: Reduction) -> None:
         self.context.send(to, m.DeadWorkers, round=reduction.round, dead=reduction.dead)
@@ -251,16 +193,10 @@ class Reductions(dict[int, Reduction]):
 
     def _count_verdict(self, reduction: Reduction) -> None:
         """Count the workers whose changes were far larger than the others' in this mean."""
-        stats = self.context.stats
         verdict = reduction.verdict
-        for what, workers, counts in (
-            ("change left out", verdict.dropped, stats.left_out),
-            ("change suspect", verdict.suspect, stats.suspect),
-        ):
-            for worker in workers:
-                if worker < self.topology.n:
-                    counts[str(worker)] = counts.get(str(worker), 0) + 1
-                    self.context.trace("fault", what=what, peer=worker)
+        for worker in (*verdict.dropped, *verdict.suspect):
+            if worker < self.topology.n:
+                self.context.count_far_change(worker, left_out=worker in verdict.dropped)
 
     def _check_alone(self, among: tuple[int, ...]) -> None:
         """Stop this worker if it was merged with no other, because the others may have merged

@@ -4,11 +4,14 @@ It trains no more, and exchanges once more with each neighbour that is alive, on
 These are exchanges like all others, so the sum over all workers does not change. After each of them
 half of what only this worker had is at the neighbour; with k neighbours, 2⁻ᵏ of it leaves with the
 worker.
+
+With continuous means there are no exchanges: the worker sends what is left of its changes.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decent.worker.context import Context
@@ -33,9 +36,17 @@ class Departure:
     _end_s: float = math.inf
     _retry_s: float = math.inf
     _completed: int | None = None  # exchanges before the one with the first of `_waiting`
+    _received_by: Callable[[], list[int] | None] | None = None
 
-    def begin(self, within_s: float) -> None:
-        """Begin to leave. After `within_s` no further exchange is started."""
+    def begin(
+        self, within_s: float, received_by: Callable[[], list[int] | None] | None = None
+    ) -> None:
+        """Begin to leave. After `within_s` no further exchange is started.
+
+        With `received_by`, there are no exchanges. It returns the neighbours that have this
+        worker's changes, or None while these are under way.
+        """
+        self._received_by = received_by
         self.began = True
         self._waiting = [*self.exchanges.peers]
         self._end_s = self.context.now_s + within_s
@@ -50,6 +61,13 @@ class Departure:
         if self.context.now_s >= self._end_s:
             self._waiting.clear()
         if not self._waiting or self.exchanges.open or self.context.now_s < self._retry_s:
+            return
+        if self._received_by is not None:
+            self._retry_s = self.context.now_s + RETRY_S
+            reached = self._received_by()
+            if reached is not None:
+                self.reached = reached
+                self._waiting.clear()
             return
         if self._completed is not None and self.context.stats.completed > self._completed:
             self.reached.append(self._waiting.pop(0))

@@ -21,7 +21,7 @@ from typing import Any
 from decent.errors import NoOtherWorker, PeerRefused
 from decent.worker.context import Context
 from decent.worker.exchange.exchanges import Exchanges
-from decent.worker.merge.reductions import Reductions
+from decent.worker.merge.merges import Merges
 from decent.worker.peers.peer import Answers, Peer
 from decent.worker.wire import messages as m
 
@@ -36,7 +36,7 @@ class Membership:
     context: Context
     identity: dict[str, Any]
     exchanges: Exchanges
-    reductions: Reductions
+    reductions: Merges
     beat_at_s: float = -math.inf
     _beats: int = 0  # how many were sent to each peer
 
@@ -90,8 +90,7 @@ class Membership:
             self.exchanges.abandon_all(peer, "the peer has restarted")
             self.exchanges.mixing.forget(peer.id)
             self.context.trace("fault", what="peer restarted", peer=peer.id)
-            if self.reductions.means is not None:
-                self.reductions.means.exclude({peer.id})
+            self.reductions.means.exclude({peer.id})
             if self.reductions.started:  # what it contributed before the restart is lost
                 peer.state = "dead"
                 self.reductions.exclude({peer.id})
@@ -203,8 +202,8 @@ class Membership:
                 self.context.fail(PeerRefused(peer.doubt))
             if change == "dead":
                 self._on_death(peer)
-            elif change and self.reductions.means is not None:
-                self.reductions.means.skip_silent(peer.id)
+            elif change:
+                self.reductions.means.on_silence(peer.id)
         suspended = [peer for peer in self.peers.values() if peer.state in ("silent", "dead")]
         self.context.stats.silent = len(suspended)
 

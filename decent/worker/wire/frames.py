@@ -38,6 +38,11 @@ _header_decoder = msgspec.msgpack.Decoder(Header)
 _message_decoder = msgspec.msgpack.Decoder[m.Message](reduce(or_, m.message_classes()))
 
 
+def largest_payload(chunk: int, dtype: np.dtype[Any]) -> int:
+    """Return the most bytes in a payload of continuous means, if a chunk has so many values."""
+    return max(HEADER_BYTES, chunk * dtype.itemsize)
+
+
 def encode(packet: m.Packet, run: str, place: Place | None = None) -> list[Any]:
     """Return the frames of `packet`: the header, and the payload unless it is at `place`. The
     payload is not copied."""
@@ -163,6 +168,8 @@ def _payload(
     number = np.dtype(np.uint8) if isinstance(message, m.Coded) else dtype
     size = len(memory)
     most = limit * dtype.itemsize
+    if isinstance(message, m.ContinuousMessage):
+        most = largest_payload(limit, dtype)
     if not 0 < size <= most or size % number.itemsize:
         raise ProtocolError(f"a payload of {number} has {size} bytes, which is not in 1 … {most}")
     return np.frombuffer(memory, number)

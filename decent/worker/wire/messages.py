@@ -20,11 +20,20 @@ MAX_REASON = 1000
 MAX_REPORTS = 256
 """maximum number of reports in a message"""
 
+MAX_LAYERS = 16
+"""maximum number of layers in an update"""
+
+LONGEST_S = 3600.0
+"""maximum duration in a message"""
+
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 Known = Annotated[int, msgspec.Meta(ge=-1, lt=2**53)]  # −1: not known
 Check = Annotated[int, msgspec.Meta(ge=0)]
 Real = Annotated[float, msgspec.Meta(ge=-1e300, le=1e300)]
 Weight = Annotated[float, msgspec.Meta(ge=0, le=1e300)]
+Seconds = Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)]
+Duration = Annotated[float, msgspec.Meta(ge=0, le=LONGEST_S)]
+Counts = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_REPORTS)]
 
 
 class Counted(msgspec.Struct, frozen=True, kw_only=True):
@@ -267,9 +276,122 @@ class DeadWorkers(ReduceMessage, frozen=True, tag="obituary"):
     """A heartbeat with the sender's set of dead workers, which may be new to the addressee."""
 
 
-WithPayload = (Request, Reply, Shown, Partial, Result)
-Coded = (Request, Reply, Partial, Result)
-SideChannel = (Beat, Taken)
+class Layer(msgspec.Struct, frozen=True, array_like=True):
+    """A layer of a sparse vector (see `continuous.sparse`): the number of its values, and the
+    magnitude of those that are in no further layer."""
+
+    count: Annotated[int, msgspec.Meta(ge=1, lt=2**32)]
+    magnitude: Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
+
+
+class Content(msgspec.Struct, frozen=True, array_like=True):
+    """Update `number` of the worker `origin`, to one `piece` of the common model that began as
+    `root`. `previous` is the checksum of that worker's update before."""
+
+    root: Count
+    origin: Count
+    number: Count
+    previous: Count
+    piece: Count
+    layers: Annotated[tuple[Layer, ...], msgspec.Meta(min_length=1, max_length=MAX_LAYERS)]
+
+
+class Timing(msgspec.Struct, frozen=True, array_like=True):
+    """When an update was sent, and how long it takes at the `rate` of that time, in bytes/s."""
+
+    sent_s: Seconds
+    planned_s: Duration
+    rate: Annotated[float, msgspec.Meta(gt=0, le=1e15)]
+
+
+class Receipt(msgspec.Struct, frozen=True, array_like=True):
+    """By how much the update with this `timing` was slower than a small message."""
+
+    timing: Timing
+    delay_s: Duration
+
+
+class Mark(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies a common model: it began as `root`, and has `counts` updates of each worker, of
+    which the last have these `checks`. Its `generation` increases when scripts replace it."""
+
+    root: Count
+    generation: Count
+    counts: Counts
+    checks: Counts
+
+
+class Stage(IntEnum):
+    """How far a worker with continuous means is."""
+
+    TRAINING = 0
+    ENDING = 1
+    """it sends what is left of its changes"""
+    SENT = 2
+    """it will make no further update"""
+    FIXED = 3
+    """it applies none either"""
+
+
+class ContinuousMessage(Message, frozen=True):
+    """Base of the messages of continuous means."""
+
+
+class Update(ContinuousMessage, frozen=True):
+    """A sparse vector to add to the common model. It has a `timing` unless it is sent again."""
+
+    content: Content
+    timing: Timing | None = None
+
+
+class Status(ContinuousMessage, frozen=True):
+    """The sender's state. It has `counts` updates of each worker, and cannot send the first
+    `forgotten` of them again. Its common model is not `complete` while it reads a peer's. `dropped`
+    counts its changes that were left out, and `receipt` is about the addressee's latest update."""
+
+    sent_s: Seconds
+    root: Count
+    generation: Count
+    complete: bool
+    counts: Counts
+    forgotten: Counts
+    stage: Stage
+    weight: Annotated[float, msgspec.Meta(ge=0, le=1e200)]
+    report: Report
+    round_s: Duration
+    dropped: Count
+    receipt: Receipt | None
+
+
+class Missing(ContinuousMessage, frozen=True):
+    """Asks for the updates of worker `origin` from number `first` to `last`."""
+
+    root: Count
+    origin: Count
+    first: Count
+    last: Count
+
+
+class Read(ContinuousMessage, frozen=True):
+    """Asks for a run of values of the addressee's common model. The sender `begins` to read if it
+    has no run yet."""
+
+    chunk: Count
+    asked_s: Real
+    begins: bool
+
+
+class Values(ContinuousMessage, frozen=True):
+    """A run of values of the common model at `mark`, as integers of 32 or 64 bits."""
+
+    chunk: Count
+    asked_s: Real
+    mark: Mark
+
+
+WithPayload = (Request, Reply, Shown, Partial, Result, Update, Values)
+Coded = (Request, Reply, Partial, Result, Update, Values)
+SideChannel = (Beat, Taken, Status)
 """small messages that measure the round trip. They have their own connection, so that they do not
 wait behind payloads"""
 
@@ -295,7 +417,7 @@ class Packet(NamedTuple):
     @property
     def key(self) -> tuple[Any, ...]:
         """A key that is equal for two packets with the same purpose."""
-        names = "src", "dst", "to_epoch", "round", "dead", "of", "seq", "chunk"
+        names = "src", "dst", "to_epoch", "round", "dead", "of", "seq", "chunk", "content"
         return type(self.message), *(getattr(self.message, name, None) for name in names)
 
     @property

@@ -1,0 +1,99 @@
+"""Raise the learning rates of optimizers during their steps, for continuous means.
+
+`worker.continuous.step_size` computes the factor. The script and its schedulers never see it: the
+rates are restored when a step ends.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from decent.schedule import Continuous, Schedule
+
+NORMALISED = re.compile("Adam|Muon|Lion|RMSprop|Adafactor")
+"""names of optimizers whose steps do not grow with the gradient, so that they cannot explode"""
+SELF_TUNING = re.compile("Adapt|Prodigy|Free")
+"""names of their variants that find a step size themselves"""
+
+
+def power_for(schedule: Schedule, optimizers: Sequence[Optimizer]) -> float:
+    """Return how far the learning rates of these optimizers may be raised, from 0 to 1.
+
+    Plain SGD gets 0, because its best rate is often near the one at which it diverges.
+    """
+    if isinstance(schedule, Continuous) and schedule.scale_lr:
+        return min(map(_power_of, optimizers))
+    return 0.0
+
+
+def _power_of(optimizer: Optimizer) -> float:
+    groups = optimizer.param_groups
+    names = " ".join(kind.__name__ for kind in type(optimizer).__mro__)
+    if SELF_TUNING.search(names) or not all(isinstance(each.get("lr"), float) for each in groups):
+        return 0.0
+    if NORMALISED.search(names):
+        return 1.0
+    is_sgd = isinstance(optimizer, torch.optim.SGD)
+    return 0.5 if is_sgd and all(each["momentum"] >= 0.5 for each in groups) else 0.0
+
+
+def describe(optimizers: Sequence[Optimizer], power: float, largest: float) -> str:
+    """Return a sentence for the log, given the `largest` factor for the power 1."""
+    names = " and ".join(dict.fromkeys(type(each).__name__ for each in optimizers))
+    if not power:
+        return (
+            f"the learning rate of {names} stays as it is; with more workers a higher one may help"
+        )
+    return (
+        f"the learning rate of {names} is raised up to {largest**power:.2g} times, as far as the "
+        "workers' steps differ by noise (--set schedule.scale_lr=false keeps it)"
+    )
+
+
+class ScaledRates:
+    """Multiplies the learning rates of `optimizers` by `factor` in each of their steps."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self.factor = 1.0
+        self._rates: list[tuple[dict[str, Any], float]] = []  # of the running step, by group
+        self._depth = 0  # one optimizer may call the step of another
+        self._handles = []
+        for optimizer in optimizers:
+            self._handles.append(optimizer.register_step_pre_hook(self._before_step))
+            self._handles.append(optimizer.register_step_post_hook(self._after_step))
+
+    def set_factor(self, factor: float) -> None:
+        """Use this factor from the next step on. Call it between two steps."""
+        self._restore()  # if the last step has raised an error
+        self.factor = factor
+
+    def close(self) -> None:
+        """Leave the optimizers as they were."""
+        self._restore()
+        while self._handles:
+            self._handles.pop().remove()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._depth += 1
+        for group in optimizer.param_groups:
+            if self.factor != 1 and not any(group is scaled for scaled, _ in self._rates):
+                self._rates.append((group, group["lr"]))
+                group["lr"] = group["lr"] * self.factor
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_step(self, *_: Any) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._restore()
+
+    def _restore(self) -> None:
+        self._depth = 0
+        while self._rates:
+            group, lr = self._rates.pop()
+            group["lr"] = lr

@@ -1,0 +1,1 @@
+"""Continuous means: workers send their largest differences to a common model all the time."""

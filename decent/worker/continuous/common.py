@@ -1,0 +1,114 @@
+"""The common model: the same integers at all workers.
+
+Workers add the updates of each other in whatever order they arrive. Sums of floating-point numbers
+would depend on that order, and sums of integers do not. So a value is a multiple of `UNIT`. The
+model is kept in pieces, in 32 bits for each value, or in 64 for a piece with a value beyond ±8.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from decent.errors import ModelError
+from decent.worker.continuous.sparse import Sparse
+from decent.worker.slots import BLOCK, Array, Slots
+
+UNIT = 2.0**-28
+"""the resolution, which is that of float32 for a value of 0.05"""
+LARGEST = 2.0**33
+"""the largest magnitude of a value"""
+PIECE = 1 << 19
+"""the most values in a piece, unless one chunk has more"""
+MOST_CHUNKS = 16
+"""the most chunks in a piece"""
+
+
+class CommonModel:
+    """The common model of a worker with these `slots`. It is empty until `copy_from` or `clear`.
+
+    An update concerns one piece, which is a range of the slots' chunks.
+    """
+
+    def __init__(self, slots: Slots) -> None:
+        self._slots = slots
+        step = max(1, min(MOST_CHUNKS, PIECE // slots.chunk))
+        starts = range(0, slots.chunks, step)
+        self.chunks = [range(start, min(start + step, slots.chunks)) for start in starts]
+        self.spans = [
+            slice(slots.span(each[0]).start, slots.span(each[-1]).stop) for each in self.chunks
+        ]
+        self.pieces: list[Array] = []
+
+    def size(self, piece: int) -> int:
+        """Return the number of values in a piece."""
+        span = self.spans[piece]
+        return int(span.stop - span.start)
+
+    def copy_from(self, vector: Array, between: Callable[[], None]) -> None:
+        """Take the values of `vector`. Raises ModelError if one of them is too large."""
+        self.pieces = []
+        for span in self.spans:
+            between()
+            values = vector[span]
+            largest = float(np.abs(values).max())
+            if not largest < LARGEST:
+                raise ModelError(
+                    f"a parameter is {largest:.3g}, too large for continuous means",
+                    remedy='if that is intended, set schedule = "everyone"',
+                )
+            kind = np.int32 if largest / UNIT < 2**31 - 1 else np.int64
+            self.pieces.append(np.rint(values / UNIT).astype(kind))
+
+    def clear(self) -> None:
+        """Set all values to 0."""
+        self.pieces = [np.zeros(self.size(piece), np.int32) for piece in range(len(self.spans))]
+
+    def snapshot(self) -> list[Array]:
+        """Return the pieces as they are now. Each is copied only when it changes."""
+        for values in self.pieces:
+            values.flags.writeable = False
+        return list(self.pieces)
+
+    def add(self, piece: int, update: Sparse) -> None:
+        """Add an update to a piece."""
+        sums = self.pieces[piece][update.positions] + update.integers
+        self._room_for(piece, sums)[update.positions] = sums
+
+    def add_run(self, piece: int, start: int, integers: Array) -> None:
+        """Add `integers` to consecutive values of a piece, from `start` on."""
+        run = slice(start, start + len(integers))
+        sums = self.pieces[piece][run] + integers.astype(np.int64)
+        self._room_for(piece, sums)[run] = sums
+
+    def values(self, piece: int) -> Array:
+        """Return the values of a piece, in the precision of the slots."""
+        values = self.pieces[piece].astype(self._slots.array.dtype)
+        values *= UNIT
+        return values
+
+    def difference(self, piece: int) -> tuple[Array, float]:
+        """Return the worker's parameters minus the common model in a piece, and the norm of the
+        common model there."""
+        own = self._slots.array[0, self.spans[piece]]
+        difference = np.empty_like(own)
+        squared = 0.0
+        for start in range(0, own.size, BLOCK):
+            block = slice(start, start + BLOCK)
+            out = difference[block]
+            out[:] = self.pieces[piece][block]
+            out *= UNIT
+            squared += float(np.dot(out, out))
+            np.subtract(own[block], out, out=out)
+        return difference, squared**0.5
+
+    def _room_for(self, piece: int, integers: Array) -> Array:
+        """Return the array of a piece, after making sure that it can take these integers."""
+        values = self.pieces[piece]
+        if values.dtype == np.int32 and max(integers.max(), -integers.min()) >= 2**31:
+            values = values.astype(np.int64)
+        elif not values.flags.writeable:  # a snapshot has it
+            values = values.copy()
+        self.pieces[piece] = values
+        return values

@@ -1,0 +1,159 @@
+"""Which updates a worker's common model has, and how it gets those that it lacks.
+
+Each worker numbers its updates. The others apply them in that order, and say in their status how
+many they have of each worker. Every worker keeps all updates, whoever has made them, until each
+living peer has them. So an update that has reached one survivor reaches all: a worker that lacks it
+for too long asks a peer that has it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import msgspec
+
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
+
+MAX_KEPT = 64 << 20
+"""bytes of updates that are kept for peers. A peer that lacks earlier ones reads the whole model"""
+MAX_EARLY = 256
+"""updates of one worker that may wait for an earlier one"""
+BATCH = 32
+"""updates that are asked for at once"""
+OVERHEAD = 500
+"""bytes that an update takes in memory apart from its payload"""
+
+
+class Entry(NamedTuple):
+    """An update without its envelope."""
+
+    content: m.Content
+    payload: Array
+
+    @property
+    def check(self) -> int:
+        """A checksum of 32 bits, which the next update of the same worker repeats."""
+        return (m.checksum(self.payload) + self.content.previous) % 2**32
+
+
+@dataclass
+class Origin:
+    """The updates of one worker, as far as this one has them."""
+
+    count: int = 0  # how many the common model has
+    check: int = 0  # of the last of them
+    kept: deque[Entry] = field(default_factory=deque)  # the latest of them
+    early: dict[int, Entry] = field(default_factory=dict)  # by number; not applied yet
+    ask_at_s: float = math.inf  # when to ask for missing ones
+    asked_until: int = 0  # the last one that was asked for
+    overdue_until: int = 0  # the last one that is known to be overdue
+    attempts: int = 0  # requests since the last progress
+
+    @property
+    def forgotten(self) -> int:
+        """How many of the first updates are not kept any more."""
+        return self.count - len(self.kept)
+
+
+class History:
+    """The updates since the model at `mark`. Its root is 0 if there is no common model."""
+
+    def __init__(self, mark: m.Mark) -> None:
+        self.root = mark.root
+        self.generation = mark.generation
+        self.origins = list(map(Origin, mark.counts, mark.checks))
+        self._kept_bytes = 0
+
+    @classmethod
+    def beginning_at(cls, root: int, generation: int, workers: int) -> History:
+        """Return a history without any update."""
+        return cls(m.Mark(root, generation, (0,) * workers, (0,) * workers))
+
+    @property
+    def counts(self) -> tuple[int, ...]:
+        """How many updates of each worker the common model has."""
+        return tuple(origin.count for origin in self.origins)
+
+    @property
+    def forgotten(self) -> tuple[int, ...]:
+        """How many updates of each worker cannot be sent again."""
+        return tuple(origin.forgotten for origin in self.origins)
+
+    @property
+    def mark(self) -> m.Mark:
+        """The description of the present common model."""
+        checks = tuple(origin.check for origin in self.origins)
+        return m.Mark(self.root, self.generation, self.counts, checks)
+
+    def offer(self, entry: Entry) -> bool:
+        """Keep an update until it is its turn. Return False if it is not new."""
+        number = entry.content.number
+        origin = self.origins[entry.content.origin]
+        if number <= origin.count or number in origin.early:
+            return False
+        if number <= origin.count + MAX_EARLY:
+            origin.early[number] = entry
+        return True
+
+    def ready(self) -> Entry | None:
+        """Return an update whose turn it is, if there is one."""
+        for origin in self.origins:
+            if origin.count + 1 in origin.early:
+                return origin.early[origin.count + 1]
+        return None
+
+    def append(self, entry: Entry) -> None:
+        """Note that the next update of a worker is in the common model now."""
+        origin = self.origins[entry.content.origin]
+        origin.count += 1
+        origin.check = entry.check
+        origin.early.pop(origin.count, None)
+        origin.ask_at_s = math.inf
+        origin.attempts = 0
+        self._keep(entry)
+
+    def between(self, worker: int, first: int, last: int) -> Iterator[Entry]:
+        """Yield the updates of a worker with these numbers that are kept, a batch at most."""
+        origin = self.origins[worker]
+        start = max(first, origin.forgotten + 1)
+        for number in range(start, min(last, origin.count, first + BATCH - 1) + 1):
+            yield origin.kept[number - origin.forgotten - 1]
+
+    def forget(self, counts_of_peers: Iterable[tuple[int, ...]]) -> None:
+        """Forget the updates that all peers have."""
+        for origin, *counts in zip(self.origins, *counts_of_peers, strict=True):
+            everywhere = min(counts, default=origin.count)
+            while origin.kept and origin.forgotten < everywhere:
+                self._forget_first(origin)
+
+    def _keep(self, entry: Entry) -> None:
+        self.origins[entry.content.origin].kept.append(entry)
+        self._kept_bytes += entry.payload.nbytes + OVERHEAD
+        while self._kept_bytes > MAX_KEPT:
+            self._forget_first(max(self.origins, key=lambda origin: len(origin.kept)))
+
+    def _forget_first(self, origin: Origin) -> None:
+        self._kept_bytes -= origin.kept.popleft().payload.nbytes + OVERHEAD
+
+    # checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return what `restored` needs. Updates that are not applied yet are sent again."""
+        kept = [entry for origin in self.origins for entry in origin.kept]
+        return {
+            "mark": msgspec.to_builtins(self.mark),
+            "kept": [[msgspec.to_builtins(entry.content), entry.payload] for entry in kept],
+        }
+
+    @classmethod
+    def restored(cls, state: Mapping[str, Any]) -> History:
+        """Return the history of a checkpoint."""
+        history = cls(msgspec.convert(state["mark"], m.Mark))
+        for content, payload in state["kept"]:
+            history._keep(Entry(msgspec.convert(content, m.Content), payload))
+        return history

@@ -1,0 +1,397 @@
+"""Continuous means: all workers add their changes to one common model, a little at a time.
+
+    a       the common model, the same at all workers
+    d_i     x_i − a, the changes of worker i that a does not have yet
+    q_i     the largest values of d_i, rounded: as many as the links of worker i carry
+    w_i     the worker's share of all weights
+
+    worker i sends w_i·q_i to all others, and does     a ← a + w_i·q_i     x_i ← x_i + w_i·q_i − q_i
+    each other worker j does, whenever that arrives    a ← a + w_i·q_i     x_j ← x_j + w_i·q_i
+
+So Σ w_i·x_i does not change, and what is not sent stays in the parameters. (`step_size` may
+multiply w_i by a gain.) Sums do not depend on their order (see `common`), so the workers need not
+agree on rounds or on who is alive, and none waits for the update of another.
+
+At the end, each worker sends what is left of its difference, for a limited time. When all have the
+same updates, the final merge only confirms by a checksum that they have the same model. If the
+merge is cheap (`Limits.merges_whole`), it takes the exact mean of all x_i instead.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from decent.errors import ProtocolError
+from decent.worker.context import Context
+from decent.worker.continuous import sparse
+from decent.worker.continuous.history import Entry, History
+from decent.worker.continuous.recovery import Recovery
+from decent.worker.continuous.replica import Other, Replica
+from decent.worker.continuous.sender import Sender
+from decent.worker.merge.encoding import Encoding
+from decent.worker.merge.reduction import Reduction
+from decent.worker.peers.peer import Peer
+from decent.worker.slots import Array, Slots
+from decent.worker.wire import messages as m
+
+STATUS_S = 0.05
+"""the least time between two statuses, unless the worker has reached another stage"""
+
+
+class ContinuousMeans:
+    """The continuous means of worker `context.me`, whose `peers` are all other workers.
+
+    `on_joined(steps)` is called when a worker that had no parameters has read those of a peer,
+    which has made so many steps. `lr_power` is described in `StepSize`.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        slots: Slots,
+        peers: Mapping[int, Peer],
+        on_joined: Callable[[int], None],
+        lr_power: float = 0.0,
+    ) -> None:
+        self.context = context
+        self.replica = Replica(context, slots, peers, lr_power)
+        self.sender = Sender(self.replica)
+        self.recovery = Recovery(self.replica, self._on_model_read)
+        self._on_joined = on_joined
+        self._begins = True  # with its own parameters as the common model
+        self._merges = False  # the final merge has been asked for
+        self._fixed = False  # its contribution to that is, so the common model changes no more
+        self._report: m.Report | None = None  # on that contribution
+        self._decoded: dict[int, tuple[Entry, sparse.Sparse]] = {}  # by origin: its next update
+        self._status_s = -math.inf  # when the latest status was sent
+        self._has_news = False  # since then
+        self._pause_s = STATUS_S  # until news are sent
+        self._announced: tuple[object, ...] = ()  # what peers have to learn of at once
+        self._stalled_s: float | None = None  # since when only missing updates delay the merge
+
+    @property
+    def weight(self) -> float:
+        """The weight of this worker."""
+        return self.sender.weight
+
+    @weight.setter
+    def weight(self, weight: float) -> None:
+        self.sender.weight = weight
+
+    # the start
+
+    def start(self) -> None:
+        """Make the initial parameters the common model, unless another one is to be used."""
+        if self._begins:
+            self.replica.begin_history(generation=0)
+
+    def begin_download(self) -> None:
+        """Read the common model from a peer, and use it as parameters. Call this before `start`."""
+        self._begins = False
+        self.recovery.has_parameters = False
+
+    def return_late(self, up_to_date: bool) -> None:
+        """Continue in a run that has begun. Parameters from a peer are `up_to_date`. With those of
+        a checkpoint, this worker trains only until it has read the common model."""
+        self._begins = False
+        self.replica.came_late = True
+        self.replica.start_again()
+
+    def _on_model_read(self, source: m.Status, kept: bool) -> None:
+        if not self.recovery.has_parameters:
+            self._on_joined(source.report.step)
+        if kept and not self._merges_whole:
+            self.sender.send_rest_again()
+        self._has_news = True
+
+    # time passes
+
+    def poll(self) -> None:
+        """Do what is due."""
+        if not self._fixed:
+            self.recovery.poll()
+            if self.replica.screen.holds and self.replica.complete and self._has_news:
+                self.context.deferred.run("judge", self._judge_again, self.context.now_s)
+            self.sender.poll()
+            if self._merges and self._is_settled():
+                self.context.deferred.run("fix", self._fix, self.context.now_s)
+        if self.context.now_s >= self._next_status_s():
+            self._send_status()
+
+    def next_s(self) -> float:
+        """Return when `poll` has something to do."""
+        if self._fixed:
+            return self._next_status_s()
+        return min(self._next_status_s(), self.sender.next_s(), self.recovery.next_s())
+
+    def _judge_again(self) -> None:
+        if self.replica.screen.holds and self.replica.complete and not self._fixed:
+            self.sender.judge()
+
+    # statuses
+
+    @property
+    def _stage(self) -> m.Stage:
+        if self._fixed:
+            return m.Stage.FIXED
+        if self.sender.done and self.replica.complete:
+            return m.Stage.SENT
+        return m.Stage.ENDING if self.sender.ending else m.Stage.TRAINING
+
+    def _urgent(self) -> tuple[object, ...]:
+        replica = self.replica
+        greeted = [(other.peer.met, other.peer.epoch) for other in replica.others.values()]
+        return self._stage, replica.history.root, replica.complete, replica.screen.holds, greeted
+
+    def _next_status_s(self) -> float:
+        if self._urgent() != self._announced:
+            return -math.inf
+        return self._status_s + (self._pause_s if self._has_news else self.context.limits.beat_s)
+
+    def _send_status(self) -> None:
+        context = self.context
+        replica = self.replica
+        history = replica.history
+        self._status_s = context.now_s
+        self._has_news = False
+        self._announced = self._urgent()
+        report = replica.screen.report
+        if report.step < context.clock.steps and (not replica.complete or replica.screen.holds):
+            report = replace(report, step=context.clock.steps)
+        fields: dict[str, Any] = {
+            "sent_s": context.now_s,
+            "root": history.root,
+            "generation": history.generation,
+            "complete": replica.complete,
+            "counts": history.counts,
+            "forgotten": history.forgotten,
+            "stage": self._stage,
+            "weight": self.sender.counted_weight if self.recovery.has_parameters else 0.0,
+            "report": report,
+            "round_s": self.sender.round_s,
+            "dropped": context.stats.left_out.get(str(context.me), 0),
+        }
+        for other in replica.others.values():
+            if other.peer.met and not other.peer.gone:
+                context.send(other.peer.id, m.Status, receipt=other.meter.receipt, **fields)
+        self._forget_updates()
+
+    def _on_status(self, other: Other, status: m.Status) -> None:
+        before = other.status
+        if not len(status.counts) == len(status.forgotten) == self.replica.workers:
+            self.context.refuse(f"a status of worker {status.src} for another number of workers")
+            return
+        if status.report.worker != status.src or (before and status.sent_s < before.sent_s):
+            return
+        other.status = status
+        other.meter.on_message(status.sent_s, self.context.now_s)
+        if status.receipt is not None:
+            other.link.on_receipt(status.receipt, other.round_trip_s)
+        if status.dropped > (before.dropped if before else 0):
+            self.context.count_far_change(status.src, left_out=True)
+        if status.complete and status.root == self.replica.history.root:
+            self.context.stats.exchanged_s[str(status.src)] = round(self.context.now_s, 3)
+        self._has_news |= self.replica.screen.holds  # it may decide what this worker does
+
+    def _forget_updates(self) -> None:
+        """Forget the updates that no peer will ask for."""
+        history = self.replica.history
+        statuses = [other.status for other in self.replica.not_dead]
+        counts = [each.counts for each in statuses if each and each.root == history.root]
+        if len(counts) == len(statuses):
+            history.forget(counts)
+
+    def exclude(self, dead: set[int]) -> None:
+        """Forget what is known about workers that are dead or have restarted."""
+        others = self.replica.others
+        for worker in dead & others.keys():
+            others[worker] = Other(others[worker].peer)
+
+    def send_heartbeats(self) -> None:
+        """Send nothing: all workers are neighbours, and hear each other anyway."""
+
+    def trees(self) -> Iterable[Reduction]:
+        return ()
+
+    def on_silence(self, peer: int) -> None:
+        """Do nothing: a silent peer keeps its weight, and asks later for what it has missed."""
+
+    # messages of peers
+
+    def receive(self, message: m.ContinuousMessage, payload: Array | None) -> None:
+        """Handle a message of a peer."""
+        other = self.replica.others[message.src]
+        if isinstance(message, m.Status):
+            self._on_status(other, message)
+        elif isinstance(message, m.Missing):
+            self.recovery.on_missing(message)
+        elif isinstance(message, m.Read):
+            self.recovery.on_read(message)
+        elif self._fixed or payload is None:
+            return
+        elif isinstance(message, m.Values):
+            self.recovery.on_values(message, payload)
+        elif isinstance(message, m.Update):
+            self._on_update(other, message, payload)
+        if not self._fixed:
+            self.recovery.note_gaps()
+
+    def _on_update(self, other: Other, update: m.Update, payload: Array) -> None:
+        content = update.content
+        replica = self.replica
+        if update.timing is not None:
+            other.meter.on_update(update.timing, self.context.now_s)
+            longest_s = min(update.timing.planned_s, self.context.limits.beat_s)
+            self._pause_s = max(STATUS_S, longest_s)
+        self._has_news = True
+        if not content.root or content.root != replica.history.root:
+            return
+        try:
+            if content.origin >= replica.workers or content.piece >= len(replica.common.spans):
+                raise ProtocolError("an update of a worker or a piece that does not exist")
+            vector = sparse.decode(content.layers, payload, replica.common.size(content.piece))
+        except ProtocolError as error:
+            self.context.refuse(str(error))
+            return
+        entry = Entry(content, payload.copy())  # its memory may belong to a socket
+        if not replica.history.offer(entry):
+            self.context.stats.duplicates += 1
+        elif content.number == replica.history.origins[content.origin].count + 1:
+            self._decoded[content.origin] = entry, vector
+            self.context.deferred.run("updates", self._apply_updates, self.context.now_s)
+
+    def _apply_updates(self) -> None:
+        """Apply the updates whose turn it is."""
+        replica = self.replica
+        while not self._fixed and (entry := replica.history.ready()) is not None:
+            content = entry.content
+            if content.previous != replica.history.origins[content.origin].check:
+                # Its origin has restarted, and has used a number again of which it did not know.
+                replica.lose_common()
+                self.recovery.reading = None
+                break
+            decoded, vector = self._decoded.pop(content.origin, (None, None))
+            if decoded is not entry or vector is None:
+                size = replica.common.size(content.piece)
+                vector = sparse.decode(content.layers, entry.payload, size)
+            replica.apply(entry, vector)
+            self._has_news = True
+            self._stalled_s = None
+            self.context.keep_alive()
+
+    # the end
+
+    @property
+    def _merges_whole(self) -> bool:
+        """Whether the final merge takes the mean of the workers' own parameters."""
+        return self._merges and (self.context.limits.merges_whole or not any(self.sender.weights()))
+
+    def leave(self) -> None:
+        """Send what is left of this worker's changes, because it leaves before the merge."""
+        self.sender.end(sends_rest=True)
+
+    def received_by(self) -> list[int] | None:
+        """Return the peers that have all updates of a worker that leaves; None until all have."""
+        me = self.context.me
+        count = self.replica.history.origins[me].count
+        statuses = self.replica.statuses(same_root=True)
+        if self.replica.screen.holds or not self.replica.complete:
+            return []
+        if self.sender.done and all(each.counts[me] >= count for each in statuses):
+            return [each.src for each in statuses]
+        return None
+
+    def end(self) -> None:
+        """Note that training is over, and the final merge follows."""
+        if not self._merges:
+            self._merges = True
+            self.sender.end(sends_rest=not self._merges_whole)
+
+    @property
+    def open(self) -> bool:
+        """Whether the final merge has to wait."""
+        return not self._fixed
+
+    def _is_settled(self) -> bool:
+        """Return whether all workers have sent their last update, and this one has them all."""
+        replica = self.replica
+        statuses = [other.status for other in replica.not_dead]
+        if not self.sender.done or not replica.complete:
+            return False
+        if any(each is None or each.stage < m.Stage.SENT for each in statuses):
+            self._stalled_s = None
+            return False
+        history = replica.history
+        lacks = any(
+            each.root != history.root or any(map(int.__gt__, each.counts, history.counts))
+            for each in statuses
+            if each is not None
+        )
+        if self._stalled_s is None:
+            self._stalled_s = self.context.now_s
+        # With different common models the merge sends them whole, which only takes longer.
+        return not lacks or self.context.now_s > self._stalled_s + self.context.limits.dead_s
+
+    def _fix(self) -> None:
+        """Decide what this worker contributes to the final merge."""
+        if self._fixed or not self._is_settled():
+            return
+        if self._merges_whole:
+            self._report = self._report_on_rest()
+        else:
+            self.replica.take_common()
+        self._fixed = True
+
+    def _report_on_rest(self) -> m.Report:
+        """Return the report on the largest change that this worker has not sent."""
+        screen = self.replica.screen
+        reports = [screen.report] if screen.holds else []
+        for piece in range(len(self.replica.common.spans)):
+            self.context.keep_alive()
+            self.sender.measure(piece)
+            reports.append(screen.report)
+        largest = max(reports, key=lambda each: (each.degree, each.change))
+        return replace(largest, step=self.context.clock.steps)
+
+    def prepare_merge(self, merge: Reduction) -> None:
+        """Give the final `merge` its encoding or report."""
+        merge.report = self._report
+        if self._report is None:
+            merge.encoding = Encoding(reference=merge.vector, is_result=True)
+
+    def common_model(self) -> Array:
+        """Return a copy of the common model, or of the worker's parameters while it has none."""
+        replica = self.replica
+        vector: Array = replica.slots.array[0].copy()
+        if replica.complete:
+            for piece, span in enumerate(replica.common.spans):
+                vector[span] = replica.common.values(piece)
+        return vector
+
+    # checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return what `restore` needs. A model that is being read is read again."""
+        replica = self.replica
+        return {
+            "history": replica.history.state() if replica.complete else None,
+            "common": replica.common.pieces if replica.complete else [],
+            "usual": replica.screen.usual,
+            "ratio": replica.step_size.ratio,
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint, whose parameters are in the slots already."""
+        replica = self.replica
+        self._begins = False
+        replica.screen.usual = state["usual"]
+        replica.step_size.ratio = state["ratio"]
+        if state["history"] is not None:
+            replica.history = History.restored(state["history"])
+            replica.common.pieces = list(state["common"])
+            replica.complete = True
+            replica.keep_difference()

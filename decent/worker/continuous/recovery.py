@@ -1,0 +1,270 @@
+"""Bring a worker's common model up to date: with updates that it has missed, or as a whole.
+
+A worker reads the whole model of a peer in these cases:
+
+    it has none                   it has joined late, or has restarted
+    no peer keeps what it lacks   it counted as dead for a while
+    the peer's is of a later      most scripts have written new values (see `screen`)
+    generation
+    neither can follow the other  they began with different parameters, or the network was split.
+                                  The one with far fewer steps reads, or else the higher number
+
+In the last case, a worker that has made about as many steps keeps its own parameters. Their
+difference to the new common model is then sent like any other, so the two sides are averaged.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from decent.errors import RuntimeFault
+from decent.worker.continuous.history import BATCH, History, Origin
+from decent.worker.continuous.replica import Replica
+from decent.worker.continuous.transfer import Reading, Snapshot, runs_of
+from decent.worker.merge.screening import BEHIND
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
+from decent.worker.wire.frames import largest_payload
+
+FEW_STEPS = 20
+"""by so many steps a worker may always be behind another one without being outdated"""
+UNREAD_S = 10.0
+"""a snapshot is given up after this time without a request"""
+
+
+class Recovery:
+    """Repairs one `replica`, and helps its peers to repair theirs.
+
+    `on_complete(source, kept)` is called when the whole model has been read: with the status of the
+    source, and whether this worker has kept its own parameters.
+    """
+
+    def __init__(self, replica: Replica, on_complete: Callable[[m.Status, bool], None]) -> None:
+        self.reading: Reading | None = None
+        self.has_parameters = True
+        """false while a worker that has joined waits for its first model"""
+        self._replica = replica
+        self._context = replica.context
+        self._on_complete = on_complete
+        limit = largest_payload(replica.slots.chunk, replica.slots.array.dtype)
+        self._runs = runs_of(replica.common, limit)
+        self._snapshots: dict[int, Snapshot] = {}  # by the peer that reads it
+        self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
+        self._keeps = False  # its parameters, when it has read a model
+        self._give_up_s = math.inf  # if it has no parameters by then
+
+    def next_s(self) -> float:
+        """Return when `poll` has something to do."""
+        reading_s = math.inf if self.reading is None else self.reading.next_s()
+        ask_at_s = (origin.ask_at_s for origin in self._replica.history.origins)
+        return min(reading_s, self._give_up_s, *ask_at_s)
+
+    def poll(self) -> None:
+        """Ask for what is missing."""
+        now_s = self._context.now_s
+        if now_s > self._replica.read_s + UNREAD_S:
+            self._snapshots.clear()
+        for worker, origin in enumerate(self._replica.history.origins):
+            if origin.ask_at_s <= now_s:
+                self._ask_for_updates(worker, origin)
+        if self.reading is not None and not self._can_go_on(self.reading):
+            self._stop_reading()
+        if self.reading is None:
+            self._choose_source()
+        if self.reading is not None:
+            self.reading.poll()
+        if not self.has_parameters:
+            self._check_patience()
+
+    # single updates
+
+    def note_gaps(self) -> None:
+        """Plan to ask for the updates that peers have, and this worker has not."""
+        now_s = self._context.now_s
+        statuses = self._replica.statuses(same_root=True)
+        for worker, origin in enumerate(self._replica.history.origins):
+            if origin.count + 1 in origin.early or origin.attempts:
+                continue
+            if origin.asked_until <= origin.count < origin.overdue_until:
+                origin.ask_at_s = now_s  # the next batch
+            elif origin.early and origin.asked_until <= origin.count:  # links keep the order
+                origin.ask_at_s = min(origin.ask_at_s, now_s + self._context.limits.retry_least_s)
+            elif origin.early or any(each.counts[worker] > origin.count for each in statuses):
+                origin.ask_at_s = min(origin.ask_at_s, now_s + self._patience_s(worker))
+
+    def _patience_s(self, worker: int) -> float:
+        """Return how long an update of `worker` may be under way."""
+        other = self._replica.others.get(worker)
+        patience_s = self._context.limits.retry_least_s
+        if other is not None and other.status is not None and other.peer.state == "alive":
+            patience_s += 2 * (other.status.round_s + other.round_trip_s)
+        return patience_s
+
+    def _ask_for_updates(self, worker: int, origin: Origin) -> None:
+        origin.ask_at_s = math.inf
+        statuses = self._replica.statuses(same_root=True)
+        ahead = [each for each in statuses if each.counts[worker] > origin.count]
+        if not ahead or origin.count + 1 in origin.early:
+            origin.attempts = 0
+            origin.overdue_until = 0
+            return
+        wait_s = self._patience_s(worker) * 2 ** min(origin.attempts // 3, 8)
+        origin.ask_at_s = self._context.now_s + min(wait_s, self._context.limits.retry_most_s)
+        able = [each for each in ahead if each.forgotten[worker] <= origin.count]
+        if able:
+            able.sort(key=lambda each: each.src != worker)
+            source = able[origin.attempts % len(able)]
+            if origin.count >= origin.overdue_until:
+                origin.overdue_until = min(origin.early, default=source.counts[worker] + 1) - 1
+            origin.asked_until = min(origin.count + BATCH, origin.overdue_until)
+            self._context.send(
+                source.src,
+                m.Missing,
+                root=source.root,
+                origin=worker,
+                first=origin.count + 1,
+                last=origin.asked_until,
+            )
+            self._context.stats.repeated += origin.asked_until - origin.count
+        elif origin.attempts:  # the first time, a peer that has them may not have said so yet
+            self._cut_off_from.update(each.src for each in ahead)
+        origin.attempts += 1
+
+    def on_missing(self, missing: m.Missing) -> None:
+        """Send a peer the updates that it asks for."""
+        history = self._replica.history
+        if missing.root == history.root and missing.origin < self._replica.workers:
+            for entry in history.between(missing.origin, missing.first, missing.last):
+                self._context.send(missing.src, m.Update, entry.payload, content=entry.content)
+
+    # the whole model
+
+    def on_read(self, read: m.Read) -> None:
+        """Send a peer a run of the common model."""
+        replica = self._replica
+        if not replica.complete:
+            return
+        snapshot = self._snapshots.get(read.src)
+        if snapshot is None or (read.begins and not snapshot.is_continued_by(replica.history)):
+            usable = (
+                each for each in self._snapshots.values() if each.is_continued_by(replica.history)
+            )
+            snapshot = next(usable, None) or Snapshot(replica.common, replica.history, self._runs)
+            self._snapshots[read.src] = snapshot
+        replica.read_s = self._context.now_s
+        snapshot.answer(self._context, read)
+
+    def on_values(self, values: m.Values, payload: Array) -> None:
+        """Take a run of the model that this worker reads."""
+        replica = self._replica
+        reading = self.reading
+        mark = values.mark
+        fits = len(mark.counts) == len(mark.checks) == replica.workers and mark.root
+        if reading is None or values.src != reading.source.id or not fits or reading.complete:
+            return
+        if reading.mark is None:
+            reading.mark = mark
+            replica.history = History(mark)
+            replica.common.clear()
+        elif mark != reading.mark:  # the source has had to take another snapshot
+            self._stop_reading()
+            return
+        reading.receive(values, payload, replica.common)
+        self._give_up_s = math.inf
+        if reading.complete:
+            self._context.deferred.run("read", self._finish_reading, self._context.now_s)
+
+    def _finish_reading(self) -> None:
+        replica = self._replica
+        reading = self.reading
+        source = None if reading is None else replica.others[reading.source.id].status
+        if reading is None or source is None or not reading.complete:
+            return
+        kept = self._keeps
+        self.reading = None
+        self._keeps = False
+        replica.complete = True
+        if kept:
+            replica.keep_difference()
+        else:
+            replica.take_common()
+        self._on_complete(source, kept)
+        self.has_parameters = True
+
+    def _choose_source(self) -> None:
+        """Begin to read the model of a peer, if this worker has to."""
+        replica = self._replica
+        sources = [each for each in replica.statuses() if each.complete]
+        sources.sort(key=lambda each: (-each.generation, each.src))
+        for status in sources:
+            keeps = self._keeps_if_it_reads(status) if replica.complete else self._keeps
+            if keeps is not None:
+                replica.lose_common()
+                self._cut_off_from.clear()
+                self._keeps = keeps
+                source = replica.others[status.src].peer
+                self.reading = Reading(self._context, source, self._runs)
+                self._context.trace("reading the model", peer=source.id)
+                return
+        self._cut_off_from.clear()
+        if not replica.complete and self.has_parameters and self._is_model_lost():
+            self._context.deferred.run("begin", self._begin_again, self._context.now_s)
+
+    def _keeps_if_it_reads(self, status: m.Status) -> bool | None:
+        """Return None if this worker need not read the model of the peer with this status.
+        Otherwise return whether it keeps its own parameters."""
+        history = self._replica.history
+        if status.generation != history.generation:
+            return self._replica.screen.holds if status.generation > history.generation else None
+        if status.root == history.root:
+            if status.src not in self._cut_off_from:
+                return None
+            if all(map(int.__le__, history.forgotten, status.counts)):
+                return False  # the peer can follow this worker
+        steps = self._context.clock.steps
+        if _is_outdated(steps, status.report.step):
+            return False
+        if _is_outdated(status.report.step, steps) or status.src > self._context.me:
+            return None
+        return True
+
+    def _can_go_on(self, reading: Reading) -> bool:
+        """Return whether the source still has the model that is being read."""
+        status = self._replica.others[reading.source.id].status
+        if status is None or not status.complete or self._cut_off_from:
+            return False
+        if reading.mark is not None and reading.mark.generation < status.generation:
+            return False
+        if reading.source.state == "silent":
+            return not any(each.complete for each in self._replica.statuses())
+        return reading.source.state == "alive"
+
+    def _stop_reading(self) -> None:
+        self.reading = None
+        self._replica.lose_common()
+
+    def _is_model_lost(self) -> bool:
+        """Return whether no worker that may be alive has a common model."""
+        statuses = [other.status for other in self._replica.not_dead]
+        return all(each is not None and not each.complete for each in statuses)
+
+    def _begin_again(self) -> None:
+        if not self._replica.complete and self.reading is None:
+            self._keeps = False
+            self._replica.begin_history(self._replica.history.generation)
+
+    def _check_patience(self) -> None:
+        context = self._context
+        start_s = context.limits.start_s
+        self._give_up_s = min(self._give_up_s, context.now_s + start_s)
+        if context.now_s >= self._give_up_s:
+            message = (
+                f"worker {context.me} found no neighbour in {start_s:g} s that sends it a model to "
+                "begin with. Check that others train, and start it again"
+            )
+            context.fail(RuntimeFault(message))
+
+
+def _is_outdated(steps: int, others: int) -> bool:
+    return steps < (1 - BEHIND) * others - FEW_STEPS

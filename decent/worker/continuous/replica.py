@@ -1,0 +1,130 @@
+"""One worker's copy of the common model, its parameters next to it, and what its peers report."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from decent.worker.context import Context
+from decent.worker.continuous.common import UNIT, CommonModel
+from decent.worker.continuous.history import Entry, History
+from decent.worker.continuous.screen import Screen
+from decent.worker.continuous.sparse import Sparse
+from decent.worker.continuous.step_size import StepSize
+from decent.worker.continuous.uplink import DelayMeter, LinkRate
+from decent.worker.peers.peer import Peer
+from decent.worker.slots import Slots
+from decent.worker.wire import messages as m
+
+
+@dataclass
+class Other:
+    """A peer, its latest status if it has sent one, and the link to it."""
+
+    peer: Peer
+    status: m.Status | None = None
+    meter: DelayMeter = field(default_factory=DelayMeter)
+    link: LinkRate = field(default_factory=LinkRate)
+
+    @property
+    def round_trip_s(self) -> float:
+        """The round trip of a small message."""
+        return min(self.peer.pulse.least_s, self.peer.round_trip.least_s, 1.0)
+
+
+class Replica:
+    """Changes the common model and the parameters in `slots` together. Call the methods that do so
+    only inside the guard of the state."""
+
+    def __init__(
+        self, context: Context, slots: Slots, peers: Mapping[int, Peer], power: float
+    ) -> None:
+        self.context = context
+        self.slots = slots
+        self.workers = len(peers) + 1
+        self.others = {number: Other(peer) for number, peer in peers.items()}
+        self.common = CommonModel(slots)
+        self.history = History.beginning_at(0, 0, self.workers)
+        self.screen = Screen(context.me, len(self.common.spans))
+        self.step_size = StepSize(self.workers, slots.values, power)
+        self.complete = False
+        """whether there is a common model, and this worker has all of it"""
+        self.read_s = -math.inf
+        """when a peer has last read from the common model"""
+        self.came_late = False
+        """whether the run had begun before this process"""
+        self.version = 0
+        """increases whenever the difference of the parameters to the common model is replaced"""
+
+    @property
+    def alive(self) -> list[Other]:
+        """The peers that answer."""
+        return [other for other in self.others.values() if other.peer.state == "alive"]
+
+    @property
+    def not_dead(self) -> list[Other]:
+        """These, and the peers that are silent or expected."""
+        return [other for other in self.others.values() if other.peer.state != "dead"]
+
+    def statuses(self, same_root: bool = False) -> list[m.Status]:
+        """Return the latest statuses of the peers that answer; with `same_root`, of those whose
+        common model has the same beginning as this one."""
+        found = [other.status for other in self.alive if other.status is not None]
+        return [each for each in found if not same_root or each.root == self.history.root]
+
+    def begin_history(self, generation: int) -> None:
+        """Make this worker's parameters the common model."""
+        self.common.copy_from(self.slots.array[0], self.context.keep_alive)
+        checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
+        root = 1 + (m.checksum(checks) + generation) % 2**48
+        self.history = History.beginning_at(root, generation, self.workers)
+        self.complete = True
+        self.start_again()
+
+    def lose_common(self) -> None:
+        """Give up the common model. The parameters stay."""
+        self.history = History.beginning_at(0, self.history.generation, self.workers)
+        self.common.pieces = []
+        self.complete = False
+        self.version += 1
+
+    def take_common(self) -> None:
+        """Replace this worker's parameters by the common model."""
+        for piece, chunks in enumerate(self.common.chunks):
+            self.context.keep_alive()
+            self.slots.assign(chunks, self.common.values(piece))
+        self.start_again()
+
+    def keep_difference(self) -> None:
+        """Accept the present difference to the common model: it is no change of a local step."""
+        self.start_again()
+        for piece in range(len(self.common.spans)):
+            self.context.keep_alive()
+            self.screen.note_unsent(piece, self.common.difference(piece)[0])
+
+    def start_again(self) -> None:
+        """Measure the changes of this worker's steps from now on."""
+        self.screen.start_again(self.context.clock.steps)
+        self.version += 1
+
+    def apply(self, entry: Entry, update: Sparse, own_weight: float | None = None) -> None:
+        """Add an update to the common model, and let the parameters follow.
+
+        If this worker has made it just now, `own_weight` is the factor of its own difference in
+        it. Then that difference is taken out of the parameters too.
+        """
+        piece = entry.content.piece
+        self.common.add(piece, update)
+        self.history.append(entry)
+        positions = update.positions + self.common.spans[piece].start
+        values = update.integers.astype(self.slots.array.dtype)
+        values *= UNIT
+        self.context.instrument.on_update(entry.content, positions, values)
+        self.step_size.on_update(entry.content.origin, positions, values)
+        if own_weight is not None:
+            values *= 1 - 1 / own_weight
+        if not self.screen.holds:
+            self.slots.add_sparse(positions, values)

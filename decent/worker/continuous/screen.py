@@ -1,0 +1,130 @@
+"""Keep a worker's own changes out of the common model if they are far too large.
+
+All workers must add the same updates, so a receiver cannot refuse one for its size. Instead each
+worker reports in its status how much its steps change the model, and before it sends anything, it
+applies the rules of `merge.screening` to itself and the latest reports of its peers.
+
+The difference to the common model is no measure for that: a slow link leaves more of it unsent.
+What counts is how it has changed since the worker last looked.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+import numpy as np
+from msgspec.structs import replace
+
+from decent.worker.merge.changes import FEW_STEPS, SLIGHT
+from decent.worker.merge.screening import FAR, has_replaced_values, judge_mean
+from decent.worker.slots import Array
+from decent.worker.wire.messages import Degree, Report
+
+SAMPLE = 4096
+"""about so many values of a piece are compared with what they were"""
+ROUNDING = 1e-6
+"""a change below this share of the parameters' norm may come from rounding"""
+
+
+class Decision(Enum):
+    """What a worker does with its changes."""
+
+    SEND = auto()
+    HOLD = auto()
+    """keep its parameters apart, because the others may make the same change at the same step"""
+    DROP = auto()
+    """take the common model in their place"""
+    REPLACE = auto()
+    """make its parameters the common model: most scripts have written new values"""
+
+
+@dataclass
+class Unsent:
+    """The difference that was left in a piece, after `step` local steps."""
+
+    step: int
+    sample: Array | float = 0.0
+    norm: float = 0.0
+
+
+class Screen:
+    """Measures and judges the changes of worker `me` to a model of so many `pieces`."""
+
+    def __init__(self, me: int, pieces: int) -> None:
+        self.report = Report(me, step=0, change=0.0, degree=Degree.SLIGHT)
+        self.holds = False
+        self.dropped = False  # whether the latest change was
+        self.suspect: tuple[int, ...] = ()  # workers with far larger changes, which count
+        self.usual = 0.0  # the largest size of a change that was sent
+        self._unsent = [Unsent(0) for _ in range(pieces)]
+        self._held_at: int | None = None
+
+    def start_again(self, step: int) -> None:
+        """Note that the worker's parameters equal the common model at this step."""
+        self.holds = False
+        self._unsent = [Unsent(step) for _ in self._unsent]
+
+    def measure(self, piece: int, difference: Array, norm: float, step: int, written: bool) -> None:
+        """Report on the `difference` to the common model, whose piece has this `norm`. `written`
+        says whether the script has written to it apart from optimizer steps."""
+        unsent = self._unsent[piece]
+        sample = _sample_of(difference)
+        estimate = _norm(sample - unsent.sample) * math.sqrt(difference.size / sample.size)
+        distance = max(estimate, _norm(difference) - unsent.norm)
+        steps = max(1, step - unsent.step)
+        size = 0.0
+        if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator
+            size = distance / math.sqrt(difference.size * steps)
+            unsent.step = step
+
+        degree = Degree.ORDINARY
+        if distance * math.sqrt(max(1.0, FEW_STEPS / steps)) <= SLIGHT * norm:
+            degree = Degree.SLIGHT
+        elif self.dropped:
+            degree = Degree.SUSPENDED
+        elif 0 < norm < distance or 0 < FAR * self.usual < size:
+            degree = Degree.ABRUPT
+        me = self.report.worker
+        self.report = Report(me, step, size, self.usual, degree, written, held_at=self._held_at)
+
+    def note_unsent(self, piece: int, difference: Array) -> None:
+        """Remember the difference that is left in a piece."""
+        unsent = self._unsent[piece]
+        unsent.sample = _sample_of(difference).copy()
+        unsent.norm = _norm(difference)
+
+    def decide(self, step: int, others: Sequence[Report]) -> Decision:
+        """Judge the change that was measured last, by the reports of the `others`."""
+        own = replace(self.report, step=step)
+        verdict = judge_mean([own, *others])
+        self.suspect = verdict.suspect
+        self.holds = own.worker in verdict.held
+        if self.holds or own.worker in verdict.dropped:
+            if self._held_at is None:
+                self._held_at = step
+            self.report = replace(own, held_at=self._held_at)
+            if self.holds:
+                return Decision.HOLD
+            self.dropped = True
+            return Decision.DROP
+
+        self.report = replace(own, held_at=None)
+        if own.change:
+            self._held_at = None
+            self.dropped = False
+        writers = sum(map(has_replaced_values, [own, *others]))
+        if has_replaced_values(own) and 2 * writers > len(others) + 1:
+            return Decision.REPLACE
+        self.usual = max(self.usual, own.change)
+        return Decision.SEND
+
+
+def _sample_of(values: Array) -> Array:
+    return values[:: (values.size // SAMPLE) | 1]  # odd, so that it does not stay in one column
+
+
+def _norm(values: Array) -> float:
+    return math.sqrt(float(np.dot(values, values)))

@@ -1,0 +1,353 @@
+"""Send this worker's largest differences to the common model, as many as its links carry.
+
+A *round* goes through the pieces of the model once, and sends one update for each. It begins after
+a local step, and is planned to take as long as a step. If steps are too short for that, or the
+model is too large, a round takes several steps.
+
+After the last step, further rounds send what is left, for a limited time.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from decent.worker.continuous import sparse
+from decent.worker.continuous.common import LARGEST, UNIT
+from decent.worker.continuous.history import Entry
+from decent.worker.continuous.replica import Other, Replica
+from decent.worker.continuous.screen import ROUNDING, Decision
+from decent.worker.merge.screening import LAG
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
+from decent.worker.wire.frames import largest_payload
+
+MOST_BITS = 2.0
+"""for each value of the model, in one round. That sends half of them, and a tenth of the squared
+difference is left"""
+FIRST_BITS = 0.03
+"""the same before anything is known about a link"""
+LEAST_BYTES = 32
+"""in an update"""
+FILL = 0.9
+"""the share of a round for which the link is to be busy"""
+READ_FILL = 0.2
+"""the same while a peer reads the whole model, until `READ_S` after its latest request"""
+READ_S = 2.0
+
+# What a round costs a processor core, of which it is to take two thirds at most:
+WORKER_S = 0.005
+"""the shortest round, for each worker in the run"""
+VALUE_S = 12e-9
+"""the shortest round, for each value of the model"""
+SENT_VALUE_S = 100e-9
+"""a round needs this time for each value that any worker sends"""
+
+END_SHARE = 0.01
+"""the share of the training's time that may be spent on what is left afterwards"""
+END_S = 1.0, 12.0
+"""the least and the most time for that"""
+END_ROUND_S = 3.0
+"""the longest round then, unless the model is too large for that"""
+
+
+def shortest_round_s(values: int, workers: int) -> float:
+    """Return how long a round takes at least, so that it does not occupy a processor core."""
+    return max(WORKER_S * workers, VALUE_S * values)
+
+
+def end_s(training_s: float) -> float:
+    """Return how long a worker sends what is left after a training of this duration."""
+    least, most = END_S
+    return min(most, max(least, END_SHARE * training_s))
+
+
+@dataclass
+class Round:
+    """A pass over the model, of which `piece` is next. It has the effect of `steps` local steps."""
+
+    steps: int
+    seconds: float
+    length: int  # in local steps
+    piece: int = 0
+    share: float = 1.0  # of the values that it sends
+    left: float = 0.0  # the squared norm of what it has not sent
+    norm: float = 0.0  # the squared norm of the common model
+
+
+class Sender:
+    """Sends the updates of one worker, which has this `weight` among all."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.weight = 1.0
+        self.round_s = 0.0
+        """the planned duration of the latest round"""
+        self.next_step = 1
+        """the local step after which the next round begins"""
+        self.ending = False
+        """whether training is over"""
+        self.done = False
+        """whether the rounds after the training are over too"""
+        self._replica = replica
+        self._context = replica.context
+        self._round: Round | None = None
+        self._free_s = -math.inf  # when the links will have carried the latest update
+        self._began_s: float | None = None  # when the first round began
+        self._end_s: float | None = None  # when the last round has to begin
+        self._sent_s: dict[tuple[int, int], float] = {}
+        """when the updates that peers may lack were sent, by root and number"""
+        self._traced_step = -math.inf
+        self._waits = False  # for the guard of the state
+        self._difference: tuple[Array, int] | None = None  # of the next piece; replica's version
+
+    @property
+    def counted_weight(self) -> float:
+        """The weight that this worker has now; 0 while its changes are left out."""
+        return 0.0 if self._replica.screen.dropped else self.weight
+
+    def weights(self) -> list[float]:
+        """Return the weights of this worker and of the peers that are not dead."""
+        statuses = [other.status for other in self._replica.not_dead]
+        return [self.weight, *(each.weight for each in statuses if each is not None)]
+
+    def end(self, sends_rest: bool) -> None:
+        """Note that training is over. Without `sends_rest`, the difference stays where it is."""
+        self.ending = True
+        self.done = not sends_rest
+        self._round = None
+        self._difference = None
+
+    def send_rest_again(self) -> None:
+        """Note that the difference has become larger, although training may be over."""
+        self.done = False
+        self._end_s = None
+
+    def next_s(self) -> float:
+        """Return when `poll` has something to do."""
+        replica = self._replica
+        if self._difference is not None and not self._waits:
+            return -math.inf
+        if self._waits or self.done or not replica.complete or replica.screen.holds:
+            return math.inf
+        has_work = self._round or self.ending or self._context.clock.steps >= self.next_step
+        return self._free_s if has_work and self._peers_keep_up() else math.inf
+
+    def poll(self) -> None:
+        """Send the next update if it is due."""
+        now_s = self._context.now_s
+        if self._difference is None and self.next_s() <= now_s:
+            self._waits = True
+            self._context.deferred.run("difference", self._look, now_s)
+        if self._difference is not None and not self._waits:
+            self._encode(*self._difference)
+
+    def _peers_keep_up(self) -> bool:
+        """Return whether all peers that answer have said where they are, and none is far behind."""
+        me = self._context.me
+        replica = self._replica
+        count = replica.history.origins[me].count
+        for other in replica.not_dead:
+            status = other.status
+            if status is None:
+                if other.peer.state == "alive" or not replica.came_late:  # its weight is needed
+                    return False
+            elif other.peer.state == "alive" and status.root == replica.history.root:
+                if status.counts[me] > count:  # updates from before this worker's restart
+                    return False
+                if any(map(int.__gt__, status.forgotten, replica.history.counts)):
+                    return False  # this worker's model may be outdated
+                sent_s = self._sent_s.get((status.root, status.counts[me] + 1), math.inf)
+                if self._context.now_s > sent_s + 2 * (self.round_s + other.round_trip_s) + 0.5:
+                    return False
+        return True
+
+    # one piece: look at it, encode it, send it
+
+    def _look(self) -> None:
+        """Compute the difference in the next piece, and decide whether it is sent."""
+        self._waits = False
+        replica = self._replica
+        if self.done or not replica.complete:
+            return
+        round = self._round = self._round or self._begin_round()
+        measured = self.measure(round.piece)
+        if measured is None:
+            return
+        difference, norm = measured
+        round.norm += norm**2
+        if self.judge():
+            self._difference = difference, replica.version
+
+    def measure(self, piece: int) -> tuple[Array, float] | None:
+        """Report on a piece. Return its difference and the norm of the common model there; or stop
+        this worker, if it has diverged."""
+        replica = self._replica
+        difference, norm = replica.common.difference(piece)
+        if not max(difference.max(), -difference.min()) < LARGEST * 2**16:
+            self._context.fail_diverged()
+            return None
+        written = self._context.take_written(replica.common.chunks[piece])
+        replica.screen.measure(piece, difference, norm, self._context.clock.steps, written)
+        return difference, norm
+
+    def judge(self) -> bool:
+        """Judge the change that was measured last, and return whether it may be sent."""
+        replica = self._replica
+        context = self._context
+        steps = context.clock.steps
+        reports = [_report_of(status, steps) for status in replica.statuses() if status.root]
+        decision = replica.screen.decide(steps, reports)
+        for worker in replica.screen.suspect:
+            context.count_far_change(worker, left_out=False)
+        if decision is Decision.DROP:
+            context.count_far_change(context.me, left_out=True)
+            replica.take_common()
+        elif decision is Decision.REPLACE:
+            replica.begin_history(replica.history.generation + 1)
+        if decision is not Decision.SEND:
+            self._round = None
+            self.next_step = steps + 1
+        return decision is Decision.SEND
+
+    def _encode(self, difference: Array, version: int) -> None:
+        """Select what is sent of a piece. That takes long, so it is not done inside the guard."""
+        self._difference = None
+        round = self._round
+        if round is None or version != self._replica.version:
+            return
+        if max(difference.max(), -difference.min()) >= LARGEST:
+            self._context.fail_diverged()
+            return
+        weight = self.weight / (sum(self.weights()) or 1.0)
+        if not self._replica.screen.report.written:  # what a script has written is no step
+            weight *= self._replica.step_size.gain
+        rate = self._rate(round.seconds)
+        encoded = None
+        if weight:
+            limit = largest_payload(self._context.limits.chunk, difference.dtype)
+            share = self._share(rate, round.seconds, difference.size, limit)
+            round.share = share
+            encoded = sparse.encode(difference, share, UNIT / weight)
+            while encoded is not None and encoded.payload.nbytes > limit:
+                share /= 2
+                encoded = sparse.encode(difference, share, UNIT / weight)
+        if encoded is not None:
+            difference[encoded.vector.positions] -= encoded.vector.integers * (UNIT / weight)
+
+        def send() -> None:
+            self._waits = False
+            if self._round is not round or version != self._replica.version:
+                return
+            if encoded is not None:
+                self._send(round.piece, encoded, weight, rate)
+            self._replica.screen.note_unsent(round.piece, difference)
+            round.left += float(difference @ difference)
+            round.piece += 1
+            if round.piece == len(self._replica.common.spans):
+                self._end_round(round)
+
+        self._waits = True
+        self._context.deferred.run("update", send, self._context.now_s)
+
+    def _send(self, piece: int, encoded: sparse.Encoded, weight: float, rate: float) -> None:
+        context = self._context
+        replica = self._replica
+        history = replica.history
+        own = history.origins[context.me]
+        number = own.count + 1
+        content = m.Content(history.root, context.me, number, own.check, piece, encoded.layers)
+        replica.apply(Entry(content, encoded.payload), encoded.vector, weight)
+
+        planned_s = min(m.LONGEST_S, encoded.payload.nbytes / rate)
+        timing = m.Timing(context.now_s, planned_s, rate)
+        receivers = replica.alive
+        for other in receivers:
+            context.send(other.peer.id, m.Update, encoded.payload, content=content, timing=timing)
+        self._free_s = max(self._free_s, context.now_s - planned_s / 4) + planned_s
+        self._sent_s[history.root, number] = context.now_s
+        while len(self._sent_s) > len(own.kept):
+            del self._sent_s[next(iter(self._sent_s))]
+        model_bytes = replica.slots.array[0].nbytes
+        context.stats.models_sent += len(receivers) * encoded.payload.nbytes / model_bytes
+
+    # how much is sent
+
+    def _rate(self, round_s: float) -> float:
+        """Return the bytes per second that each peer is sent. The slowest link decides, because all
+        peers need the same updates."""
+        values = self._replica.slots.values
+        receivers = self._replica.alive
+
+        def rate_to(other: Other) -> float:
+            if self._context.local_peers.sees(other.peer.id):
+                return math.inf
+            return other.link.rate or FIRST_BITS * values / 8 / round_s
+
+        allowed = self._context.limits.bandwidth / max(1, len(receivers))
+        least = LEAST_BYTES * len(self._replica.common.spans) / round_s
+        more_than_enough = 2 * max(least, MOST_BITS * values / 8 / round_s)
+        measured = min(map(rate_to, receivers), default=math.inf)
+        return min(allowed, more_than_enough, max(least, measured))
+
+    def _share(self, rate: float, round_s: float, size: int, limit: int) -> float:
+        """Return the share of a piece's values to send, in a payload of at most `limit` bytes."""
+        values = self._replica.slots.values
+        bits = min(MOST_BITS, FILL * 8 * rate * round_s / values, FILL * 8 * limit / size)
+        if self._context.now_s < self._replica.read_s + READ_S:
+            bits = min(bits, READ_FILL * 8 * rate * round_s / values)
+        affordable = round_s / (SENT_VALUE_S * values * (1 + len(self._replica.alive)))
+        return min(sparse.share_for(bits), affordable)
+
+    # rounds
+
+    def _begin_round(self) -> Round:
+        context = self._context
+        replica = self._replica
+        if self._began_s is None:
+            self._began_s = context.now_s
+        least_s = shortest_round_s(replica.slots.values, replica.workers)
+        step_s = context.clock.step_s or least_s
+        steps = math.ceil(least_s / step_s)
+        seconds = steps * step_s
+        if self.round_s:  # one step that has included an evaluation says little about the next
+            seconds = min(seconds, 1.5 * self.round_s)
+        if self.ending:
+            seconds = max(least_s, min(END_ROUND_S, self.round_s))
+        if self.ending and self._end_s is None:
+            self._end_s = context.now_s + end_s(context.now_s - self._began_s) - seconds
+        self.round_s = min(seconds, m.LONGEST_S)
+        self.next_step = context.clock.steps + steps
+        return Round(context.clock.steps, self.round_s, steps)
+
+    def _end_round(self, round: Round) -> None:
+        context = self._context
+        stats = context.stats
+        self._round = None
+        if self._end_s is not None:
+            is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.weight
+            self.done = is_all_sent or max(context.now_s, self._free_s) >= self._end_s
+            self._free_s = max(self._free_s, context.now_s + round.seconds / 8)
+        stats.last_distance = math.sqrt(round.left)
+        among = [status.src for status in self._replica.statuses(same_root=True)]
+        if not self.ending:
+            step_size = self._replica.step_size
+            step_size.on_round(round.share, round.length, 1 + len(among))
+            stats.lr_factor = step_size.lr_factor
+            context.set_lr_factor(step_size.lr_factor)
+        if not among:
+            return
+        stats.means += 1
+        stats.shared_steps = max(stats.shared_steps, round.steps)
+        if round.steps >= self._traced_step + 10:
+            self._traced_step = round.steps
+            context.trace("mean", number=stats.means - 1, among=sorted([context.me, *among]))
+
+
+def _report_of(status: m.Status, step: int) -> m.Report:
+    """Return a peer's report as it counts at this worker's `step`. A peer whose training is over
+    will make no further change, so there is no reason to wait for it."""
+    if status.stage == m.Stage.TRAINING:
+        return status.report
+    return replace(status.report, step=max(status.report.step, step + LAG))

@@ -1,0 +1,166 @@
+"""The largest values of a vector, in few bits.
+
+Values are sorted into layers by their size. The first layer has all that reach a threshold, and
+each further layer those of the layer before that are at least twice as large as its threshold. A
+value is replaced by the mean magnitude of those whose last layer is the same. So its error is a
+bounded share of it, however unequal the values are.
+
+The payload has the positions of each layer within the one before, then a sign for each value.
+Positions are Rice codes of their gaps: first the high parts of all gaps in unary, then the low
+bits, one plane after another. With 3 % of the values, that takes about 8 bits for each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from decent.errors import ProtocolError
+from decent.worker.slots import Array
+from decent.worker.wire.messages import MAX_LAYERS, Layer
+
+SAMPLE = 16_384
+"""about so many values are looked at to find the threshold"""
+SHARES = np.geomspace(1e-7, 0.9, 200)
+BITS = SHARES * (np.log2(1 / SHARES) + 2.9 + 1.2 * SHARES)
+"""the bits for each value of a vector that these shares of it take, if its values are normal"""
+
+
+class Sparse(NamedTuple):
+    """A vector that has the `integers` at ascending `positions`, and zeros elsewhere."""
+
+    positions: Array
+    integers: Array
+
+
+class Encoded(NamedTuple):
+    """A sparse `vector`, and the two things from which `decode` gets it."""
+
+    vector: Sparse
+    layers: tuple[Layer, ...]
+    payload: Array
+
+
+def share_for(bits: float) -> float:
+    """Return which share of a vector's values can be sent with so many `bits` for each of all."""
+    return float(np.interp(bits, BITS, SHARES))
+
+
+def encode(values: Array, share: float, unit: float) -> Encoded | None:
+    """Return about this `share` of the finite `values`, the largest ones, in multiples of `unit`.
+    Return None if all are smaller than that."""
+    magnitudes = np.abs(values)
+    threshold = max(unit, _threshold(magnitudes, share))
+    positions = np.flatnonzero(magnitudes >= threshold)
+    most = 2 * max(1, round(share * values.size))
+    if positions.size > most:  # the sample has misled, or many values are equal
+        largest = np.argpartition(magnitudes[positions], -most)[-most:]
+        positions = positions[np.sort(largest)]
+    if not positions.size:
+        return None
+    selected = values[positions]
+    magnitudes = np.abs(selected)
+    threshold = float(magnitudes.min())
+    ratio = max(2.0, (float(magnitudes.max()) / threshold) ** (1 / MAX_LAYERS))
+
+    bits = []
+    members = []
+    layers = []
+    size = values.size
+    chosen = positions
+    while chosen.size:
+        bits += _write_positions(chosen, size)
+        members.append(chosen)
+        size = chosen.size
+        threshold *= ratio
+        if len(members) == MAX_LAYERS:
+            threshold = np.inf
+        is_larger = magnitudes >= threshold
+        chosen = np.flatnonzero(is_larger)
+        total = float(np.sum(magnitudes * ~is_larger, dtype=np.float64))
+        layers.append(Layer(size, round(total / max(1, size - chosen.size) / unit)))
+        magnitudes = magnitudes[chosen]
+    negative = selected < 0
+    payload = np.packbits(np.concatenate([*bits, negative.view(np.uint8)]))
+    return Encoded(_assemble(members, layers, negative.view(np.uint8)), tuple(layers), payload)
+
+
+def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
+    """Return the vector of `size` values that was encoded. Raises ProtocolError if none was.
+
+    The memory that this takes is bounded by a multiple of the payload's size.
+    """
+    counts = [size, *(layer.count for layer in layers)]
+    if not layers or counts != sorted(counts, reverse=True) or sum(counts[1:]) > 8 * payload.size:
+        raise ProtocolError("the layers of an update do not fit its size")
+    bits = np.unpackbits(payload)
+    members = []
+    for layer, among in zip(layers, counts, strict=False):
+        chosen, bits = _read_positions(bits, layer.count, among)
+        members.append(chosen)
+    count = layers[0].count
+    if not count <= bits.size < count + 8:
+        raise ProtocolError("an update has not one sign for each value")
+    return _assemble(members, layers, bits[:count])
+
+
+def _threshold(magnitudes: Array, share: float) -> float:
+    """Return the size that about this share of the values reach."""
+    wanted = max(SAMPLE, round(30 / share))
+    stride = (magnitudes.size // wanted) | 1  # odd, so that it does not stay in one column
+    sample = magnitudes[::stride]
+    rank = sample.size - max(1, round(share * sample.size))
+    return float(np.partition(sample, rank)[rank])
+
+
+def _assemble(members: Sequence[Array], layers: Sequence[Layer], negative: Array) -> Sparse:
+    """Return the vector whose layers have these positions, each within the layer before."""
+    integers = np.full(layers[0].count, layers[0].magnitude, np.int64)
+    within = None
+    for chosen, layer in zip(members[1:], layers[1:], strict=True):
+        within = chosen if within is None else within[chosen]
+        integers[within] = layer.magnitude
+    integers *= 1 - 2 * negative.view(np.int8)
+    return Sparse(members[0], integers)
+
+
+def _low_bits(count: int, size: int) -> int:
+    """Return how many bits of each gap are written in binary, for `count` positions of `size`."""
+    return max(0, (4 * (size - count) // (3 * count)).bit_length() - 1)
+
+
+def _write_positions(positions: Array, size: int) -> list[Array]:
+    """Return the bits of ascending positions below `size`, one in each byte."""
+    low = _low_bits(positions.size, size)
+    ends = positions
+    planes = []
+    if low:
+        gaps = np.diff(positions, prepend=-1) - 1
+        ends = np.cumsum((gaps >> low) + 1) - 1
+        short = gaps.astype(np.min_scalar_type((1 << low) - 1))
+        planes = [((short >> bit) & 1).astype(np.uint8) for bit in range(low)]
+    unary = np.zeros(ends[-1] + 1, np.uint8)
+    unary[ends] = 1
+    return [unary, *planes]
+
+
+def _read_positions(bits: Array, count: int, size: int) -> tuple[Array, Array]:
+    """Return `count` positions below `size`, and the bits after them."""
+    low = _low_bits(count, size)
+    longest = count + ((size - count) >> low)
+    ends = np.flatnonzero(bits[:longest].view(bool))[:count]
+    if ends.size < count or ends[-1] + 1 + low * count > bits.size:
+        raise ProtocolError("an update has too few positions")
+    bits = bits[ends[-1] + 1 :]
+    if not low:
+        return ends, bits
+    short = np.zeros(count, np.min_scalar_type((1 << low) - 1))
+    for bit, plane in enumerate(bits[: low * count].reshape(low, count)):
+        short |= plane.astype(short.dtype) << bit
+    numbers = np.arange(count)
+    positions = ((ends - numbers) << low) + np.cumsum(short, dtype=np.int64) + numbers
+    if positions[-1] >= size:
+        raise ProtocolError("an update has a position beyond its end")
+    return positions, bits[low * count :]

@@ -1,0 +1,92 @@
+"""Pass the whole common model to a worker that cannot get it from updates.
+
+The source takes a snapshot, and the reader asks for it run by run. The reader begins with zeros and
+the updates that follow the snapshot, and *adds* each run when it arrives. So nothing has to pause,
+however long the transfer takes.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from decent.worker.context import Context
+from decent.worker.continuous.common import CommonModel
+from decent.worker.continuous.history import History
+from decent.worker.peers.peer import Peer
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
+
+Run = tuple[int, slice]
+"""a piece, and the part of it that fits into one message"""
+
+
+def runs_of(common: CommonModel, payload_bytes: int) -> list[Run]:
+    """Return the runs in which the common model is sent."""
+    step = payload_bytes // np.dtype(np.int64).itemsize
+    return [
+        (piece, slice(start, min(start + step, common.size(piece))))
+        for piece in range(len(common.spans))
+        for start in range(0, common.size(piece), step)
+    ]
+
+
+class Snapshot:
+    """The common model at one moment, for peers that read it."""
+
+    def __init__(self, common: CommonModel, history: History, runs: list[Run]) -> None:
+        self.mark = history.mark
+        self._pieces = common.snapshot()
+        self._runs = runs
+
+    def is_continued_by(self, history: History) -> bool:
+        """Return whether `history` still has all updates since this snapshot."""
+        pairs = zip(history.forgotten, self.mark.counts, strict=True)
+        return history.root == self.mark.root and all(lost <= had for lost, had in pairs)
+
+    def answer(self, context: Context, read: m.Read) -> None:
+        """Send the run that a peer asks for."""
+        if read.chunk < len(self._runs):
+            piece, run = self._runs[read.chunk]
+            payload = self._pieces[piece][run].view(np.uint8)
+            fields = {"chunk": read.chunk, "asked_s": read.asked_s, "mark": self.mark}
+            context.send(read.src, m.Values, payload, **fields)
+
+
+class Reading:
+    """Reads the common model of `source`."""
+
+    def __init__(self, context: Context, source: Peer, runs: list[Run]) -> None:
+        self.source = source
+        self.mark: m.Mark | None = None  # of the snapshot, once a run has arrived
+        self._context = context
+        self._runs = runs
+        self._stream = source.stream(context, range(len(runs)))
+
+    @property
+    def complete(self) -> bool:
+        return not self._stream.queue and not self._stream.in_flight
+
+    def poll(self) -> None:
+        """Ask for the next runs, or for the same ones again."""
+        for chunk in self._stream.due():
+            self._context.send(
+                self.source.id,
+                m.Read,
+                chunk=chunk,
+                asked_s=self._context.now_s,
+                begins=self.mark is None,
+            )
+
+    def next_s(self) -> float:
+        """Return when `poll` has something to do."""
+        return self._stream.next_s()
+
+    def receive(self, values: m.Values, payload: Array, common: CommonModel) -> None:
+        """Add a run to `common`, unless it has arrived before or has the wrong size."""
+        if values.chunk >= len(self._runs):
+            return
+        piece, run = self._runs[values.chunk]
+        size = run.stop - run.start
+        kind = {4 * size: np.int32, 8 * size: np.int64}.get(payload.nbytes)
+        if kind is not None and self._stream.on_reply(values.chunk, values.asked_s) is not None:
+            common.add_run(piece, run.start, payload.view(kind))

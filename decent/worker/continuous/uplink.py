@@ -1,0 +1,70 @@
+"""Find the rate at which updates reach a peer without waiting in a queue.
+
+The receiver measures by how much longer an update was under way than the fastest recent message of
+its sender. The clocks of the two need not agree for that, and a queue in the other direction does
+not count. An update that was planned to fill the link for p seconds should be delayed by p, plus a
+margin for jitter. The sender scales its rate by that over the real delay. So it yields to other
+traffic, as LEDBAT does (RFC 6817), and a message arrives before the next one leaves.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from decent.worker.wire import messages as m
+
+MEMORY_S = 10.0
+"""the fastest message is remembered for once to twice this time, because routes change"""
+MARGIN_S = 0.025
+MAX_MARGIN_S = 0.25
+LAG_S = 0.05
+"""time that a receipt takes in addition to the round trip"""
+
+
+@dataclass
+class DelayMeter:
+    """Measures the messages of one peer at the receiver. `receipt` is about the latest update."""
+
+    receipt: m.Receipt | None = None
+    _least_s: float = math.inf
+    _least_before_s: float = math.inf
+    _since_s: float = -math.inf
+
+    def on_message(self, sent_s: float, now_s: float) -> float:
+        """Note a message that was sent at this time of its sender's clock; return its delay."""
+        if now_s > self._since_s + MEMORY_S:
+            self._least_before_s = self._least_s
+            self._least_s = math.inf
+            self._since_s = now_s
+        self._least_s = min(self._least_s, now_s - sent_s)
+        return now_s - sent_s - min(self._least_s, self._least_before_s)
+
+    def on_update(self, timing: m.Timing, now_s: float) -> None:
+        """Note an update that has come straight from its origin."""
+        delay_s = self.on_message(timing.sent_s, now_s)
+        self.receipt = m.Receipt(timing, min(delay_s, m.LONGEST_S))
+
+
+@dataclass
+class LinkRate:
+    """The bytes per second that one peer can be sent; None until it has sent a receipt."""
+
+    rate: float | None = None
+    _sent_s: float = -math.inf  # of the update in the latest receipt
+    _excess_s: float = 0.0  # of its delay over the planned one
+    _jitter_s: float = 0.0
+
+    def on_receipt(self, receipt: m.Receipt, round_trip_s: float) -> None:
+        """Adjust the rate, if the receipt is new."""
+        timing = receipt.timing
+        if timing.sent_s <= self._sent_s:
+            return
+        self._sent_s = timing.sent_s
+        excess_s = max(0.0, receipt.delay_s - timing.planned_s)
+        margin_s = min(MAX_MARGIN_S, MARGIN_S + 2 * self._jitter_s)
+        self._jitter_s += (abs(excess_s - self._excess_s) - self._jitter_s) / 16
+        self._excess_s = excess_s
+        # Small updates show the effect of a rate only after a while, which has to damp the change.
+        lag_s = round_trip_s + LAG_S
+        self.rate = timing.rate * (timing.planned_s + margin_s + lag_s) / (receipt.delay_s + lag_s)

@@ -1,0 +1,99 @@
+"""The final merge, and the means of other vectors that follow it. They wait for the means during
+the run, of which there are two kinds: `means.Means` and `continuous.means.ContinuousMeans`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from decent.worker.merge.reduction import Reduction
+from decent.worker.merge.reductions import Reductions
+
+
+class RunningMeans(Protocol):
+    """The means during a run, as the rest of a worker sees them."""
+
+    weight: float
+
+    @property
+    def open(self) -> bool:
+        """Whether the final merge has to wait."""
+
+    def poll(self) -> None:
+        """Do what is due."""
+
+    def next_s(self) -> float:
+        """Return when `poll` has something to do."""
+
+    def send_heartbeats(self) -> None:
+        """Send signs of life, if the means have any of their own."""
+
+    def trees(self) -> Iterable[Reduction]:
+        """Return the reductions that the means use."""
+
+    def on_silence(self, peer: int) -> None:
+        """Note that a peer has become silent."""
+
+    def exclude(self, dead: set[int]) -> None:
+        """Continue without the workers `dead`, which may start again later."""
+
+    def end(self) -> None:
+        """Note that training is over."""
+
+    def prepare_merge(self, merge: Reduction) -> None:
+        """Give the final `merge` its encoding and report. This is called once, when the means are
+        not open any more."""
+
+    def state(self) -> dict[str, Any]:
+        """Return what `restore` needs."""
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint."""
+
+
+@dataclass(eq=False, kw_only=True)
+class Merges(Reductions):
+    """The reductions that follow the `means`. Round 0 is the final merge."""
+
+    means: RunningMeans
+
+    def poll(self, exchanging: bool = False) -> None:
+        """Send what is due. A merge waits while this worker has an open exchange or mean."""
+        self.means.poll()
+        if exchanging or self.means.open:
+            return
+        if 0 in self and not self[0].polled:
+            self.means.prepare_merge(self[0])
+        super().poll()
+
+    def next_s(self, exchanging: bool = False) -> float:
+        """Return when `poll` has something to do."""
+        waits = exchanging or self.means.open
+        return min(self.means.next_s(), math.inf if waits else super().next_s())
+
+    def send_heartbeats(self) -> None:
+        self._watch_only([*self.values(), *self.means.trees()])
+        self.means.send_heartbeats()
+        if not self.means.open:
+            super().send_heartbeats()
+            if all(reduction.closed for reduction in self.values()):
+                self.tree_neighbours.clear()
+
+    def _watch_only(self, reductions: Iterable[Reduction]) -> None:
+        """Stop watching workers that were next to this one only in a tree that is no longer used.
+        They send no signs of life any more, and would be declared dead."""
+        present = {peer for each in reductions if not each.closed for peer in each.peers()}
+        for peer in self.tree_neighbours.keys() - present:
+            del self.tree_neighbours[peer]
+
+    def exclude(self, dead: set[int]) -> None:
+        self.means.exclude(dead)
+        super().exclude(dead)
+
+    def tell_excluded(self, peer: int) -> None:
+        """If a merge has begun without `peer`, tell it so."""
+        for reduction in self.values():
+            if peer in reduction.dead:
+                self._send_dead(peer, reduction)

@@ -1,0 +1,79 @@
+"""Learning rates are raised during a step only, and only where that is safe."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+import torch
+from torch import nn, optim
+
+from decent.learning.optimizer import Muon
+from decent.learning.step_size import ScaledRates, power_for
+from decent.schedule import Continuous, Everyone
+
+Make = Callable[[nn.Module, float], optim.Optimizer]
+SCALED: dict[str, Make] = {
+    "AdamW": lambda model, lr: optim.AdamW(model.parameters(), lr),
+    "fused Adam": lambda model, lr: optim.Adam(model.parameters(), lr, fused=True),
+    "SGD with momentum": lambda model, lr: optim.SGD(model.parameters(), lr, 0.9),
+    "Muon and AdamW in one": lambda model, lr: Muon(model, lr),
+}
+
+
+class DAdaptAdam(optim.Adam):
+    """Has the name of an optimizer that finds its own step size."""
+
+
+def trained(make: Make, lr: float, factor: float) -> tuple[torch.Tensor, list[float]]:
+    """Return the weights after some steps with a scheduler, and the rates that the script saw."""
+    torch.manual_seed(0)
+    model = nn.Linear(4, 3)
+    optimizer = make(model, lr)
+    scheduler = optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    rates = ScaledRates([optimizer, *getattr(optimizer, "parts", [])])
+    seen = []
+    for _ in range(4):
+        rates.set_factor(factor)
+        optimizer.zero_grad()
+        model(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+        seen.append(optimizer.param_groups[0]["lr"])
+        scheduler.step()
+    return model.weight.detach(), seen
+
+
+@pytest.mark.parametrize("make", SCALED.values(), ids=SCALED)
+def test_a_factor_acts_like_a_higher_rate_that_the_script_does_not_see(make: Make) -> None:
+    weights, seen = trained(make, 0.01, factor=4.0)
+    assert torch.equal(weights, trained(make, 0.04, factor=1.0)[0])
+    assert seen == [0.01, 0.005, 0.0025, 0.00125]
+
+
+def test_the_rate_is_restored_after_a_step_that_has_raised_an_error() -> None:
+    optimizer = optim.Adam(nn.Linear(2, 2).parameters(), 0.01)
+    rates = ScaledRates([optimizer])
+    rates.set_factor(3.0)
+    with pytest.raises(ZeroDivisionError):
+        optimizer.step(lambda: 1 / 0)
+    rates.close()
+    assert optimizer.param_groups[0]["lr"] == 0.01
+
+
+@pytest.mark.parametrize(
+    ("make", "power"),
+    [
+        (SCALED["AdamW"], 1.0),
+        (SCALED["Muon and AdamW in one"], 1.0),
+        (SCALED["SGD with momentum"], 0.5),
+        (lambda model, lr: optim.SGD(model.parameters(), lr), 0.0),
+        (lambda model, lr: optim.LBFGS(model.parameters(), lr), 0.0),
+        (lambda model, lr: optim.Adam(model.parameters(), torch.tensor(lr)), 0.0),
+        (lambda model, lr: DAdaptAdam(model.parameters(), lr), 0.0),
+    ],
+)
+def test_which_optimizers_are_scaled(make: Make, power: float) -> None:
+    optimizers = [make(nn.Linear(2, 2), 0.1)]
+    assert power_for(Continuous(), optimizers) == power
+    assert power_for(Continuous(scale_lr=False), optimizers) == 0
+    assert power_for(Everyone(), optimizers) == 0

@@ -1,0 +1,364 @@
+"""Continuous means in virtual time: all workers have one common model, whatever goes wrong."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import combinations
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decent.dynamics import Diloco, Gossip
+from decent.errors import ConfigError, ModelError
+from decent.observe.audit.balance import audit
+from decent.schedule import Continuous, stream
+from decent.testing import (
+    Cluster,
+    Limits,
+    Network,
+    Pace,
+    after_step,
+    cluster,
+    cut,
+    fault_scripts,
+    kill,
+    lose,
+    magnify,
+    pause,
+    rejoin,
+    resume,
+    step_faults,
+)
+from decent.topology import Link, family
+from decent.worker import Packet, Worker
+from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.pace import StepClock
+from decent.worker.slots import Array
+
+from .common import examples
+from .ledgers import Ledgers, as_written
+
+VALUES = 200
+STEPS = 60
+STEP_S = 0.5
+LIMITS = Limits(chunk=12, silent_s=2.5, dead_s=8.0, start_s=20.0, merges_whole=False)
+START = stream(0, "start").normal(size=VALUES).astype(np.float32)
+
+
+class Counting(Network):
+    """A network that counts the payload bytes of each kind of message."""
+
+    def arrivals(self, packet: Packet, now_s: float) -> list[float]:
+        sent = vars(self).setdefault("sent", {})
+        sent[packet.message.kind] = sent.get(packet.message.kind, 0) + packet.nbytes
+        return super().arrivals(packet, now_s)
+
+
+def step_of(me: int, step: int, values: int = VALUES) -> Array:
+    return 0.01 * stream(1, "step", me, step).normal(size=values)
+
+
+def wander(worker: Worker) -> None:
+    """Make a step that does not depend on the parameters, so that the result is known."""
+    worker.slots.array[0] += step_of(worker.me, worker.context.clock.steps, worker.slots.values)
+
+
+def descend(worker: Worker) -> None:
+    """Make a noisy step towards 1."""
+    x = worker.slots.array[0]
+    x += 0.1 * (1 - x) + step_of(worker.me, worker.context.clock.steps)
+
+
+def make(n: int = 3, learner: Callable[[Worker], None] = wander, **options: Any) -> Cluster:
+    topology = family("complete", n)
+    network = Counting(topology, Link(0.04), uplink_bps=options.pop("uplink_bps", None))
+    defaults = {
+        "initial": np.tile(START, (n, 1)),
+        "steps": STEPS,
+        "limits": LIMITS,
+        "paces": [Pace(STEP_S, 0.1)] * n,
+    }
+    return cluster(
+        topology,
+        Gossip(),
+        Continuous(),
+        network=network,
+        clock=StepClock,
+        learner=learner,
+        **(defaults | options),
+    )
+
+
+def means(worker: Worker) -> ContinuousMeans:
+    assert isinstance(worker.means, ContinuousMeans)
+    return worker.means
+
+
+def merged(c: Cluster) -> Array:
+    """Run to the end, and return the one model that all survivors have."""
+    c.run(600.0)
+    assert c.finished()
+    first, *others = (c.merges[me].result for me in c.alive)
+    for other in others:
+        np.testing.assert_array_equal(other, first)
+    assert first is not None
+    return first
+
+
+def bytes_of(c: Cluster, *kinds: str) -> int:
+    return sum(vars(c.network)["sent"].get(kind, 0) for kind in kinds)
+
+
+def all_steps(weights: list[float]) -> Array:
+    """Return the start plus the weighted mean of all steps of `wander`."""
+    walks = [sum(step_of(me, step) for step in range(STEPS)) for me in range(len(weights))]
+    return START + np.average(walks, axis=0, weights=weights)
+
+
+# nothing is lost or applied twice
+
+
+@given(st.data(), st.integers(2, 4), st.booleans())
+@examples(12)
+def test_the_result_is_the_mean_of_all_steps(data: st.DataObject, n: int, whole: bool) -> None:
+    weights = data.draw(st.lists(st.sampled_from([1.0, 3.0]), min_size=n, max_size=n))
+    faults = data.draw(step_faults(n, STEPS - 10))
+    ledgers: Ledgers = {}
+    limits = replace(LIMITS, merges_whole=whole, dead_s=30.0)
+    c = make(n, faults=faults, weights=weights, limits=limits, ledgers=ledgers)
+    for worker, weight in zip(c.workers.values(), weights, strict=True):
+        worker.means.weight = weight
+    # The rest is sent for one second only, in which the error falls to a hundredth of a step.
+    np.testing.assert_allclose(merged(c), all_steps(weights), atol=1e-5 if whole else 0.01)
+    assert audit(as_written(ledgers)).findings == []
+    assert bytes_of(c, "values") == 0
+    assert whole or bytes_of(c, "partial", "result") == 0
+
+
+@given(st.floats(5, 28), st.integers(3, 15))
+@examples(6)
+def test_a_resumed_run_loses_nothing(at_s: float, every: int) -> None:
+    limits = replace(LIMITS, merges_whole=True)
+    c = make(faults=[lose(0.1), resume(at_s)], checkpoint_every=every, limits=limits)
+    np.testing.assert_allclose(merged(c), all_steps([1.0] * 3), atol=1e-5)
+    assert bytes_of(c, "values") == 0
+
+
+def test_an_audit_finds_an_update_that_was_applied_wrongly() -> None:
+    ledgers: Ledgers = {}
+    c = make(ledgers=ledgers)
+    replica = means(c.workers[1]).replica
+    apply = replica.apply
+
+    def doubled(entry: Any, update: Any, own_weight: float | None = None) -> None:
+        if (entry.content.origin, entry.content.number) == (2, 30):
+            update = update._replace(integers=2 * update.integers)
+        apply(entry, update, own_weight)
+
+    replica.apply = doubled
+    merged(c)
+    assert bytes_of(c, "partial") > 0  # the checksums have differed
+    findings = audit(as_written(ledgers)).findings
+    assert {finding.what[:24] for finding in findings} == {"updates 1–50 of worker 2"}
+
+
+# workers fail
+
+
+@given(st.integers(3, 5), st.data(), st.floats(0.3, 20), st.floats(0, 0.4))
+@examples(15)
+def test_killing_any_worker_at_any_time_leaves_one_common_model(
+    n: int, data: st.DataObject, at_s: float, loss: float
+) -> None:
+    """Some of the survivors get none of the victim's last updates."""
+    victim = data.draw(st.integers(0, n - 1))
+    unreached = data.draw(st.sets(st.integers(0, n - 1), max_size=n - 2))
+    faults = [cut(victim, each, max(0.2, at_s - 2)) for each in unreached]
+    c = make(n, faults=[*faults, lose(loss, 0.2, 25), kill(victim, at_s)], merge=False).run(70.0)
+    first, *others = (means(c.workers[me]).replica for me in c.alive)
+    assert sum(first.history.counts) > 2 * n
+    for other in others:
+        assert other.history.mark == first.history.mark
+        np.testing.assert_array_equal(
+            np.hstack(other.common.pieces), np.hstack(first.common.pieces)
+        )
+    assert bytes_of(c, "values") == 0
+
+
+@given(st.data(), st.booleans(), st.sampled_from([0, 7]))
+@examples(15)
+def test_survivors_end_with_one_good_model(data: st.DataObject, whole: bool, every: int) -> None:
+    faults = data.draw(step_faults(4, STEPS - 25, most=2, deaths=True, damage=True))
+    faults += data.draw(fault_scripts(4, 6.0))
+    limits = replace(LIMITS, merges_whole=whole)
+    c = make(4, descend, faults=faults, limits=limits, checkpoint_every=every)
+    assert np.abs(merged(c) - 1).mean() < 0.05
+
+
+def test_a_worker_that_joins_reads_the_model_while_the_others_go_on() -> None:
+    values = 50_000
+    start = stream(0, "start").normal(size=values).astype(np.float32)
+    start[7] = 300.0  # needs 64 bits
+    options = {"initial": np.tile(start, (3, 1)), "limits": replace(LIMITS, chunk=2048)}
+    c = make(faults=[kill(2, 1.0), rejoin(2, 12.0)], uplink_bps=800_000, **options)
+    c.run(60.0, until=lambda c: c.now_s > 12 and not c.workers[2].joining)
+    assert 15 < c.now_s < 18  # 331 kB at 100 kB/s
+    assert c.workers[2].context.clock.steps == pytest.approx(c.now_s / STEP_S, abs=5)
+    assert merged(c)[7] == pytest.approx(300, abs=0.5)
+    assert c.merges[0].among == (0, 1, 2)
+    assert bytes_of(c, "values") < 1.1 * 331_072
+    assert bytes_of(c, "partial", "result") == 0
+
+
+@pytest.mark.parametrize("sleeper", [0, 1])
+@pytest.mark.parametrize("n", [2, 3])
+def test_a_worker_that_has_slept_does_not_pull_the_model_back(n: int, sleeper: int) -> None:
+    errors = []
+
+    def learner(worker: Worker) -> None:
+        descend(worker)
+        if worker.me != sleeper and worker.context.clock.steps > 45:
+            errors.append(np.abs(worker.slots.array[0] - 1).mean())
+
+    merged(make(n, learner, faults=[pause(sleeper, 2.0, 22.0)]))
+    assert max(errors) < 0.1
+
+
+@pytest.mark.parametrize("side", [[0], [1], [0, 1], [1, 2]])
+def test_the_sides_of_a_split_network_are_averaged_when_it_heals(side: list[int]) -> None:
+    def learner(worker: Worker) -> None:
+        wander(worker)
+        if worker.me in side and 30 <= worker.context.clock.steps < 40:
+            worker.slots.array[0] += 0.01
+
+    edges = [edge for edge in combinations(range(4), 2) if (edge[0] in side) != (edge[1] in side)]
+    c = make(4, learner, faults=[cut(i, j, 3.0, 20.0) for i, j in edges])
+    assert (merged(c) - START).mean() == pytest.approx(0.1 * len(side) / 4, abs=0.012)
+    assert c.merges[0].among == (0, 1, 2, 3)
+
+
+def test_workers_that_begin_with_different_parameters_are_averaged() -> None:
+    c = make(initial=START + np.array([[0.0], [1.0], [5.0]], np.float32))
+    np.testing.assert_allclose(merged(c), all_steps([1.0] * 3) + 2, atol=0.5)
+
+
+def test_updates_reach_a_worker_through_a_third_one_if_a_link_is_cut() -> None:
+    c = make(faults=[cut(0, 2, 2.0, 25.0)])
+    merged(c)
+    assert c.merges[0].among == (0, 1, 2)
+    assert bytes_of(c, "values", "partial") == 0
+
+
+@pytest.mark.parametrize("steps", [1, 50])
+def test_huge_changes_stay_out_and_all_workers_name_their_origin(steps: int) -> None:
+    c = make(learner=descend, faults=[magnify(1, 15, 200.0, steps)])
+    c.run(until=lambda c: c.now_s > 20)
+    assert np.abs(means(c.workers[0]).common_model() - 1).mean() < 0.1
+    for worker in c.workers.values():
+        assert list(worker.context.stats.left_out) == ["1"]
+
+
+@pytest.mark.parametrize("slowest", [1.0, 1.3, 3.0])
+def test_values_that_all_scripts_write_stay_as_written(slowest: float) -> None:
+    written = set[int]()
+
+    def learner(worker: Worker) -> None:
+        worker.slots.array[0, 100:] += step_of(worker.me, worker.context.clock.steps, 100)
+        if worker.context.clock.steps == 20:
+            worker.slots.array[0, :100] = 0.0
+            written.add(worker.me)
+
+    def take_written(me: int) -> Callable[[range], bool]:
+        def take(chunks: range) -> bool:
+            found = me in written
+            written.discard(me)
+            return found
+
+        return take
+
+    paces = [Pace(STEP_S), Pace(STEP_S * 1.1), Pace(STEP_S * slowest)]
+    c = make(learner=learner, paces=paces, limits=replace(LIMITS, chunk=VALUES))
+    for worker in c.workers.values():
+        worker.context.take_written = take_written(worker.me)
+    np.testing.assert_allclose(merged(c)[:100], 0, atol=1e-6)
+    assert not any(worker.context.stats.left_out for worker in c.workers.values())
+
+
+def test_a_worker_that_leaves_sends_what_it_has_learned() -> None:
+    c = make(steps=10, merge=False).run(4.0)
+    leaving = c.workers[1]
+    leaving.steps = leaving.context.clock.steps
+    leaving.depart(10.0, c.now_s)
+    c.run(20.0, until=lambda c: leaving.departure.done)
+    assert leaving.departure.reached == [0, 2]
+    assert leaving.context.stats.last_distance < 0.02
+
+
+# the rate
+
+
+@pytest.mark.parametrize("bits", [0.1, 0.5, 3.0])
+@pytest.mark.parametrize(("values", "chunk"), [(60_000, 32_768), (120_000, 512)])
+def test_workers_fill_their_uplinks_without_a_queue(bits: float, values: int, chunk: int) -> None:
+    options = {"initial": np.zeros((3, values), np.float32), "limits": replace(LIMITS, chunk=chunk)}
+    c = make(uplink_bps=bits * values / STEP_S, merge=False, steps=40, **options)
+    c.network.header_bytes = 0
+    before = c.run(5.0).workers[0].context.stats.bytes_sent
+    delays_s = []
+    while c.now_s < 15:
+        receipt = means(c.run(c.now_s + 0.1).workers[2]).replica.others[0].meter.receipt
+        delays_s.append(receipt.delay_s)
+    used = 8 * (c.workers[0].context.stats.bytes_sent - before) / 10 / c.network.uplink_bps
+    assert 0.75 < used < 1.05
+    assert np.median(delays_s) < 1.1 * STEP_S
+
+
+def test_a_slow_uplink_does_not_limit_what_the_others_send() -> None:
+    values = 40_000
+    options = {"initial": np.zeros((3, values), np.float32), "limits": replace(LIMITS, chunk=8192)}
+    c = make(merge=False, steps=40, **options)
+    link = c.network.link
+    c.network.link = lambda pair: Link(0.04, 20_000) if pair[0] == 2 else link(pair)
+    sent = [worker.context.stats.bytes_sent for worker in c.run(20.0).workers.values()]
+    assert sent[0] > 0.8 * 40 * 2 * values * 1.8 / 8
+    assert 0.7 < 8 * sent[2] / 20 / 40_000 < 1.05
+
+
+def test_a_limit_of_the_bandwidth_is_kept() -> None:
+    limits = replace(LIMITS, chunk=8192, bandwidth=2000.0)
+    c = make(merge=False, initial=np.zeros((3, 40_000), np.float32), limits=limits).run(20.0)
+    assert 1400 < c.workers[0].context.stats.bytes_sent / 20 < 2100
+
+
+# what continuous means cannot do
+
+
+@pytest.mark.parametrize(
+    ("graph", "dynamics", "message"),
+    [("ring", Gossip(), "an edge between every two"), ("complete", Diloco(), "no outer step")],
+)
+def test_other_graphs_and_dynamics_are_refused(graph: str, dynamics: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        cluster(family(graph, 4), dynamics, Continuous())
+
+
+def test_a_parameter_beyond_the_range_of_the_integers_is_refused() -> None:
+    with pytest.raises(ModelError, match=r"1e\+12, too large"):
+        make(initial=np.full((3, 4), 1e12))
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf, 1e30])
+def test_a_worker_that_diverges_ends_alone(value: float) -> None:
+    def spoil(c: Cluster) -> None:
+        c.workers[1].slots.array[0, 3] = value
+
+    fault = after_step(1, 20, replace(kill(1), act=spoil))
+    c = make(learner=descend, faults=[fault])
+    assert np.abs(merged(c) - 1).mean() < 0.05
+    assert list(c.down) == [1]
+    assert "diverged" in c.down[1]
