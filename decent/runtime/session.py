@@ -291,7 +291,10 @@ class PeerSession(Session):
 
         A worker that rejoins without a checkpoint takes that number from a neighbour.
         """
-        ready = self._communicator.wait_for("ready", self._spec.limits.start_s + ANSWER_S)
+        patience_s = self._spec.limits.start_s + ANSWER_S
+        if self._spec.rejoins or self._spec.adopts:  # a large model may take long to arrive
+            patience_s = math.inf
+        ready = self._communicator.wait_for("ready", patience_s)
         steps: int = ready["steps"]
         self._began_s = self._now_s()
         self._first_step = steps

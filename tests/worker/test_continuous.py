@@ -229,6 +229,16 @@ def test_a_worker_that_has_slept_does_not_pull_the_model_back(n: int, sleeper: i
     assert max(errors) < 0.1
 
 
+@pytest.mark.parametrize("away_s", [0.0, 2.0, 5.0, 12.0])
+def test_a_worker_that_wakes_up_without_a_network_contributes_again(away_s: float) -> None:
+    """Its first updates reach no peer, and it has to give them up."""
+    faults = [pause(1, 2.0, 12.0), *(cut(1, peer, 2.0, 12.0 + away_s) for peer in (0, 2))]
+    c = make(faults=faults, steps=100)
+    merged(c)
+    assert means(c.workers[0]).replica.history.counts[1] > 50
+    assert bytes_of(c, "partial") == 0
+
+
 @pytest.mark.parametrize("side", [[0], [1], [0, 1], [1, 2]])
 def test_the_sides_of_a_split_network_are_averaged_when_it_heals(side: list[int]) -> None:
     def learner(worker: Worker) -> None:

@@ -33,6 +33,8 @@ LEAST_BYTES = 32
 """in an update"""
 FILL = 0.9
 """the share of a round for which the link is to be busy"""
+GRACE_S = 0.5
+"""no update is sent while a peer lacks one for two rounds, two round trips and this time"""
 READ_FILL = 0.2
 """the same while a peer reads the whole model, until `READ_S` after its latest request"""
 READ_S = 2.0
@@ -44,6 +46,8 @@ VALUE_S = 12e-9
 """the shortest round, for each value of the model"""
 SENT_VALUE_S = 100e-9
 """a round needs this time for each value that any worker sends"""
+LEAST_EFFORT = 0.1
+"""if rounds take longer than planned, they send down to this share of what that allows"""
 
 END_SHARE = 0.01
 """the share of the training's time that may be spent on what is left afterwards"""
@@ -70,7 +74,8 @@ class Round:
 
     steps: int
     seconds: float
-    length: int  # in local steps
+    began_s: float
+    length: int  # local steps since the round before
     piece: int = 0
     share: float = 1.0  # of the values that it sends
     left: float = 0.0  # the squared norm of what it has not sent
@@ -98,6 +103,8 @@ class Sender:
         self._end_s: float | None = None  # when the last round has to begin
         self._sent_s: dict[tuple[int, int], float] = {}
         """when the updates that peers may lack were sent, by root and number"""
+        self._round_step = 0  # the local step at which the latest round began
+        self._effort = 1.0  # the share of the usual processor time that a round gets here
         self._traced_step = -math.inf
         self._waits = False  # for the guard of the state
         self._difference: tuple[Array, int] | None = None  # of the next piece; replica's version
@@ -159,7 +166,8 @@ class Sender:
                 if any(map(int.__gt__, status.forgotten, replica.history.counts)):
                     return False  # this worker's model may be outdated
                 sent_s = self._sent_s.get((status.root, status.counts[me] + 1), math.inf)
-                if self._context.now_s > sent_s + 2 * (self.round_s + other.round_trip_s) + 0.5:
+                overdue_s = sent_s + 2 * (self.round_s + other.round_trip_s) + GRACE_S
+                if status.counts[me] < count and self._context.now_s > overdue_s:
                     return False
         return True
 
@@ -298,7 +306,7 @@ class Sender:
         if self._context.now_s < self._replica.read_s + READ_S:
             bits = min(bits, READ_FILL * 8 * rate * round_s / values)
         affordable = round_s / (SENT_VALUE_S * values * (1 + len(self._replica.alive)))
-        return min(sparse.share_for(bits), affordable)
+        return min(sparse.share_for(bits), self._effort * affordable)
 
     # rounds
 
@@ -318,8 +326,10 @@ class Sender:
         if self.ending and self._end_s is None:
             self._end_s = context.now_s + end_s(context.now_s - self._began_s) - seconds
         self.round_s = min(seconds, m.LONGEST_S)
+        length = max(1, context.clock.steps - self._round_step)
+        self._round_step = context.clock.steps
         self.next_step = context.clock.steps + steps
-        return Round(context.clock.steps, self.round_s, steps)
+        return Round(context.clock.steps, self.round_s, context.now_s, length)
 
     def _end_round(self, round: Round) -> None:
         context = self._context
@@ -329,6 +339,9 @@ class Sender:
             is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.weight
             self.done = is_all_sent or max(context.now_s, self._free_s) >= self._end_s
             self._free_s = max(self._free_s, context.now_s + round.seconds / 8)
+        # On a busy processor, sparser rounds that come in time are worth more than late ones.
+        in_time = round.seconds / max(round.seconds / 1.25, context.now_s - round.began_s)
+        self._effort = min(1.0, max(LEAST_EFFORT, self._effort * in_time))
         stats.last_distance = math.sqrt(round.left)
         among = [status.src for status in self._replica.statuses(same_root=True)]
         if not self.ending:
