@@ -46,18 +46,16 @@ def bench_gossip(
     rate: float,
     device: str = "cpu",
     dtype: str = "float32",
+    averaging: str = "pairs",
 ) -> dict[str, Any]:
     """Return the times of worker 0: medians of a step with and without gossip in milliseconds,
     their ratio, how long `gossip.step()` took, and how long it waited for the communicator."""
     find_devices(device)
     arguments = [case, device, dtype, *map(str, (parameters, batch, steps, rounds))]
-    config = from_dict(
-        {
-            "workers": 2,
-            "topology": {"name": "line", "rate": rate},
-            "runtime": {"threads": 1},
-        }
-    ).running(Script(file=__file__, arguments=tuple(arguments)))
+    tables: dict[str, Any] = {"workers": 2, "averaging": averaging, "runtime": {"threads": 1}}
+    if averaging == "pairs":
+        tables["topology"] = {"name": "line", "rate": rate}
+    config = from_dict(tables).running(Script(file=__file__, arguments=tuple(arguments)))
     with tempfile.TemporaryDirectory() as folder:
         outcome = launch(config, Path(folder))
         if outcome["faults"]:
@@ -68,6 +66,7 @@ def bench_gossip(
         **_figures(measured, stats),
         "case": case,
         "batch": batch,
+        "averaging": averaging,
         "rate": rate,
         "cores": len(os.sched_getaffinity(0)),
         "device": device,
@@ -83,7 +82,7 @@ def _figures(measured: dict[str, Any], stats: dict[str, Any]) -> dict[str, Any]:
     gossip = list(chain(*measured["gossip_rounds"]))
     waits = sorted(measured["waits_s"]) or [0.0]
     calls = sorted(measured["calls_s"])
-    exchanges = stats["completed"] + stats["answered"]
+    exchanges = stats["completed"] + stats["answered"] + stats["means"]
     return {
         "parameters": measured["parameters"],
         "step_ms_alone": 1e3 * statistics.median(alone),

@@ -96,6 +96,7 @@ measurement(
     option("rate", 1.0, "Exchanges per step and worker."),
     option("device", "cpu", "Device to train on, such as cuda."),
     option("dtype", "float32", "Type of the parameters.", "float32", "bfloat16", "float16"),
+    option("averaging", "pairs", "all: continuous means, which have no rate.", "pairs", "all"),
 )
 measurement(
     "start",

@@ -127,6 +127,8 @@ class Liar:
             "stage": choice([*m.Stage]),
             "weight": choice([0.0, 1.0, 1e-320, 1e200]),
             "report": self._report(),
+            "steps": self._near(0, 0.5),
+            "recent": choice([0.0, 1.0, 1e300]),
             "round_s": seconds,
             "dropped": self._near(0, 0.9),
             "receipt": choice([None, m.Receipt(timing, choice([0.0, m.LONGEST_S]))]),

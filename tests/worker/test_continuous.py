@@ -215,6 +215,13 @@ def test_a_worker_that_joins_reads_the_model_while_the_others_go_on() -> None:
     assert bytes_of(c, "partial", "result") == 0
 
 
+def test_a_worker_that_joins_at_a_late_step_sends_after_each_of_its_own() -> None:
+    c = make(steps=2200, paces=[Pace(0.1)] * 3, merge=False, faults=[kill(2, 0.5), rejoin(2, 2.0)])
+    for me in (0, 1):
+        c.workers[me].context.clock.steps = 2000
+    assert c.run(8.0).workers[2].context.stats.means > 40
+
+
 @pytest.mark.parametrize("sleeper", [0, 1])
 @pytest.mark.parametrize("n", [2, 3])
 def test_a_worker_that_has_slept_does_not_pull_the_model_back(n: int, sleeper: int) -> None:
@@ -271,6 +278,25 @@ def test_huge_changes_stay_out_and_all_workers_name_their_origin(steps: int) -> 
     assert np.abs(means(c.workers[0]).common_model() - 1).mean() < 0.1
     for worker in c.workers.values():
         assert list(worker.context.stats.left_out) == ["1"]
+
+
+def test_a_worker_that_diverges_slowly_is_left_out_when_the_others_have_calmed_down() -> None:
+    """Its changes double with each step, and stay below eight times the first ones for long."""
+
+    def learner(worker: Worker) -> None:
+        descend(worker)
+        if worker.me == 1 and 280 <= worker.context.clock.steps < 300:
+            x = worker.slots.array[0]
+            x += 1.5 * (x - 1)
+
+    c = make(
+        learner=learner, steps=310, paces=[Pace(0.1)] * 3, limits=replace(LIMITS, chunk=VALUES)
+    )
+    errors = [
+        np.abs(means(c.run(at_s).workers[0]).common_model() - 1).mean()
+        for at_s in np.arange(27, 31, 0.1)
+    ]
+    assert max(errors) < 0.3
 
 
 @pytest.mark.parametrize("slowest", [1.0, 1.3, 3.0])

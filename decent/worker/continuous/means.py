@@ -103,7 +103,7 @@ class ContinuousMeans:
 
     def _on_model_read(self, source: m.Status, kept: bool) -> None:
         if not self.recovery.has_parameters:
-            self._on_joined(source.report.step)
+            self._on_joined(source.steps)
         if kept and not self._merges_whole:
             self.sender.send_rest_again()
         self._has_news = True
@@ -159,9 +159,6 @@ class ContinuousMeans:
         self._status_s = context.now_s
         self._has_news = False
         self._announced = self._urgent()
-        report = replica.screen.report
-        if report.step < context.clock.steps and (not replica.complete or replica.screen.holds):
-            report = replace(report, step=context.clock.steps)
         fields: dict[str, Any] = {
             "sent_s": context.now_s,
             "root": history.root,
@@ -171,7 +168,9 @@ class ContinuousMeans:
             "forgotten": history.forgotten,
             "stage": self._stage,
             "weight": self.sender.counted_weight if self.recovery.has_parameters else 0.0,
-            "report": report,
+            "steps": context.clock.steps,
+            "report": replica.screen.report,
+            "recent": replica.screen.recent,
             "round_s": self.sender.round_s,
             "dropped": context.stats.left_out.get(str(context.me), 0),
         }

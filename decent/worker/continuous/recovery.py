@@ -223,9 +223,9 @@ class Recovery:
             if all(map(int.__le__, history.forgotten, status.counts)):
                 return False  # the peer can follow this worker
         steps = self._context.clock.steps
-        if _is_outdated(steps, status.report.step):
+        if _is_outdated(steps, status.steps):
             return False
-        if _is_outdated(status.report.step, steps) or status.src > self._context.me:
+        if _is_outdated(status.steps, steps) or status.src > self._context.me:
             return None
         return True
 

@@ -19,12 +19,14 @@ import numpy as np
 from msgspec.structs import replace
 
 from decent.worker.merge.changes import FEW_STEPS, SLIGHT
-from decent.worker.merge.screening import FAR, has_replaced_values, judge_mean
+from decent.worker.merge.screening import FAR, LAG, has_replaced_values, judge_mean
 from decent.worker.slots import Array
-from decent.worker.wire.messages import Degree, Report
+from decent.worker.wire.messages import Degree, Report, Stage, Status
 
 SAMPLE = 4096
 """about so many values of a piece are compared with what they were"""
+HALF_LIFE = 50
+"""local steps after which a change counts half as much for what is usual"""
 ROUNDING = 1e-6
 """a change below this share of the parameters' norm may come from rounding"""
 
@@ -59,6 +61,8 @@ class Screen:
         self.dropped = False  # whether the latest change was
         self.suspect: tuple[int, ...] = ()  # workers with far larger changes, which count
         self.usual = 0.0  # the largest size of a change that was sent
+        self.recent = 0.0  # the same, but it halves every `HALF_LIFE` steps
+        self._recent_step = 0  # at which it was that large
         self._unsent = [Unsent(0) for _ in range(pieces)]
         self._held_at: int | None = None
 
@@ -96,10 +100,13 @@ class Screen:
         unsent.sample = _sample_of(difference).copy()
         unsent.norm = _norm(difference)
 
-    def decide(self, step: int, others: Sequence[Report]) -> Decision:
-        """Judge the change that was measured last, by the reports of the `others`."""
+    def decide(self, step: int, statuses: Sequence[Status]) -> Decision:
+        """Judge the change that was measured last, by the `statuses` of the other workers."""
+        self.recent *= 0.5 ** (max(0, step - self._recent_step) / HALF_LIFE)
+        self._recent_step = step
         own = replace(self.report, step=step)
-        verdict = judge_mean([own, *others])
+        others = [_report_at(step, status) for status in statuses]
+        verdict = judge_mean([replace(own, usual=self.recent), *others])
         self.suspect = verdict.suspect
         self.holds = own.worker in verdict.held
         if self.holds or own.worker in verdict.dropped:
@@ -119,7 +126,22 @@ class Screen:
         if has_replaced_values(own) and 2 * writers > len(others) + 1:
             return Decision.REPLACE
         self.usual = max(self.usual, own.change)
+        self.recent = max(self.recent, own.change)
         return Decision.SEND
+
+
+def _report_at(step: int, status: Status) -> Report:
+    """Return a peer's report as it counts at this worker's `step`.
+
+    What counts as usual there is the largest that its changes may have been at that step. The
+    largest of all time would let a diverging worker spoil the model a little with each step.
+    """
+    report = status.report
+    halvings = min(max(0, report.step - step) / HALF_LIFE, 100)
+    report = replace(report, usual=min(report.usual, status.recent * 2**halvings))
+    if status.stage != Stage.TRAINING:  # it makes no further change, for which to wait
+        report = replace(report, step=max(report.step, step + LAG))
+    return report
 
 
 def _sample_of(values: Array) -> Array:

@@ -12,14 +12,11 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from msgspec.structs import replace
-
 from decent.worker.continuous import sparse
 from decent.worker.continuous.common import LARGEST, UNIT
 from decent.worker.continuous.history import Entry
 from decent.worker.continuous.replica import Other, Replica
 from decent.worker.continuous.screen import ROUNDING, Decision
-from decent.worker.merge.screening import LAG
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_payload
@@ -103,6 +100,7 @@ class Sender:
         self._end_s: float | None = None  # when the last round has to begin
         self._sent_s: dict[tuple[int, int], float] = {}
         """when the updates that peers may lack were sent, by root and number"""
+        self._planned_steps = 1  # of the latest round
         self._round_step = 0  # the local step at which the latest round began
         self._effort = 1.0  # the share of the usual processor time that a round gets here
         self._traced_step = -math.inf
@@ -205,8 +203,8 @@ class Sender:
         replica = self._replica
         context = self._context
         steps = context.clock.steps
-        reports = [_report_of(status, steps) for status in replica.statuses() if status.root]
-        decision = replica.screen.decide(steps, reports)
+        statuses = [other.status for other in replica.not_dead if other.status is not None]
+        decision = replica.screen.decide(steps, [each for each in statuses if each.root])
         for worker in replica.screen.suspect:
             context.count_far_change(worker, left_out=False)
         if decision is Decision.DROP:
@@ -317,8 +315,9 @@ class Sender:
             self._began_s = context.now_s
         least_s = shortest_round_s(replica.slots.values, replica.workers)
         step_s = context.clock.step_s or least_s
-        steps = math.ceil(least_s / step_s)
-        seconds = steps * step_s
+        # The time of a step is wrong for a while after a worker has jumped to the others' step.
+        steps = self._planned_steps = min(math.ceil(least_s / step_s), 2 * self._planned_steps)
+        seconds = max(least_s, steps * step_s)
         if self.round_s:  # one step that has included an evaluation says little about the next
             seconds = min(seconds, 1.5 * self.round_s)
         if self.ending:
@@ -356,11 +355,3 @@ class Sender:
         if round.steps >= self._traced_step + 10:
             self._traced_step = round.steps
             context.trace("mean", number=stats.means - 1, among=sorted([context.me, *among]))
-
-
-def _report_of(status: m.Status, step: int) -> m.Report:
-    """Return a peer's report as it counts at this worker's `step`. A peer whose training is over
-    will make no further change, so there is no reason to wait for it."""
-    if status.stage == m.Stage.TRAINING:
-        return status.report
-    return replace(status.report, step=max(status.report.step, step + LAG))

@@ -347,7 +347,8 @@ class Update(ContinuousMessage, frozen=True):
 class Status(ContinuousMessage, frozen=True):
     """The sender's state. It has `counts` updates of each worker, and cannot send the first
     `forgotten` of them again. Its common model is not `complete` while it reads a peer's. `dropped`
-    counts its changes that were left out, and `receipt` is about the addressee's latest update."""
+    counts its changes that were left out, and `receipt` is about the addressee's latest update.
+    `recent` is the size of its largest recent change."""
 
     sent_s: Seconds
     root: Count
@@ -357,7 +358,9 @@ class Status(ContinuousMessage, frozen=True):
     forgotten: Counts
     stage: Stage
     weight: Annotated[float, msgspec.Meta(ge=0, le=1e200)]
+    steps: Count
     report: Report
+    recent: Weight
     round_s: Duration
     dropped: Count
     receipt: Receipt | None
