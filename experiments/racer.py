@@ -12,9 +12,8 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from datetime import timedelta
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor, distributed, nn
@@ -22,26 +21,10 @@ from torch.nn.functional import cross_entropy
 
 import decent
 from decent.experts import sources
-from decent.learning.text import Text
 
 TEST_IMAGES = 2000
-LIGHTHOUSE_PORT = 29510
 Synchronise = Callable[[int], object]
 """takes the number of a step, and synchronises the workers after it"""
-
-
-class Problem(Protocol):
-    """A model, its optimizer, and its data."""
-
-    def model(self) -> nn.Module: ...
-
-    def optimizer(self, model: nn.Module, lr: float) -> torch.optim.Optimizer: ...
-
-    def loss(self, model: nn.Module) -> Tensor:
-        """Return the loss of a random batch of this worker."""
-
-    def evaluate(self, model: nn.Module, target: float) -> tuple[dict[str, float], bool]:
-        """Return a measure on data for the test, and whether it has reached the target."""
 
 
 class Images:
@@ -75,36 +58,6 @@ class Images:
             found = model(test.rows(slice(TEST_IMAGES))).argmax(1) == test.labels[:TEST_IMAGES]
         accuracy = found.double().mean().item()
         return {"accuracy": accuracy}, accuracy >= target
-
-
-class Texts:
-    """The sources of Python's library, with a small GPT."""
-
-    def __init__(self, settings: dict[str, Any], me: int, workers: int) -> None:
-        self._task = Text(
-            context=settings["context"], width=settings["width"], layers=settings["layers"]
-        )
-        [self._windows] = self._task.data(me, workers).tensors
-        self._batch_size = settings["batch_size"]
-        self._generator = torch.Generator().manual_seed(me + 1000 * settings["seed"])
-
-    def model(self) -> nn.Module:
-        return self._task.model()
-
-    def optimizer(self, model: nn.Module, lr: float) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(model.parameters(), lr=lr, fused=True)
-
-    def loss(self, model: nn.Module) -> Tensor:
-        size = (self._batch_size,)
-        drawn = torch.randint(len(self._windows), size, generator=self._generator)
-        return self._task.loss(model, [self._windows[drawn]])
-
-    def evaluate(self, model: nn.Module, target: float) -> tuple[dict[str, float], bool]:
-        loss = self._task.evaluate(model)["loss"]
-        return {"loss": loss}, loss <= target
-
-
-PROBLEMS: dict[str, type[Problem]] = {"images": Images, "text": Texts}
 
 
 class OuterSteps:
@@ -142,7 +95,7 @@ class Training:
         self.me = me
         self.home = Path(settings["home"])
         self._enough = self.home / "enough"  # exists when all workers should stop
-        self._problem = PROBLEMS[settings.get("problem", "images")](settings, me, workers)
+        self._problem = Images(settings, me, workers)
         self._pace_s = settings["pace_s"]
         if me == workers - 1:
             self._pace_s *= settings["slower"]
@@ -190,64 +143,21 @@ def train_with_gossip(settings: dict[str, Any]) -> None:
             training.evaluate()
 
 
-def train_with_distributed(settings: dict[str, Any]) -> None:
-    """Train with torch.distributed: with its DDP, or with DiLoCo."""
+def train_with_diloco(settings: dict[str, Any]) -> None:
+    """Train with DiLoCo, over torch.distributed."""
     distributed.init_process_group("gloo")
     training = Training(settings, distributed.get_rank(), distributed.get_world_size())
     distributed.barrier()
-    if settings["method"] == "ddp":
-        model = nn.parallel.DistributedDataParallel(training.model)
-        training.run(model, lambda step: None)
-    else:
-        training.run(training.model, OuterSteps(training.model, settings))
-
-
-def train_with_torchft(settings: dict[str, Any]) -> None:
-    """Train with the DiLoCo of torchft."""
-    from torchft import Manager, ProcessGroupGloo
-    from torchft.coordination import LighthouseServer
-    from torchft.local_sgd import DiLoCo
-
-    me, workers = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    training = Training(settings, me, workers)
-    if me == 0:
-        _lighthouse = LighthouseServer(
-            f"0.0.0.0:{LIGHTHOUSE_PORT}", workers, join_timeout_ms=60_000
-        )
-    address = settings["addresses"][me]
-    store = distributed.TCPStore(address, 0, is_master=True, wait_for_workers=False)
-    model = training.model
-    manager = Manager(
-        ProcessGroupGloo(timeout=timedelta(seconds=60)),
-        load_state_dict=model.load_state_dict,
-        state_dict=model.state_dict,
-        min_replica_size=workers,
-        use_async_quorum=False,
-        rank=0,
-        world_size=1,
-        store_addr=address,
-        store_port=store.port,
-        lighthouse_addr=f"http://{settings['addresses'][0]}:{LIGHTHOUSE_PORT}",
-        replica_id=str(me),
-        hostname=address,
-        init_sync=False,
-    )
-    outer = torch.optim.SGD(
-        model.parameters(), lr=settings["outer"], momentum=settings["momentum"], nesterov=True
-    )
-    arguments = manager, [model], training.optimizer, outer, settings["every"]
-    with DiLoCo(*arguments, use_bucketization=True):
-        training.run(model, lambda step: None)
+    training.run(training.model, OuterSteps(training.model, settings))
 
 
 def main() -> None:
     settings = json.loads(sys.argv[1])
     torch.set_num_threads(1)
-    method = settings["method"]
-    if method == "gossip":
+    if settings["method"] == "gossip":
         train_with_gossip(settings)
         return
-    (train_with_torchft if method == "torchft" else train_with_distributed)(settings)
+    train_with_diloco(settings)
     os._exit(0)  # without a barrier: other workers may have stopped already
 
 

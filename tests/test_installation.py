@@ -33,10 +33,7 @@ INSTALLER = re.compile(
 OPTIONS_WITH_VALUE = {"-c", "-r", "--index-url"}
 OTHER_PACKAGES = {
     "hivemind",
-    "opentelemetry-exporter-otlp-proto-http",
-    "opentelemetry-sdk",
     "pillow-heif",
-    "torchft",
     "trl",
 }
 """packages that pages and messages name, although decent does not depend on them"""

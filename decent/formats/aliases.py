@@ -190,6 +190,9 @@ COMMANDS: dict[str, str] = {
     "trace": "report --trace FILE",
 }
 
+EXPERIMENTS: dict[str, str] = {"wide-area": "worth", "outer-race": "worth"}
+"""experiments of `decent dev reproduce` → those that replace them"""
+
 KEYS: dict[str, str] = {
     "simulation.fidelity": "method.name",
     "topology.rounds": "method.rounds",

@@ -25,6 +25,7 @@ import msgspec
 from decent import finder, toml
 from decent.config import Strict
 from decent.errors import ConfigError, InputError
+from decent.formats.aliases import EXPERIMENTS
 
 Settings = dict[str, Any]
 
@@ -151,6 +152,7 @@ def experiments() -> list[Experiment]:
 
 def find_experiment(name: str) -> Experiment:
     """Return the experiment with this name, or the one in this folder."""
+    name = EXPERIMENTS.get(name, name)
     return Experiment(finder.find_file("experiment", name, "experiments", InputError).resolve())
 
 

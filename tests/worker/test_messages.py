@@ -30,7 +30,23 @@ REPORTS = st.builds(
     m.Report, COUNTS, COUNTS, st.floats(0, 1e300), means=st.none() | COUNTS, degree=...
 )
 VERDICTS = st.builds(m.Verdict, WORKERS, WORKERS, WORKERS, WORKERS, st.booleans())
+DURATIONS = st.floats(0, m.LONGEST_S)
+SECONDS = st.floats(-1e12, 1e12)
+LAYERS = st.builds(m.Layer, st.integers(1, 2**32 - 1), st.integers(0, 2**62 - 1))
+TIMINGS = st.builds(m.Timing, SECONDS, DURATIONS, st.floats(1e-3, 1e15))
 FIELDS = {
+    m.Content: st.builds(
+        m.Content, *[COUNTS] * 5, st.lists(LAYERS, min_size=1, max_size=4).map(tuple)
+    ),
+    m.Timing | None: st.none() | TIMINGS,
+    m.Receipt | None: st.none() | st.builds(m.Receipt, TIMINGS, DURATIONS),
+    m.Mark: st.builds(m.Mark, COUNTS, COUNTS, WORKERS, WORKERS),
+    m.Stage: st.sampled_from(m.Stage),
+    m.Report: REPORTS,
+    m.Counts: WORKERS,
+    m.Seconds: SECONDS,
+    m.Duration: DURATIONS,
+    m.OwnWeight: st.floats(0, 1e200),
     m.Reports | UnsetType: st.just(UNSET) | st.lists(REPORTS, max_size=5).map(tuple),
     m.Verdict | UnsetType: st.just(UNSET) | VERDICTS,
     m.Count: COUNTS,

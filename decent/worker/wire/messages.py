@@ -31,6 +31,7 @@ Known = Annotated[int, msgspec.Meta(ge=-1, lt=2**53)]  # −1: not known
 Check = Annotated[int, msgspec.Meta(ge=0)]
 Real = Annotated[float, msgspec.Meta(ge=-1e300, le=1e300)]
 Weight = Annotated[float, msgspec.Meta(ge=0, le=1e300)]
+OwnWeight = Annotated[float, msgspec.Meta(ge=0, le=1e200)]  # so that the sum of all is finite
 Seconds = Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)]
 Duration = Annotated[float, msgspec.Meta(ge=0, le=LONGEST_S)]
 Counts = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_REPORTS)]
@@ -357,7 +358,7 @@ class Status(ContinuousMessage, frozen=True):
     counts: Counts
     forgotten: Counts
     stage: Stage
-    weight: Annotated[float, msgspec.Meta(ge=0, le=1e200)]
+    weight: OwnWeight
     steps: Count
     report: Report
     recent: Weight

@@ -1,0 +1,262 @@
+"""The ways to train on several machines, in virtual time. A local step takes one second.
+
+Each contender returns the loss of its final model, and the seconds from the first step to that
+model. Only payloads count against a link, for all contenders alike: the small models stand for
+large ones, whose headers are negligible.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+from problems import Learner, problem_of
+
+from decent import config as configs
+from decent.learning.step_size import ScaledRates, power_for
+from decent.simulation.cluster import Cluster, Pace
+from decent.simulation.network import Network
+from decent.topology import Link
+from decent.transport import configured
+from decent.worker import RunSettings, Worker
+from decent.worker.exchange import codecs
+from decent.worker.slots import Array
+
+ROUND_TRIP_S = 0.08
+JITTER = 0.03
+"""of the duration of a step, for the contenders whose workers do not wait for each other"""
+BLOCK = 4096
+"""values that share a scale, or among which the largest are selected"""
+
+
+@dataclass(frozen=True)
+class Run:
+    """One training. `bits` is each worker's uplink per parameter and step, and `option` the one
+    setting that a contender has apart from the learning rate."""
+
+    problem: str
+    contender: str
+    steps: int
+    lr: float
+    seed: int
+    workers: int = 1
+    bits: float = 0.0
+    option: float = 0.0
+
+    def learners(self) -> list[Learner]:
+        problem = problem_of(self.problem)
+        return [Learner(problem, self.lr, self.steps, self.seed, me) for me in range(self.workers)]
+
+    def all_reduce_s(self, bits: float) -> float:
+        """Return the time of a mean of so many bits for each parameter, in two hops."""
+        return 2 * (self.workers - 1) / self.workers * bits / self.bits + ROUND_TRIP_S
+
+
+class Result(NamedTuple):
+    loss: float
+    seconds: float
+
+
+def data_parallel(run: Run) -> Result:
+    """Train with the batches of all workers in each step, over a free network. With one worker,
+    that is one machine alone."""
+    learner = Learner(problem_of(run.problem), run.lr, run.steps, run.seed, batches=run.workers)
+    for _ in range(run.steps):
+        learner.step()
+    return Result(learner.loss_of(learner.vector), run.steps)
+
+
+def data_parallel_s(run: Run) -> float:
+    """Return its time over the link: gradients have 16 bits, and are sent during the step."""
+    return run.steps * max(1.0, run.all_reduce_s(16))
+
+
+def streaming_diloco(run: Run) -> Result:
+    """Average one of 8 fragments of the model after another, in 4 bits, as often as the link allows
+    (Douillard et al., arXiv 2501.18512). A mean arrives when the next fragment leaves. It is
+    followed by an outer step with Nesterov's momentum `option`; half of the local values are kept.
+    """
+    learners = run.learners()
+    outer = learners[0].vector.copy()
+    momentum = np.zeros_like(outer)
+    edges = np.linspace(0, outer.size, 9).astype(int)
+    fragment_s = run.all_reduce_s(4 / 8) - ROUND_TRIP_S
+    arriving: list[tuple[float, slice, Array]] = []
+    sent = 0
+
+    def outer_step(part: slice, change: Array) -> None:
+        momentum[part] = run.option * momentum[part] + change
+        outer[part] += 0.7 * (change + run.option * momentum[part])
+
+    for step in range(1, run.steps + 1):
+        for learner in learners:
+            learner.step()
+        while arriving and arriving[0][0] <= step:
+            _, part, change = arriving.pop(0)
+            outer_step(part, change)
+            for learner in learners:
+                learner.vector[part] = (learner.vector[part] + outer[part]) / 2
+        while sent * fragment_s < step and len(arriving) < 8:
+            part = slice(edges[sent % 8], edges[sent % 8 + 1])
+            changes = [_rounded(each.vector[part] - outer[part], 7) for each in learners]
+            sent += 1
+            arrival_s = max(step, sent * fragment_s) + ROUND_TRIP_S
+            arriving.append((arrival_s, part, np.mean(changes, axis=0)))
+
+    # It ends with the outer parameters, or with one more mean if that takes under 5 % of the time.
+    last_s = run.all_reduce_s(4)
+    if last_s < 0.05 * run.steps:
+        changes = [_rounded(each.vector - outer, 7) for each in learners]
+        return Result(learners[0].loss_of(outer + np.mean(changes, axis=0)), run.steps + last_s)
+    for _, part, change in arriving:
+        outer_step(part, change)
+    return Result(learners[0].loss_of(outer), max(run.steps, sent * fragment_s))
+
+
+def sparse_loco(run: Run) -> Result:
+    """Every 15 steps, send the largest entries of an error memory in 2 bits (Sarfi et al., arXiv
+    2508.15706); more often if the link then carries all of them. The memory decays by 0.95, and the
+    outer step has the length `option`.
+
+    The paper's workers wait for each other's messages. Here these arrive at once, and are yet as
+    large as the link carries in a round, with positions at their entropy. That favours it.
+    """
+    every = min(15, math.ceil(2 * (run.workers - 1) / run.bits))
+    learners = run.learners()
+    outer = learners[0].vector.copy()
+    memories = np.zeros((run.workers, outer.size), np.float32)
+    shares = np.linspace(1 / BLOCK, 1 - 1 / BLOCK, BLOCK - 1)
+    bits = 2 * shares - shares * np.log2(shares) - (1 - shares) * np.log2(1 - shares)
+    allowed = run.bits * every / (run.workers - 1)
+    share = 1.0 if allowed >= 2 else shares[np.argmax(bits > allowed)]
+    for step in range(1, run.steps + 1):
+        for learner in learners:
+            learner.step()
+        if step % every and step < run.steps:
+            continue
+        total = np.zeros_like(outer)
+        for learner, memory in zip(learners, memories, strict=True):
+            memory *= 0.95
+            memory += learner.vector - outer
+            for start in range(0, outer.size, BLOCK):
+                block = memory[start : start + BLOCK]
+                largest = np.argsort(np.abs(block))[-math.ceil(share * block.size) :]
+                values = _in_two_bits(block[largest])
+                block[largest] -= values
+                total[start + largest] += values
+        outer += run.option * total / run.workers
+        for learner in learners:
+            learner.vector[:] = outer
+    return Result(learners[0].loss_of(outer), run.steps)
+
+
+def _rounded(values: Array, levels: int) -> Array:
+    """Return `values`, rounded to so many levels of each sign in blocks of 64."""
+    blocks = np.resize(values, (-(-values.size // 64), 64))
+    scale = np.abs(blocks).max(1, keepdims=True) / levels + 1e-30
+    return (np.rint(blocks / scale) * scale).ravel()[: values.size]
+
+
+def _in_two_bits(values: Array) -> Array:
+    """Return `values` with their signs and one of two magnitudes."""
+    sizes = np.abs(values)
+    large = sizes > sizes.mean()
+    means = [sizes[each].mean() if each.any() else 0.0 for each in (~large, large)]
+    return (np.sign(values) * np.where(large, means[1], means[0])).astype(values.dtype)
+
+
+def gossip(run: Run) -> Result:
+    """Run decent's workers in pairs, at Poisson times, in 8 bits, as often as the link allows."""
+    rate = min(1.0, 0.8 * run.bits / 8)
+    words = ["topology=complete", f"topology.rate={rate}", "dynamics=gossip", "exchange.codec=int8"]
+    return _with_workers(run, words)
+
+
+def whole_means(run: Run) -> Result:
+    """Run decent's workers with means of the whole model, and outer steps."""
+    return _with_workers(run, ["schedule=everyone"])
+
+
+def default(run: Run) -> Result:
+    """Run decent's workers with nothing set."""
+    return _with_workers(run, [])
+
+
+def continuous(run: Run) -> Result:
+    """Run decent's workers with continuous means, however many they are."""
+    return _with_workers(run, ["schedule=continuous"])
+
+
+def unscaled(run: Run) -> Result:
+    """Run decent's workers with continuous means that leave the step size alone."""
+    return _with_workers(run, ["schedule=continuous", "schedule.scale_lr=false"])
+
+
+def _with_workers(run: Run, words: list[str]) -> Result:
+    """Run the workers of a real run with these settings, over modelled links.
+
+    As in a real run, what arrives during a step reaches the model only after that step.
+    """
+    config = configs.load(None, [f"workers={run.workers}", f"steps={run.steps}", *words])
+    topology = config.make_topology()
+    dynamics = config.make_dynamics()
+    learners = run.learners()
+    values = learners[0].vector.size
+    rates = [ScaledRates([each.optimizer]) for each in learners]
+    limits = configured.limits(config, values, 4, remote=True)
+    # Chunks are scaled down with the model, so that one takes a second at most.
+    chunk = min(limits.chunk, max(256, round(run.bits * values / 32)))
+    if config.schedule.name != "continuous":
+        limits = replace(limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)
+    settings = RunSettings(
+        seed=run.seed,
+        steps=run.steps,
+        limits=limits,
+        codec=codecs.get(config.exchange.codec),
+        lr_power=power_for(config.make_schedule(), [learners[0].optimizer]),
+    )
+    workers = [
+        Worker(
+            me, topology, dynamics, config.make_schedule(), dynamics.initial(each.vector), settings
+        )
+        for me, each in enumerate(learners)
+    ]
+    for worker, each in zip(workers, rates, strict=True):
+        worker.context.set_lr_factor = each.set_factor
+
+    def step(worker: Worker) -> None:
+        learner = learners[worker.me]
+        parameters = worker.slots.array[0]
+        parameters -= learner.vector
+        learner.step()
+        parameters += learner.vector
+        learner.vector[:] = parameters
+
+    link = Link(ROUND_TRIP_S / 2)
+    network = Network(topology, link, run.seed, uplink_bps=run.bits * values, header_bytes=0)
+    paces = [Pace(1.0, JITTER)] * run.workers
+    cluster = Cluster(workers, network, learner=step, paces=paces, seed=run.seed)
+
+    def all_have_the_model(cluster: Cluster) -> bool:
+        merges = cluster.merges
+        return all(me in merges and merges[me].result is not None for me in cluster.alive)
+
+    cluster.run(until=all_have_the_model)
+    if len(cluster.alive) < run.workers:  # it has diverged
+        return Result(math.inf, cluster.now_s)
+    return Result(learners[0].loss_of(cluster.merges[0].result), cluster.now_s)
+
+
+CONTENDERS: dict[str, Callable[[Run], Result]] = {
+    "data parallel": data_parallel,
+    "Streaming DiLoCo": streaming_diloco,
+    "SparseLoCo": sparse_loco,
+    "gossip": gossip,
+    "whole means": whole_means,
+    "continuous": continuous,
+    "unscaled": unscaled,
+    "default": default,
+}
