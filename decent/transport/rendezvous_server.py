@@ -167,6 +167,8 @@ class RendezvousClient:
         # without these, requests to an absent server would fill a queue, and then block for ever
         self._socket.setsockopt(zmq.IMMEDIATE, 1)
         self._socket.setsockopt(zmq.SNDTIMEO, int(1000 * ANSWER_S))
+        # not poll(): it also reports a late answer to an earlier request, which recv() then skips
+        self._socket.setsockopt(zmq.RCVTIMEO, int(1000 * ANSWER_S))
         self._address = _resolved(host, port)
         self._socket.connect(self._address)
 
@@ -178,8 +180,7 @@ class RendezvousClient:
     def _ask(self, request: Request) -> Response | None:
         try:
             self._socket.send(msgspec.msgpack.encode(request))
-            if self._socket.poll(int(1000 * ANSWER_S)):
-                return msgspec.msgpack.decode(self._socket.recv(), type=Response)
+            return msgspec.msgpack.decode(self._socket.recv(), type=Response)
         except (zmq.Again, ValueError):  # no server, or one of another kind
             pass
         with suppress(OSError):
