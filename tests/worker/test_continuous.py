@@ -325,6 +325,17 @@ def test_values_that_all_scripts_write_stay_as_written(slowest: float) -> None:
     assert not any(worker.context.stats.left_out for worker in c.workers.values())
 
 
+@pytest.mark.parametrize("whole", [False, True])
+def test_the_data_of_the_slowest_worker_do_not_decide_the_result(whole: bool) -> None:
+    def learner(worker: Worker) -> None:
+        x = worker.slots.array[0]
+        x += 0.1 * ((worker.me == 2) - x)  # the others learn 0
+
+    paces = [Pace(STEP_S), Pace(STEP_S), Pace(3 * STEP_S)]
+    c = make(learner=learner, paces=paces, limits=replace(LIMITS, merges_whole=whole))
+    assert merged(c).mean() == pytest.approx(1 / 3, abs=0.12)
+
+
 def test_a_worker_that_leaves_sends_what_it_has_learned() -> None:
     c = make(steps=10, merge=False).run(4.0)
     leaving = c.workers[1]

@@ -17,6 +17,7 @@ from decent.worker.continuous.common import LARGEST, UNIT
 from decent.worker.continuous.history import Entry
 from decent.worker.continuous.replica import Other, Replica
 from decent.worker.continuous.screen import ROUNDING, Decision
+from decent.worker.merge.screening import BEHIND
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_payload
@@ -169,6 +170,18 @@ class Sender:
                     return False
         return True
 
+    def _is_straggler(self) -> bool:
+        """Return whether this worker still trains, and half of the weight has ended with as many
+        steps. Then it keeps its changes until its end. Otherwise it would repeat them again and
+        again, and pull the common model all the way to its own data."""
+        steps = self._context.clock.steps
+        ended = [
+            status.weight
+            for status in self._replica.statuses()
+            if status.stage != m.Stage.TRAINING and status.steps >= (1 - BEHIND) * steps
+        ]
+        return not self.ending and bool(ended) and 2 * sum(ended) >= sum(self.weights())
+
     # one piece: look at it, encode it, send it
 
     def _look(self) -> None:
@@ -231,7 +244,7 @@ class Sender:
             weight *= self._replica.step_size.gain
         rate = self._rate(round.seconds)
         encoded = None
-        if weight:
+        if weight and not self._is_straggler():
             limit = largest_payload(self._context.limits.chunk, difference.dtype)
             share = self._share(rate, round.seconds, difference.size, limit)
             round.share = share
