@@ -178,7 +178,7 @@ class Worker:
 
     @property
     def joining(self) -> bool:
-        """Whether this worker has no parameters yet, and reads those of a peer."""
+        """True while this worker has no parameters, and reads those of a peer."""
         if isinstance(self.means, ContinuousMeans):
             return not self.means.recovery.has_parameters
         return self.download is not None

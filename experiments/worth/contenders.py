@@ -185,16 +185,6 @@ def default(run: Run) -> Result:
     return _with_workers(run, [])
 
 
-def continuous(run: Run) -> Result:
-    """Run decent's workers with continuous means, however many they are."""
-    return _with_workers(run, ["schedule=continuous"])
-
-
-def unscaled(run: Run) -> Result:
-    """Run decent's workers with continuous means that leave the step size alone."""
-    return _with_workers(run, ["schedule=continuous", "schedule.scale_lr=false"])
-
-
 def _with_workers(run: Run, words: list[str]) -> Result:
     """Run the workers of a real run with these settings, over modelled links.
 
@@ -256,7 +246,5 @@ CONTENDERS: dict[str, Callable[[Run], Result]] = {
     "SparseLoCo": sparse_loco,
     "gossip": gossip,
     "whole means": whole_means,
-    "continuous": continuous,
-    "unscaled": unscaled,
     "default": default,
 }

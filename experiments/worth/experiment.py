@@ -16,7 +16,7 @@ from decent.reproduce import style
 Row = dict[str, Any]
 LIMIT = "data parallel, free network"
 OVER_THE_LINK = "data parallel over the link"
-UNTUNED = ("default", "continuous", "unscaled")
+UNTUNED = ("default",)
 """contenders that get the learning rate of one machine alone, and no search"""
 
 

@@ -1,8 +1,8 @@
 """Which updates a worker's common model has, and how it gets those that it lacks.
 
 Each worker numbers its updates. The others apply them in that order, and say in their status how
-many they have of each worker. Every worker keeps all updates, whoever has made them, until each
-living peer has them. So an update that has reached one survivor reaches all: a worker that lacks it
+many they have of each worker. Every worker keeps the updates of all workers until each living
+peer has them. So an update that has reached one survivor reaches all: a worker that lacks it
 for too long asks a peer that has it.
 """
 

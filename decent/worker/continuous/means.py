@@ -286,7 +286,7 @@ class ContinuousMeans:
 
     @property
     def _merges_whole(self) -> bool:
-        """Whether the final merge takes the mean of the workers' own parameters."""
+        """True if the final merge takes the mean of the workers' own parameters."""
         return self._merges and (self.context.limits.merges_whole or not any(self.sender.weights()))
 
     def leave(self) -> None:
@@ -312,7 +312,7 @@ class ContinuousMeans:
 
     @property
     def open(self) -> bool:
-        """Whether the final merge has to wait."""
+        """True while the final merge has to wait for these means."""
         return not self._fixed
 
     def _is_settled(self) -> bool:

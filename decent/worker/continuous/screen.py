@@ -32,7 +32,7 @@ ROUNDING = 1e-6
 
 
 class Decision(Enum):
-    """What a worker does with its changes."""
+    """A worker's decision about its own changes."""
 
     SEND = auto()
     HOLD = auto()

@@ -19,7 +19,7 @@ class RunningMeans(Protocol):
 
     @property
     def open(self) -> bool:
-        """Whether the final merge has to wait."""
+        """True while the final merge has to wait for these means."""
 
     def poll(self) -> None:
         """Do what is due."""
