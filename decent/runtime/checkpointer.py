@@ -218,11 +218,14 @@ class Checkpointer:
         if session is None or self._files is None:
             return
         self._session = None
-        session.sync()
-        start_s = time.perf_counter()
-        state, agreed = session.checkpoint(partial(self._copy, steps, session.joined), self._span)
+        try:
+            session.sync()
+            start_s = time.perf_counter()
+            copy = partial(self._copy, steps, session.joined)
+            state, agreed = session.checkpoint(copy, self._span)
+        finally:
+            self._session = session
         self.steps = steps
-        self._session = session
         if agreed is not None:
             self._span = agreed
             state["whose"] = self._owner | {"checkpoint": [*agreed]}

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -448,6 +449,7 @@ class Gossip:
         atexit.unregister(self.close)
         try:
             if self._result.ended == "training":  # perhaps because this process has to stop
+                self.world.stop.expect_after(sys.exception())
                 self.world.stop.heed(self._save_before_stop, self._while_waiting)
                 self._save_unmerged()
             elif self._result.ended == "merging" and not self._session.saves_own_model:

@@ -37,6 +37,9 @@ PAUSE_S = 0.05
 LEAVE_S = 5.0
 """how long a thread that trains may take to leave after this process was asked to stop"""
 SAME_S = 3.0
+"""signals within this time belong to one request to stop"""
+LOADER_ENDED = "DataLoader worker"
+"""a part of torch's errors about a process of a data loader that has ended"""
 INTERRUPTED, FAILED, MISUSED = 130, 1, 2
 """exit codes of workers: stopped by a signal, failed, and invalid input"""
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -77,8 +80,6 @@ class Stop:
         in_main = self._trainer is threading.main_thread()
         if self.asked and self.patient:
             self.patient = False
-            if in_main:
-                signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch raises if a data loader ends
             try:
                 keep()
             except (DecentError, OSError) as error:
@@ -89,6 +90,16 @@ class Stop:
                 time.sleep(PAUSE_S)
         if self.leave and not in_main:
             raise SystemExit
+
+    def expect_after(self, error: BaseException | None) -> None:
+        """Wait a moment for a signal, if `error` says that a process of a data loader has ended.
+
+        A scheduler signals the processes of a job one after another, and that one may be the first.
+        """
+        if isinstance(error, RuntimeError) and LOADER_ENDED in str(error):
+            end_s = time.monotonic() + SAME_S
+            while not self.asked and time.monotonic() < end_s:
+                time.sleep(PAUSE_S)
 
     def wait_for_trainer(self) -> None:
         """Wait until the thread that trains has left, if it is another than this one."""
@@ -106,6 +117,7 @@ class Stop:
         asked_before = self.asked
         self.asked = True
         self._heard_s = now_s
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch raises if a data loader ends
         if asked_before or not self.patient:
             self.patient = False
             self._kept = False

@@ -145,7 +145,10 @@ def test_sigterm_ends_all_in_good_order(job: Job) -> None:
 STEADY = (
     SCRIPT
     + """
-loader = torch.utils.data.DataLoader(range(60), num_workers=1)
+import os
+loader = torch.utils.data.DataLoader(
+    range(60), num_workers=1, worker_init_fn=lambda _: print("loader", os.getpid(), flush=True)
+)
 for _, _ in zip(range(gossip.steps, 60), loader):
     optimizer.step()
     gossip.step()
@@ -175,7 +178,11 @@ def test_an_interrupted_run_saves_its_state_and_resumes(
         "all stand somewhere",
     )  # fmt: skip
     asked = job.pids if number == signal.SIGTERM else set()
-    for pid in {job.process.pid, *filter(alive, asked)}:
+    loaders = {int(log.read_text().split("loader ")[1].split()[0]) for log in logs} & asked
+    for pid in loaders:
+        os.kill(pid, number)
+    time.sleep(0.3)  # a scheduler signals one process after another
+    for pid in {job.process.pid, *filter(alive, asked - loaders)}:
         os.kill(pid, number)
     assert job.end() == code
     job.wait_for(job.all_gone, "nothing is left")
