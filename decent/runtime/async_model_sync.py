@@ -31,9 +31,10 @@ import torch
 from torch import Tensor, nn
 
 from decent.learning.vector import learnable
+from decent.runtime.earlier_values import LISTED, MIXED
 from decent.runtime.first_batch import is_capturing
 from decent.runtime.model_sync import ADD, READ, SET, ModelSync, ParameterAccess, PartLock
-from decent.runtime.shared_state import MIXED, SharedState
+from decent.runtime.shared_state import SharedState
 
 BUCKET = 1 << 22
 """the least number of values in a bucket, except the last one"""
@@ -184,9 +185,7 @@ class AsyncModelSync(ModelSync):
         thread: bool = True,
     ) -> None:
         super().__init__(model, shared, lock, access, every_step=True)
-        shared.changed[:] = MIXED  # so that the communicator leaves `base` to this process
-        self._base = shared.base
-        self._base[:] = self._vector
+        shared.earlier.keep(LISTED)
         self._copies = copies
         self._wide = getattr(torch, self.layout.dtype)
         self._buckets = [
@@ -225,12 +224,11 @@ class AsyncModelSync(ModelSync):
 
     def _copy_to_model(self) -> None:
         for bucket in self._buckets:
-            x, b = self._parts_in(bucket)
-            b.copy_(x)
-            bucket.memory.copy_(b)
+            bucket.memory.copy_(torch.from_numpy(self._vector[bucket.span]))
             copy = self._copies.to_device(bucket.memory, self._device(bucket))
             copy.wait()
             self._access(bucket.numbers, SET, copy.values)
+        self._shared.changed[:] = 0
         self._reset()
 
     def close(self) -> None:
@@ -241,8 +239,8 @@ class AsyncModelSync(ModelSync):
         """Begin with no bucket under way, and the model equal to the vector except for rounding."""
         self._waiting.clear()
         for bucket in self._buckets:
-            _, b = self._parts_in(bucket)
-            self._set_correction(bucket, b, b.to(self._dtype(bucket)))
+            x = torch.from_numpy(self._vector[bucket.span])
+            self._set_correction(bucket, x, x.to(self._dtype(bucket)))
             self._waiting.append(bucket)
             bucket.copied_step = self._shared.steps
 
@@ -345,12 +343,6 @@ class AsyncModelSync(ModelSync):
     def _dtype(self, bucket: Bucket) -> torch.dtype:
         return self._dtypes[bucket.numbers[0]]
 
-    def _parts_in(self, bucket: Bucket) -> tuple[Tensor, Tensor]:
-        """Return the bucket's part of x and of b."""
-        x = torch.from_numpy(self._vector[bucket.span])
-        b = torch.from_numpy(self._base[bucket.span])
-        return x, b
-
     def _set_correction(self, bucket: Bucket, new: Tensor, in_model: Tensor) -> None:
         """Store what has to be added to the model, so that it becomes `new`."""
         torch.sub(new, in_model, out=bucket.memory)
@@ -365,17 +357,36 @@ class AsyncModelSync(ModelSync):
             return False
         values = bucket.memory
         in_model = values.to(self._dtype(bucket), copy=True)
-        x, b = self._parts_in(bucket)
+        chunks = self._shared.chunks_of(bucket.span.start, bucket.span.stop)
         with self._lock(bucket.span):
-            self._combine(x, b, values, block=BUCKET)
-            b.copy_(x)
+            for chunk in range(chunks.start, chunks.stop):
+                self._synchronise_chunk(chunk, bucket)
             if bucket.is_written:
-                chunks = self._shared.chunks_of(bucket.span.start, bucket.span.stop)
                 self._shared.written[chunks] = 1
         bucket.copied_step = bucket.step
         self._set_correction(bucket, values, in_model)
         self._waiting.append(bucket)
         return True
+
+    def _synchronise_chunk(self, chunk: int, bucket: Bucket) -> None:
+        """Set x, b and w to x + (w − b) in a chunk, as far as it belongs to the bucket."""
+        shared = self._shared
+        span = shared.span(chunk, chunk + 1)
+        part = slice(max(span.start, bucket.span.start), min(span.stop, bucket.span.stop))
+        w = bucket.memory[part.start - bucket.span.start : part.stop - bucket.span.start]
+        if part != span:  # the rest of the chunk has to keep its earlier values
+            shared.earlier.before_change(chunk, MIXED)
+        if shared.earlier.is_listed(chunk):
+            self._take_over_list(part, w)
+            self._copy(part, w)
+        elif shared.changed[chunk]:
+            x, b = self._x_and_b(part)
+            self._combine(x, b, w, block=BUCKET)
+            b.copy_(x)
+        else:
+            self._copy(part, w)
+        if part == span:
+            shared.changed[chunk] = 0
 
     def _run(self) -> None:
         """Synchronise buckets for at most half of the time, unless training waits for it."""

@@ -17,7 +17,8 @@ import math
 
 import numpy as np
 
-from decent.runtime.shared_state import DRIFTED, MIXED, SharedState
+from decent.runtime.earlier_values import DRIFTED, MIXED
+from decent.runtime.shared_state import SharedState
 from decent.worker import Worker
 from decent.worker.deferred import Busy
 
@@ -38,6 +39,7 @@ class Demand:
         """chunks that were used in the step `_step`, and in the one before"""
         self._used_before = 0
         worker.slots.before_change = self._before_change
+        worker.slots.before_sparse_change = shared.earlier.before_sparse_change
         worker.context.before_use = self._before_use
         worker.context.set_lr_factor = shared.set_lr_factor
         worker.context.take_written = shared.take_written
@@ -55,7 +57,7 @@ class Demand:
         self._shared.planned_step = np.floor(planned)
 
     def _before_change(self, chunk: int, mixed: bool) -> None:
-        self._shared.before_change(chunk, MIXED if mixed else DRIFTED)
+        self._shared.earlier.before_change(chunk, MIXED if mixed else DRIFTED)
 
     def _before_use(self, chunk: int, wait: bool) -> None:
         """Ask for the latest parameters of `chunk` if they are old. With `wait`, raise Busy until

@@ -15,7 +15,7 @@ rounded off, so it is added again at each synchronisation, and small changes are
 `ModelSync` does this on the CPU, while training waits. It does each half only if there is a reason,
 and only with the chunks concerned:
 
-    v ← v + (x − b)    the communicator has changed x; before its first change it stores b
+    v ← v + (x − b)    the communicator has changed x; before a change it keeps b
     x ← v              the communicator needs the latest values (see `demand`)
 
 The first half is done right after the optimizers' steps if possible, and the second in
@@ -41,13 +41,14 @@ from torch import Tensor, nn
 
 from decent.errors import ModelError
 from decent.learning.vector import Layout, check_finite, learnable
+from decent.runtime.earlier_values import LISTED, MIXED, NOTHING
 from decent.runtime.script_writes import ScriptWrites
-from decent.runtime.shared_state import MIXED, SharedState
+from decent.runtime.shared_state import SharedState
 
 Vector = np.ndarray[Any, Any]
 BLOCK = 1 << 15
 """values that are synchronised at once, so that they stay in the processor's cache"""
-MAX_SHARE = 0.03
+MAX_SHARE = 0.02
 """the share of the time that synchronising may take: beyond it, some steps go without"""
 DRIFT_SHARE = 0.01
 """the same if nothing but drift is new"""
@@ -63,8 +64,8 @@ PartLock = Callable[[slice], AbstractContextManager[object]]
 """returns a context in which this part of the vector may be changed"""
 ParameterAccess = Callable[[range, int, Tensor | None], Tensor]
 """`access_tensors` for the learnable parameters with these numbers"""
-Action = Callable[[Tensor, Tensor, Tensor], object]
-"""does something with x, b and v of one parameter"""
+Action = Callable[[slice, Tensor], object]
+"""does something with a part of the vector, and the model's values v there"""
 
 
 def access_tensors(tensors: Sequence[Tensor], action: int, values: Tensor | None) -> Tensor:
@@ -120,6 +121,8 @@ class ModelSync:
         """the same if nothing but drift is new"""
         self._pid = os.getpid()
         self._closed = False
+        self._follows = False
+        """whether training is over, and the model only takes the vector's values"""
         self.model_changed = False
         """whether a synchronisation has found that the script had changed the parameters"""
         self._corrected = False
@@ -138,6 +141,8 @@ class ModelSync:
         shared.changed[:] = 0
         if not every_step:
             shared.copied[:] = shared.steps
+        if not every_step and not self._rounds:
+            shared.earlier.keep(LISTED)
 
     def watch_writes(self) -> None:
         """From now on, tell the communicator what the script writes apart from optimizer steps."""
@@ -206,8 +211,18 @@ class ModelSync:
         self._check_process()
         self.check()
         self._corrected = False
+        if self._follows:
+            with self._lock(slice(0, 0)):
+                self.copy_to_model()
+            return
         with self.changing_model():
             self._sync()
+
+    def follow(self) -> None:
+        """Note that the script will not change the model any more, after a `sync`. Then the
+        communicator need not keep earlier values, and `sync` copies the vector to the model."""
+        self._follows = True
+        self._shared.earlier.keep(NOTHING)
 
     def copy_to_model(self) -> None:
         """Copy the vector, which the communicator has replaced, to the model.
@@ -285,13 +300,16 @@ class ModelSync:
         with self._lock(shared.span(runs[0][0], runs[-1][1]) if runs else slice(0, 0)):
             self._lr_factor = shared.lr_factor
             changed = shared.changed != 0
+            listed = shared.earlier.listed
             if take_over:
                 taken = changed & copied if self._rounds else changed
-                self._synchronise_chunks(taken, self._take_over)
+                self._synchronise_chunks(taken & listed, self._take_over_list)
+                self._synchronise_chunks(taken & ~listed, self._take_over)
                 shared.changed[taken] = 0
                 self._synchronise_chunks(wanted, self._copy)
             else:
-                self._synchronise_chunks(wanted & changed, self._copy_past_change)
+                self._synchronise_chunks(wanted & listed, self._copy_past_list)
+                self._synchronise_chunks(wanted & changed & ~listed, self._copy_past_change)
                 self._synchronise_chunks(wanted & ~changed, self._copy)
             shared.written[copied & self._written] = 1
             self._written[copied] = False
@@ -308,22 +326,29 @@ class ModelSync:
             self._synchronise_part(self._shared.span(first, end), action)
 
     def _synchronise_part(self, part: slice, action: Action) -> None:
-        """Call `action` with x, b and v of each parameter, as far as it is in this part."""
+        """Call `action` for each parameter, as far as it is in this part."""
         number = bisect_right(self._starts, part.start) - 1
         while number < len(self._ordered) and self._starts[number] < part.stop:
             start = self._starts[number]
             own = slice(max(part.start, start), min(part.stop, self._starts[number + 1]))
             parameter = self._ordered[number]
             values = parameter.data.reshape(-1).cpu()
-            x = torch.from_numpy(self._vector[own])
-            b = torch.from_numpy(self._shared.base[own])
-            action(x, b, values[own.start - start : own.stop - start])
+            action(own, values[own.start - start : own.stop - start])
             if values.data_ptr() != parameter.data_ptr():
                 parameter.data.copy_(values.view(parameter.shape))
             number += 1
 
-    def _take_over(self, x: Tensor, b: Tensor, v: Tensor) -> None:
+    def _x_and_b(self, part: slice) -> tuple[Tensor, Tensor]:
+        """Return a part of x and of b. That of b is valid only for changed chunks without list."""
+        return torch.from_numpy(self._vector[part]), torch.from_numpy(self._shared.base[part])
+
+    def _take_over_list(self, part: slice, v: Tensor) -> None:
+        """Add x − b to v."""
+        self._shared.earlier.add_changes(part, v.numpy())
+
+    def _take_over(self, part: slice, v: Tensor) -> None:
         """Add x − b to v, and overwrite b, which is not needed any more."""
+        x, b = self._x_and_b(part)
         if v.dtype != x.dtype:
             self._combine(x, b, v)
             return
@@ -334,7 +359,11 @@ class ModelSync:
         for x_, b_, v_ in zip(*(torch.split(each, BLOCK) for each in (x, b, v)), strict=True):
             v_.add_(torch.sub(x_, b_, out=b_))
 
-    def _copy(self, x: Tensor, _: Tensor, v: Tensor) -> None:
+    def _copy(self, part: slice, v: Tensor) -> None:
+        """Copy v to x."""
+        self._replace(torch.from_numpy(self._vector[part]), v)
+
+    def _replace(self, x: Tensor, v: Tensor) -> None:
         """Copy v to x, which has its values except for the script's changes."""
         if v.dtype != x.dtype:
             self._combine(x, x, v)
@@ -342,11 +371,18 @@ class ModelSync:
         self.model_changed = self.model_changed or not torch.equal(x, v)
         x.copy_(v)
 
-    def _copy_past_change(self, x: Tensor, b: Tensor, v: Tensor) -> None:
+    def _copy_past_change(self, part: slice, v: Tensor) -> None:
         """Copy v to b, and let x follow, so that x − b remains what the model lacks."""
+        x, b = self._x_and_b(part)
         x.sub_(b)
-        self._copy(b, b, v)
+        self._replace(b, v)
         x.add_(b)
+
+    def _copy_past_list(self, part: slice, v: Tensor) -> None:
+        """Do the same where the changes are listed."""
+        earlier = self._shared.earlier
+        self.model_changed = self.model_changed or not earlier.equal(part, v.numpy())
+        earlier.copy_past_changes(part, v.numpy())
 
     def _combine(self, x: Tensor, b: Tensor, v: Tensor, block: int = BLOCK) -> None:
         """Set x and v to x + (v − b). All are 1-D and in CPU memory."""

@@ -347,6 +347,8 @@ class PeerSession(Session):
 
     def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
         self._hooks.check_trained()
+        if not self._spec.record:  # a replay repeats each synchronisation
+            self._model_sync.follow()
         self._request_mean(None, weight, show=True)
         # until it is fixed, peers that still trained have changed the vector
         self._communicator.wait_for("fixed")

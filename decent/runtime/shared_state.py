@@ -7,7 +7,7 @@ It is one piece of anonymous memory, so it disappears with the last process that
     then         the projections of local steps that the ledger needs (see `worker.ledger`)
     then         how far each chunk of row 0 and the model are synchronised
     from `start` the state [slots, values]; row 0 is the parameter vector that peers see
-    then         `base` [values]: chunks of row 0 as they were before the communicator changed them
+    then         `base` [values]: row 0 before the communicator changed it (see `earlier_values`)
 
 Access to the state and to `base` is synchronised by the locks of `runtime.locks`.
 """
@@ -24,14 +24,13 @@ from typing import Any
 
 import numpy as np
 
+from decent.runtime.earlier_values import EarlierValues
 from decent.worker.context import Stats
 from decent.worker.ledger.probes import PROBES
 
 PAGE = 4096
 NEVER = 2**62
 """the number of a step that is never reached"""
-DRIFTED, MIXED = 1, 2
-"""how the communicator has changed a chunk: only by drift, or by values of a peer too"""
 COUNTERS = [name for name, value in vars(Stats()).items() if isinstance(value, int | float)]
 """statistics that the communicator publishes while it runs, next to the sum of `skipped`"""
 
@@ -86,7 +85,7 @@ class SharedState:
         chunks = -(-values // self.chunk)
         sums_start = PAGE + _whole_pages(8 * len(neighbours))
         chunks_start = sums_start + _whole_pages(8 * measured_chunks * PROBES)
-        self.start = chunks_start + _whole_pages(8 * 4 * chunks)
+        self.start = chunks_start + _whole_pages(8 * 5 * chunks)
         base_start = self.start + slots * values * np.dtype(dtype).itemsize
         size = base_start + values * np.dtype(dtype).itemsize
         self.fd = _anonymous_memory(size) if fd is None else fd
@@ -99,8 +98,8 @@ class SharedState:
             memory, dtype, slots * values, offset=self.start
         ).reshape(slots, values)
         self.base: np.ndarray[Any, Any] = np.frombuffer(memory, dtype, values, offset=base_start)
-        by_chunk = np.frombuffer(memory, np.int64, 4 * chunks, offset=chunks_start)
-        by_chunk = by_chunk.reshape(4, chunks)
+        by_chunk = np.frombuffer(memory, np.int64, 5 * chunks, offset=chunks_start)
+        by_chunk = by_chunk.reshape(5, chunks)
         self.copied = by_chunk[0]
         """by chunk, the number of local steps whose effect row 0 has; written by training. NEVER if
         row 0 is always up to date"""
@@ -109,10 +108,13 @@ class SharedState:
         communicator"""
         self.changed = by_chunk[2]
         """by chunk, DRIFTED or MIXED if the communicator has changed row 0 and the model lacks
-        that; then `base` has what row 0 had before"""
+        that; then `earlier` has what row 0 had before"""
         self.written = by_chunk[3]
         """by chunk, 1 if row 0 has values that the script has written apart from optimizer steps;
         set by training, and cleared by the communicator"""
+        self.earlier = EarlierValues(
+            self.state[0], self.base, self.chunk, self.changed, by_chunk[4], self.integers[6:7]
+        )
         if fd is None:
             self.copied[:] = NEVER
             self.set_lr_factor(1.0)
@@ -127,16 +129,6 @@ class SharedState:
         self.cut_step = NEVER
         self.planned_step = NEVER
         self.copied[self.copied < NEVER] = steps
-
-    def before_change(self, chunk: int, kind: int) -> None:
-        """Keep the values of a chunk of row 0, because the communicator is about to change them.
-
-        `kind` is DRIFTED or MIXED.
-        """
-        if not self.changed[chunk]:
-            span = self.span(chunk, chunk + 1)
-            self.base[span] = self.state[0, span]
-        self.changed[chunk] = max(self.changed[chunk], kind)
 
     def span(self, first: int, end: int) -> slice:
         """Return the part of the vector that the chunks from `first` to before `end` have."""

@@ -72,6 +72,8 @@ class Slots:
         self.before_change: Callable[[int, bool], None] = lambda chunk, mixed: None
         """is called before row 0 of a chunk changes, so that the driver can keep its values.
         `mixed` is false if the chunk only drifts"""
+        self.before_sparse_change: Callable[[int, Array], None] = lambda chunk, positions: None
+        """is called in its place if only these positions of row 0 change"""
         self._max_norm = math.sqrt(np.finfo(array.dtype).max)  # its square is still finite
         self._times = [0.0] * self.chunks
         self._resting = [not array[1:].any()] * self.chunks
@@ -261,7 +263,7 @@ class Slots:
     def add_sparse(self, positions: Array, values: Array) -> None:
         """Add `values` to the parameters at ascending `positions`. There must be no other slot."""
         for chunk, part in self.split(positions):
-            self.before_change(chunk, True)
+            self.before_sparse_change(chunk, positions[part])
             self.instrument.on_sparse(chunk, positions[part], values[part])
         self.array[0][positions] += values
 

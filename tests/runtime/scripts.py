@@ -14,8 +14,9 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decent.learning.model_file import ORDER, load_metadata, load_state
+from decent.runtime.earlier_values import MIXED
 from decent.runtime.gossip import Gossip
-from decent.runtime.shared_state import MIXED
+from decent.runtime.shared_state import SharedState
 from decent.worker.ledger.probes import Probes
 
 
@@ -57,6 +58,12 @@ class Nothing:
     def step(self, **_: Any) -> None: ...
 
 
+def mix_sparsely(shared: SharedState, position: int, change: float) -> None:
+    """Change one value as a communicator does."""
+    shared.earlier.before_sparse_change(position // shared.chunk, np.array([position]))
+    shared.state[0, position] += change
+
+
 class Peer:
     """Replaces a `CommunicatorProcess`: one peer, which starts with the same parameters."""
 
@@ -75,7 +82,7 @@ class Peer:
         """Move both workers to their mean."""
         x = self.board.state[0]
         change = ((self.vector - x) / 2).astype(x.dtype)
-        self.board.before_change(0, MIXED)
+        self.board.earlier.before_change(0, MIXED)
         x += change
         self.vector -= change
         self._brought += self._sums(change)

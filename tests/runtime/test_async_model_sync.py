@@ -18,11 +18,12 @@ from decent.errors import ModelError
 from decent.learning import to_vector
 from decent.runtime import async_model_sync
 from decent.runtime.async_model_sync import AsyncModelSync, Copies, Copy, NoCopies
+from decent.runtime.earlier_values import MIXED
 from decent.runtime.gossip import Gossip
 from decent.runtime.model_sync import ModelSync
-from decent.runtime.shared_state import MIXED, SharedState
+from decent.runtime.shared_state import SharedState
 from runtime import test_training_scripts
-from runtime.scripts import net
+from runtime.scripts import mix_sparsely, net
 
 DTYPES = [torch.float64, torch.float32, torch.bfloat16, torch.float16]
 
@@ -80,7 +81,7 @@ def mixed(first: torch.dtype, second: torch.dtype) -> nn.Module:
     return model
 
 
-acts = st.one_of(st.sampled_from(["peer", "script", "step", "step", "work"]), st.integers(0, 5))
+acts = st.sampled_from(["peer", "sparse", "script", "step", "step", "work"]) | st.integers(0, 5)
 
 
 @settings(max_examples=150, deadline=None)
@@ -89,14 +90,15 @@ acts = st.one_of(st.sampled_from(["peer", "script", "step", "step", "work"]), st
     dtypes=st.tuples(*[st.sampled_from(DTYPES)] * 2),
     bucket=st.integers(1, 30),
     max_sent=st.integers(0, 30),
+    chunk=st.integers(1, 26),
 )
 def test_no_change_is_lost_on_the_way(
-    acts: list[str | int], dtypes: Any, bucket: int, max_sent: int
+    acts: list[str | int], dtypes: Any, bucket: int, max_sent: int, chunk: int
 ) -> None:
     """The changes of peers and of the script add up, with the precision of the vector; and the
     model is equal to the vector, rounded once."""
     model, random = mixed(*dtypes), np.random.default_rng(0)
-    shared = SharedState(1, 26, "float64" if torch.float64 in dtypes else "float32")
+    shared = SharedState(1, 26, "float64" if torch.float64 in dtypes else "float32", chunk=chunk)
     vector = shared.state[0]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(async_model_sync, "BUCKET", bucket)
@@ -105,7 +107,13 @@ def test_no_change_is_lost_on_the_way(
         sync = synchronised(model, shared, copies)
         expected = vector.astype(np.float64)
         for act in acts:
-            if act == "peer":
+            if act == "sparse":
+                position = int(random.integers(26))
+                mix_sparsely(shared, position, 0.5)
+                expected[position] += 0.5
+            elif act == "peer":
+                for number in range(len(shared.changed)):
+                    shared.earlier.before_change(number, MIXED)
                 change = random.normal(0, 0.01, 26).astype(vector.dtype)
                 vector += change
                 expected += change
@@ -140,6 +148,7 @@ def test_changes_too_small_for_the_model_count_in_the_end() -> None:
     vector = shared.state[0]
     sync = synchronised(model, shared, NoCopies())
     for _ in range(64):
+        shared.earlier.before_change(0, MIXED)
         vector += 2.0**-10
         sync.step()
         sync.synchronise_next()
@@ -147,7 +156,7 @@ def test_changes_too_small_for_the_model_count_in_the_end() -> None:
     assert model.weight.item() == 1 + 2.0**-4
     plain = ModelSync(model, shared)  # the vector is now equal to the model
     for _ in range(64):
-        shared.before_change(0, MIXED)
+        shared.earlier.before_change(0, MIXED)
         vector += 2.0**-10
         plain.sync()
     assert model.weight.item() == 1 + 2.0**-3

@@ -19,6 +19,7 @@ from torch.overrides import TorchFunctionMode
 from decent.learning import to_vector
 from decent.runtime import async_model_sync
 from decent.runtime.async_model_sync import AsyncModelSync, CudaCopies
+from decent.runtime.earlier_values import MIXED
 from decent.runtime.shared_state import SharedState
 from runtime.scripts import net
 
@@ -137,6 +138,7 @@ def test_where_cuda_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
         expected = to_vector(model)
         for step in range(50):
             with lock:
+                shared.earlier.before_change(0, MIXED)
                 vector += 1.0
             expected += 1.0
             if step % 3:

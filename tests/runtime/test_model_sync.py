@@ -15,9 +15,10 @@ from torch import nn
 
 from decent.learning import to_vector
 from decent.runtime import model_sync
+from decent.runtime.earlier_values import MIXED
 from decent.runtime.model_sync import ModelSync
-from decent.runtime.shared_state import MIXED, SharedState
-from runtime.scripts import net
+from decent.runtime.shared_state import SharedState
+from runtime.scripts import mix_sparsely, net
 
 VALUES = 26
 DTYPES = [torch.float64, torch.float32, torch.bfloat16]
@@ -25,7 +26,7 @@ DTYPES = [torch.float64, torch.float32, torch.bfloat16]
 
 def mix(shared: SharedState, chunk: int, change: float = 1.0) -> None:
     """Change a chunk as a communicator does."""
-    shared.before_change(chunk, MIXED)
+    shared.earlier.before_change(chunk, MIXED)
     shared.state[0, shared.span(chunk, chunk + 1)] += change
 
 
@@ -37,6 +38,8 @@ def train(model: nn.Module, change: float = 10.0) -> None:
 
 ACTS = st.one_of(
     st.tuples(st.sampled_from(["peer", "ask"]), st.integers(0, VALUES - 1)),
+    st.tuples(st.just("sparse"), st.sampled_from([0, 1, 11, 12, 16, 25])),
+    st.tuples(st.just("optimizer"), st.just(0)),
     st.tuples(st.sampled_from(["script", "step", "step", "sync", "plan"]), st.just(0)),
 )
 
@@ -79,7 +82,12 @@ def test_no_change_is_lost(
         sync = ModelSync(model, shared, lock)
         expected = vector.astype(np.float64)
         for act, number in acts:
-            if act == "peer":
+            if act == "sparse":
+                mix_sparsely(shared, number, 0.5)
+                expected[number] += 0.5
+            elif act == "optimizer":
+                sync.after_optimizer(is_last=True)
+            elif act == "peer":
                 mix(shared, number % chunks, 0.5)
                 expected[shared.span(number % chunks, number % chunks + 1)] += 0.5
             elif act == "script":
@@ -93,9 +101,10 @@ def test_no_change_is_lost(
             elif act == "sync":
                 sync.sync()
             else:
+                is_corrected = sync._corrected
                 sync.step()
                 shared.count_step(0.0)
-                assert not shared.changed.any()
+                assert is_corrected or not shared.changed.any()
                 assert (shared.copied >= shared.wanted).all()
                 assert (shared.copied >= shared.planned_step).all() or (
                     shared.planned_step > shared.steps
@@ -109,6 +118,28 @@ def test_no_change_is_lost(
     ]
     there = to_vector(model).astype(np.float64)
     np.testing.assert_array_equal(there, torch.cat(rounded).numpy())
+
+
+def test_sparse_changes_need_no_copy_of_the_model() -> None:
+    model = nn.Linear(999, 100)
+    shared = SharedState(1, 100_000, "float32", chunk=10_000)
+    sync = ModelSync(model, shared)
+    expected = to_vector(model)
+    for _ in range(3):
+        for position in range(0, 100_000, 100):
+            mix_sparsely(shared, position, 1.0)
+            expected[position] += 1.0
+        shared.wanted[:] = shared.steps + 1
+        sync._next_s = 0.0
+        sync.step()
+        shared.count_step(0.0)
+    np.testing.assert_array_equal(to_vector(model), expected)
+    assert not sync.model_changed
+    sync.follow()
+    mix(shared, 3)
+    sync.sync()
+    np.testing.assert_array_equal(to_vector(model), shared.state[0])
+    assert np.count_nonzero(shared.base) <= 2_000
 
 
 def test_a_step_that_nobody_asks_about_touches_nothing() -> None:
@@ -138,11 +169,11 @@ def test_a_step_that_nobody_asks_about_touches_nothing() -> None:
     assert shared.copied.tolist() == [0, 6, 0]
 
 
-@pytest.mark.parametrize(("took_s", "expected"), [(0.1, 30), (0.0005, 200)])
+@pytest.mark.parametrize(("took_s", "expected"), [(0.1, 20), (0.0005, 200)])
 def test_synchronising_takes_a_small_share_of_the_time(
     monkeypatch: pytest.MonkeyPatch, took_s: float, expected: int
 ) -> None:
-    """If it takes 0.1 s and each of 200 steps 0.5 s, the steps that go without keep it at 3 %."""
+    """If it takes 0.1 s and each of 200 steps 0.5 s, the steps that go without keep it at 2 %."""
     clock = {"s": 0.0, "work": 0.0}
     monkeypatch.setattr(model_sync.time, "monotonic", lambda: clock["s"])
     monkeypatch.setattr(model_sync.time, "thread_time", lambda: clock["work"])

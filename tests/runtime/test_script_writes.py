@@ -14,9 +14,10 @@ from torch import nn
 from decent.learning import to_vector
 from decent.runtime import async_model_sync
 from decent.runtime.async_model_sync import AsyncModelSync, NoCopies
+from decent.runtime.earlier_values import MIXED
 from decent.runtime.model_sync import ModelSync
 from decent.runtime.optimizer_hooks import OptimizerHooks
-from decent.runtime.shared_state import MIXED, SharedState
+from decent.runtime.shared_state import SharedState
 from runtime.scripts import net
 from runtime.test_training_scripts import ACTS, Act, to_all
 
@@ -48,7 +49,7 @@ class Training:
     def mix(self, change: float) -> None:
         """Change the vector as the communicator does."""
         for chunk in range(len(self.shared.changed)):
-            self.shared.before_change(chunk, MIXED)
+            self.shared.earlier.before_change(chunk, MIXED)
         self.shared.state[0] += change
 
     def step(self, act: Act = lambda model: None) -> None:

@@ -1,0 +1,152 @@
+"""What row 0 of the shared state had before the communicator changed it.
+
+Training needs these values b to find the changes x − b that its model lacks (see `model_sync`).
+They are kept by chunk, in one of two forms:
+
+    whole     `base` has all values of the chunk
+    listed    the chunk's part of `base` has the positions that were changed, and their values
+              before each change. The system provides only the pages that such a list reaches, so
+              sparse changes need no copy of the model
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+
+Array = np.ndarray[Any, Any]
+
+DRIFTED, MIXED = 1, 2
+"""how the communicator has changed a chunk: only by drift, or by values of a peer too"""
+WHOLE, LISTED, NOTHING = range(3)
+"""what is kept: whole chunks, lists where they are short enough, or nothing"""
+LIST_SHARE = 4
+"""a list has at most one entry for so many values of its chunk"""
+
+
+class Entries(NamedTuple):
+    """Entries of one list: their `positions` in a part of the vector, and their values
+    `stored[which]`."""
+
+    positions: Array
+    stored: Array
+    which: Array | slice
+
+    @property
+    def values(self) -> Array:
+        return self.stored[self.which]
+
+
+class EarlierValues:
+    """The earlier values of `vector`, whose chunks have `chunk` values. Hold the lock of the state.
+
+    The other arrays are in shared memory too. `changed` has DRIFTED or MIXED for each chunk whose
+    changes the model lacks, and training sets it to 0. `lengths` has the entries of each list, or 0
+    for a whole chunk. `form[0]` is WHOLE, LISTED or NOTHING.
+    """
+
+    def __init__(
+        self, vector: Array, base: Array, chunk: int, changed: Array, lengths: Array, form: Array
+    ) -> None:
+        self._vector = vector
+        self._base = base
+        self._chunk = chunk
+        self._changed = changed
+        self._lengths = lengths
+        self._form = form
+
+    def keep(self, form: int) -> None:
+        """Keep later changes in this form: WHOLE, LISTED or NOTHING."""
+        self._form[0] = form
+
+    @property
+    def listed(self) -> Array:
+        """By chunk, whether it has changes in a list."""
+        found: Array = (self._changed != 0) & (self._lengths > 0)
+        return found
+
+    def is_listed(self, chunk: int) -> bool:
+        """Return whether one chunk has changes in a list."""
+        return bool(self._changed[chunk] and self._lengths[chunk])
+
+    # before the communicator changes the vector
+
+    def before_change(self, chunk: int, kind: int) -> None:
+        """Keep all values of a chunk. `kind` is DRIFTED or MIXED."""
+        if self._form[0] == NOTHING:
+            return
+        span = self._span(chunk)
+        if not self._changed[chunk]:
+            self._base[span] = self._vector[span]
+        elif self._lengths[chunk]:
+            positions, before = (each[: self._lengths[chunk]].copy() for each in self._list(chunk))
+            self._base[span] = self._vector[span]
+            self._base[span][positions[::-1]] = before[::-1]  # the first entry of a position counts
+        self._lengths[chunk] = 0
+        self._changed[chunk] = max(self._changed[chunk], kind)
+
+    def before_sparse_change(self, chunk: int, positions: Array) -> None:
+        """Keep the values at these `positions` of the vector, which are all in one chunk."""
+        listed_positions, before = self._list(chunk)
+        length = int(self._lengths[chunk]) if self._changed[chunk] else 0
+        is_whole = self._changed[chunk] and not length
+        end = length + len(positions)
+        if self._form[0] != LISTED or is_whole or end > len(before):
+            self.before_change(chunk, MIXED)
+            return
+        listed_positions[length:end] = positions - chunk * self._chunk
+        before[length:end] = self._vector[positions]
+        self._lengths[chunk] = end
+        self._changed[chunk] = MIXED
+
+    # in training. `part` is a part of the vector whose chunks are all listed, and v has its values
+
+    def add_changes(self, part: slice, v: Array) -> None:
+        """Add x − b to v."""
+        x = self._vector[part]
+        for entries in self._entries(part):
+            at = entries.positions
+            v[at] = x[at] + (v[at] - entries.values)
+
+    def copy_past_changes(self, part: slice, v: Array) -> None:
+        """Copy v to b, and let x follow, so that x − b stays as it is."""
+        x = self._vector[part]
+        changes = []
+        for entries in self._entries(part):
+            at = entries.positions
+            own = v[at]
+            changes.append((at, x[at] + (own - entries.values)))
+            entries.stored[entries.which] = own
+        x[:] = v
+        for positions, values in changes:
+            x[positions] = values
+
+    def equal(self, part: slice, v: Array) -> bool:
+        """Return whether v equals b."""
+        b = self._vector[part].copy()
+        for entries in self._entries(part):
+            b[entries.positions] = entries.values
+        return np.array_equal(b, v)
+
+    def _entries(self, part: slice) -> Iterator[Entries]:
+        """Yield the entries of each list that are in `part`. The latest come first, because NumPy
+        keeps the last of several values that are assigned to one position."""
+        for chunk in range(part.start // self._chunk, -(-part.stop // self._chunk)):
+            span = self._span(chunk)
+            positions, before = (each[: self._lengths[chunk]][::-1] for each in self._list(chunk))
+            positions = positions + np.int64(span.start - part.start)
+            inside: Array | slice = slice(None)
+            if span.start < part.start or part.stop < span.stop:
+                inside = np.flatnonzero((positions >= 0) & (positions < part.stop - part.start))
+            yield Entries(positions[inside], before, inside)
+
+    def _span(self, chunk: int) -> slice:
+        return slice(chunk * self._chunk, min((chunk + 1) * self._chunk, len(self._base)))
+
+    def _list(self, chunk: int) -> tuple[Array, Array]:
+        """Return the memory for the positions and for the values of a chunk's list."""
+        memory = self._base[self._span(chunk)]
+        most = len(memory) // LIST_SHARE
+        return memory[:most].view(np.int32)[:most], memory[most : 2 * most]
