@@ -117,17 +117,19 @@ def _repeat(
 def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
     """Raise RuntimeFault for a model that is further from the run's than rounding explains.
 
-    In long runs tiny differences grow. So if a model is beyond TOLERANCE, the run is repeated with
+    Another last bit can make a lossy codec round a value the other way, so its error is tolerated.
+    In long runs tiny differences grow. So if a model is further away, the run is repeated with
     other last bits after each step, and the effect of that on the models is the measure.
     """
-    if all(each.distance <= TOLERANCE for each in workers):
+    tolerance = max(TOLERANCE, *(each.worker.context.stats.codec_error for each in workers))
+    if all(each.distance <= tolerance for each in workers):
         return
     others = _repeat(run, config, None, exact=False, disturbed=True)
     for each, other in zip(workers, others, strict=True):
         for path, off in each.distances.items():
             here = each.models[path]
             each.rounding = max(each.rounding, distance(other.models.get(path, here), here))
-            if not off <= max(TOLERANCE, MARGIN * each.rounding):  # also if it is NaN
+            if not off <= max(tolerance, MARGIN * each.rounding):  # also if it is NaN
                 raise RuntimeFault(
                     f"the first difference is at worker {each.spec.me}, at its end: its model "
                     f"differs from {path} by {off:.1e} of its size, and other rounding alone "
