@@ -39,7 +39,7 @@ CONTINUOUS: Keys = {
     "exchange.codec": "exact",
 }
 """replace the defaults of "all" where they fit"""
-MOST_CONTINUOUS = 8
+MOST_CONTINUOUS = 16
 """the largest run with continuous means by default: each worker sends to all others"""
 SCHEDULES_OF_ALL = ("continuous", "everyone")
 OPTIONS_FOR_ALL: Keys = {"schedule.every": 10, "dynamics.momentum": 0.5}

@@ -4,6 +4,7 @@
     [task]  [optimizer]  or  [script]    what is trained
     averaging                            over all workers, or in pairs
     [topology] [schedule] [dynamics] [merge]    who, when, how, into what
+    [work]                               how it is divided, and when it ends
     [exchange]                           how values are encoded and sent
     [runtime]  [simulation]              real processes, or virtual time
 
@@ -21,6 +22,7 @@ import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import deepcopy
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -148,6 +150,20 @@ class MergeTable(Strict, frozen=True):
     base: bool = False
     """Save the initial parameters as initial.safetensors, for `decent merge --base`."""
     options: dict[str, Any] = {}
+
+
+class WorkTable(Strict, frozen=True):
+    """How the work is divided among workers of different speeds, and when it ends."""
+
+    shared: bool | Literal["auto"] = "auto"
+    """Whether all workers end together: slow ones skip steps, and fast ones take more of an epoch.
+    false: each makes all its steps. "auto": true unless they average in pairs."""
+    data: Literal["auto", "same", "private"] = "auto"
+    """Which data the workers have. "same": the same kind, so every sample counts alike. "private":
+    each its own, so a slow worker's samples count more. "auto": "private" for a task, and if
+    `decent.shard` finds that they differ."""
+    until: datetime | None = None
+    """Date and time at which training ends at the latest, such as 2027-01-31T07:00:00."""
 
 
 class ExchangeTable(Strict, frozen=True):
@@ -282,7 +298,7 @@ class Config(Strict, frozen=True):
     workers: Annotated[int, Meta(ge=1, le=10_000_000)] | None = None
     """Number of workers. If it is not set: as many as the topology's file has, or 8."""
     steps: Whole = 1000
-    """Number of training steps of each worker."""
+    """Number of training steps of the fastest worker."""
     batch_size: Count = 16
     """Number of samples in each batch of a worker."""
     init: Literal["common", "own"] = "common"
@@ -302,6 +318,7 @@ class Config(Strict, frozen=True):
     dynamics: DynamicsTable = DynamicsTable()
     method: Method = Method()
     merge: MergeTable = MergeTable()
+    work: WorkTable = WorkTable()
     exchange: ExchangeTable = ExchangeTable()
     runtime: RuntimeTable = RuntimeTable()
     simulation: SimulationTable = SimulationTable()
@@ -384,6 +401,8 @@ class Config(Strict, frozen=True):
             "runtime.device": table.device != "cpu",
             "runtime.checkpoint_every": table.checkpoint_every,
             "runtime.restarts": table.restarts,
+            "work.until": self.work.until,
+            "work.shared = true": self.work.shared is True,
             "runtime.ledger = true": table.ledger is True,
         }
         for name, is_set in impossible.items():
@@ -432,6 +451,17 @@ class Config(Strict, frozen=True):
     def planned(self) -> int | None:
         """The number of local steps; None if it is unknown, as for some scripts."""
         return self.steps or None
+
+    @property
+    def shares_progress(self) -> bool:
+        """Whether all workers follow one progress, and so end together."""
+        return self.shares_progress_with(self.averaging)
+
+    def shares_progress_with(self, averaging: str | None) -> bool:
+        """Return the same for a script that has chosen this `averaging`."""
+        if self.work.shared == "auto":
+            return averaging == "all" and not self.runtime.record
+        return self.work.shared
 
     @property
     def apart(self) -> bool:

@@ -25,7 +25,17 @@ from typing import Any
 
 import msgspec
 
-from decent import averaging, digests, launcher, observe, overrides, simulation, toml, trust
+from decent import (
+    averaging,
+    deadline,
+    digests,
+    launcher,
+    observe,
+    overrides,
+    simulation,
+    toml,
+    trust,
+)
 from decent import config as configs
 from decent.config import Config
 from decent.errors import ConfigError, describe_exception
@@ -242,6 +252,7 @@ def make_plan(
         config = msgspec.structs.replace(config, topology=graph)
     if real:
         launcher.check_not_simulated(config)
+        deadline.check_not_past(config.work.until)
     if config.script.is_set and not scripts:
         message = f"{' '.join(config.script.words)} is a script, which this command cannot run"
         raise ConfigError(message, remedy="use decent launch, or give a configuration or a name")
@@ -287,6 +298,7 @@ def plan_to_resume(folder: Path, settings: Iterable[str] = ()) -> Plan:
     resuming.check_trusted(folder, config)
     if RunFolder(folder).identity.is_file():
         resuming.check_unchanged(folder, config)
+    deadline.check_not_past(config.work.until)
     config.script.check()
     return Plan(folder.name, config, config.make_topology(), folder, resumes=True)
 

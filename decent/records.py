@@ -61,6 +61,9 @@ class Status(TypedDict, total=False):
     """waiting, starting, ready, training, leaving, merging, keeping, kept, done, left, dead or
     failed"""
     step: int
+    """the run's step"""
+    own_steps: int
+    """the steps that this worker has made itself"""
     steps: int | None
     """the planned number of local steps"""
     loss: float | None
@@ -80,6 +83,10 @@ class Status(TypedDict, total=False):
     shared_steps: float
     """local steps whose effect has reached other workers in exchanges"""
     waited_s: float
+    speed: float
+    """its samples in a second, divided by those of the fastest worker"""
+    unfinished_s: dict[str, float | None]
+    """neighbour that still trains → the time that it needs for its planned steps, if known"""
     parameters: int
     """the number of learnable parameters"""
     dtype: str
@@ -123,6 +130,13 @@ class WorkerResult(TypedDict, total=False):
     """the graph, if the script has given one to `Gossip`"""
     planned: int | None
     steps: int
+    """the run's step at which it has ended"""
+    own_steps: int
+    """the steps that it has made itself; one that joins late begins with a neighbour's count"""
+    data_seen: float
+    """the share of the data of `decent.shard` that the run has trained on"""
+    data_planned: float
+    """the share that the planned steps of all workers have"""
     loss: float | None
     metrics: dict[str, float]
     merged: dict[str, float]
@@ -217,6 +231,8 @@ class WorkerSummary(TypedDict):
     alive: bool
     ended: str | None
     steps: int | None
+    own_steps: NotRequired[int | None]
+    """missing in files of earlier releases"""
     contribution: NotRequired[float | None]
     """see `decent.observe.contribution`; missing in files of earlier releases"""
     relayed: NotRequired[list[int]]
@@ -282,6 +298,8 @@ class Summary(TypedDict):
     """those of them whose own models did not count"""
     held_out: NotRequired[HeldOut | None]
     """missing in files of earlier releases"""
+    data_seen: NotRequired[float | None]
+    """the least of the workers' figures; missing in files of earlier releases"""
     buffers: dict[str, dict[str, Any]]
     virtual_s: NotRequired[float | None]
     ideal: NotRequired[IdealSummary | None]

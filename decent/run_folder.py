@@ -73,6 +73,8 @@ class WorkerFolder:
         """what `decent dev replay` needs"""
         self.leave = path / "leave"
         """exists if this worker was asked to leave the run"""
+        self.finish = path / "finish"
+        """exists if it was asked to end the training of all workers"""
         self.checkpoints = path / "checkpoints"
         self.checkpoint_list = path / "checkpoints.json"
         self.contact = path / "endpoint.json"

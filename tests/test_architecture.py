@@ -18,7 +18,7 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
     {"errors", "version"},
-    {"averaging", "extras", "formats", "text_files"},
+    {"averaging", "deadline", "extras", "formats", "text_files", "waiting"},
     {"folder", "keys", "numbers", "records", "run_folder", "script", "streams", "validation"},
     {"digests", "outputs", "toml", "trust"},
     {"finder", "journal", "overrides"},

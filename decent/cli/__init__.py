@@ -12,6 +12,7 @@ from decent import __version__
 from decent.cli import aliases, old_commands
 from decent.cli.dev import dev
 from decent.cli.experts import experts
+from decent.cli.finish import finish
 from decent.cli.group import Decent
 from decent.cli.invite import invite
 from decent.cli.join import join
@@ -44,9 +45,9 @@ def main() -> None:
     """
 
 
-for command in (launch, invite, join, leave, top, report, merge, simulate, plan, tasks, topology):
+for command in (launch, invite, join, leave, finish, top, report, merge, simulate, plan, tasks):
     main.add_command(command)
-for command in (worker, relay, template, keygen, experts, dev):
+for command in (topology, worker, relay, template, keygen, experts, dev):
     main.add_command(command)
 for command in (old_commands.audit, old_commands.doctor, old_commands.schedule, old_commands.trace):
     main.add_command(command)

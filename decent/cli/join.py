@@ -30,6 +30,7 @@ SCRIPTS = Path("runs/scripts")
 @click.option("-y", "--yes", is_flag=True, help="Run the received code without asking.")
 @options.folder
 @options.settings
+@options.flag_for("batch_size", metavar="N")
 @options.interface
 @options.flag_for("runtime.announce", metavar="HOST[:PORT]")
 @click.pass_context
@@ -64,7 +65,7 @@ def join(
     if arguments and not offer.has_script:
         raise click.UsageError("this run has no script that takes arguments")
     folder = _receive_files(offer, words, yes)
-    tables = received_tables(found.terms.settings, offer, folder)
+    tables = received_tables(found.terms.settings | found.terms.inherited, offer, folder)
     if offer.has_script:
         tables["script"]["arguments"] = words
     trust.check([tables.get(name) for name in NAMED], Path("this invitation"))

@@ -6,12 +6,14 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from decent import deadline
 from decent.cli import options
 from decent.cli.invite import launch_with_places
 from decent.cli.options import Options
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
 SCRIPT_ARGUMENTS = "decent.script_arguments"
 COMMAND_LINE = "decent.command_line"
 """keys of `ctx.meta`: the script's arguments; all words, divided into ours and the script's"""
-LAUNCHER_ONLY = ("--hosts", "--engine", "-n", "--workers")
+LAUNCHER_ONLY = ("--hosts", "--engine", "-n", "--workers", "--until")
 """options with a value that are not passed on to `decent worker` on other machines"""
 
 
@@ -199,6 +201,8 @@ def arguments_for_workers(ctx: click.Context) -> list[str]:
     ours, script = ctx.meta[COMMAND_LINE]
     words = iter(ours)
     kept: list[str] = []
+    if ctx.params.get("until"):  # other machines may be in other time zones
+        kept += ["--until", deadline.at(ctx.params["until"], datetime.now()).isoformat()]
     for word in words:
         if word in LAUNCHER_ONLY:
             next(words)

@@ -8,8 +8,7 @@ from pathlib import Path
 import click
 
 from decent.cli import options
-
-POLL_S = 0.3
+from decent.cli.finish import finish
 
 
 @click.command(short_help="Let workers leave a run before its end.")
@@ -21,13 +20,17 @@ def leave(folder: Path, place: tuple[int, ...]) -> None:
 
     Each worker completes its step, exchanges once more with each neighbour, and saves its model.
     The others continue, and are merged without it. This command returns when the workers have left.
+    If they only wait for slower ones, it does the same as `decent finish`.
 
     \b
       decent leave runs/digits-20260101-120000
       decent leave runs/digits-20260101-120000 --place 2
     """
-    from decent.launcher.departure import ask_to_leave, have_left, withdraw
+    from decent.launcher.departure import POLL_S, all_wait, ask_to_leave, have_left, withdraw
 
+    if all_wait(folder):
+        click.get_current_context().invoke(finish, folder=folder)
+        return
     leaving = ask_to_leave(folder, place)
     try:
         while not have_left(folder, leaving):

@@ -9,12 +9,14 @@ import json
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
-from decent import trust
+from decent import deadline, trust
 from decent.cli import declarations
 from decent.errors import ConfigError
 
@@ -219,6 +221,8 @@ class Options:
     gpus_per_worker: int | None = None
     metrics_port: int | None = None
     announce: str | None = None
+    duration: str | None = None
+    until: str | None = None
     has_places: bool = False
     """whether the run keeps places for other machines, by --invite"""
 
@@ -230,7 +234,20 @@ class Options:
             value = getattr(self, flag_name(key))
             if value is not None and value is not False:
                 overrides.append(f"{key}={json.dumps(value)}")
+        if self.deadline is not None:
+            overrides.append(f'work.until="{self.deadline.isoformat(timespec="seconds")}"')
         return overrides
+
+    @cached_property
+    def deadline(self) -> datetime | None:
+        """The earlier of the ends that --for and --until give."""
+        now = datetime.now()
+        ends = []
+        if self.duration is not None:
+            ends.append(deadline.after(self.duration, now))
+        if self.until is not None:
+            ends.append(deadline.at(self.until, now))
+        return min(ends, default=None)
 
 
 KEYS = (
@@ -280,6 +297,16 @@ processes = option_group(
     run,
     click.option(
         "-t", "--tee", is_flag=True, help="Show the output of all workers, not only of the first."
+    ),
+    click.option(
+        "--for",
+        "duration",
+        metavar="TIME",
+        help="Train for at most this time, such as 8h or 1h30m. Steps are skipped as necessary, so "
+        "that the learning rate still decays to its end.",
+    ),
+    click.option(
+        "--until", metavar="TIME", help='The same, until 07:00 or "2027-01-31 07:00".  [work.until]'
     ),
     flag_for("runtime.insecure"),
     flag_for("runtime.record"),

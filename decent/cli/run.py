@@ -84,11 +84,11 @@ def plan_to_take_part(
 def plan_to_resume(folder: Path, options: Options) -> Plan:
     """Return the plan that resumes the run in `folder`.
 
-    Its configuration stays, except for restarts, checkpoints and encryption.
+    Its configuration stays, except for restarts, checkpoints, encryption and the deadline.
     """
-    changeable = ("restarts", "checkpoint_every", "insecure")
+    changeable = ("restarts", "checkpoint_every", "insecure", "duration", "until")
     kept = Options(**{name: getattr(options, name) for name in changeable})
-    if kept.overrides() != options.overrides() or options.out:
+    if len(kept.overrides()) != len(options.overrides()) or options.out:
         raise click.UsageError(
             "--resume uses the configuration and the folder of that run, so -n, --set, --seed, "
             "--averaging and -o cannot be given"

@@ -12,7 +12,8 @@ the end of training the module has the parameters of the merged model. What the 
 validations and tests is in the run's summary: before the end of training for each worker's own
 model, and later for the merged model. `decent launch --resume` continues from the checkpoints of
 decent, with the states of optimizers, schedulers and Lightning's loops. A loader of `decent.shard`
-then continues at the batch where training stopped.
+then continues at the batch where training stopped. A slow worker skips steps, so that all end
+together: its schedulers follow, and `trainer.global_step` counts its own steps only.
 """
 
 from __future__ import annotations
@@ -42,14 +43,13 @@ class Gossip(Callback):
         self._steps = 0
         self._before = 0
         """the steps that the Trainer had done before this call of `fit`"""
-        self._last: float = math.inf
-        """the local step after which training stops"""
+        self._planned: float = math.inf
+        """the steps after which training stops"""
         self._loops_restored = True
         self.gossip: gossip.Gossip | None = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._before = trainer.global_step
-        self._last = math.inf
         planned = trainer.max_steps - self._before if trainer.max_steps > 0 else None
         options = {"steps": planned, **self._options}
         self.gossip = gossip.Gossip(pl_module, trainer.optimizers, **options)
@@ -64,8 +64,11 @@ class Gossip(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         assert self.gossip is not None
         planned = trainer.estimated_stepping_batches - self._before
-        if 0 < planned < math.inf and "steps" not in self._options:
-            self.gossip.plan(int(planned))
+        self._planned = planned if planned > 0 else math.inf
+        if "steps" not in self._options:  # otherwise the plan is not the Trainer's
+            if self._planned < math.inf:
+                self.gossip.plan(int(planned))
+            self.gossip.catch_up()
         if not self._loops_restored:
             self._continue(trainer, planned)
         self._steps = trainer.global_step
@@ -79,7 +82,6 @@ class Gossip(Callback):
         loop.manual_optimization.optim_step_progress.total.completed = steps
         if not 0 < planned < math.inf:
             return
-        self._last = planned
         if trainer.num_training_batches < math.inf:
             in_epoch = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
             progress = trainer.fit_loop.epoch_progress
@@ -95,7 +97,12 @@ class Gossip(Callback):
         self._steps = trainer.global_step
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         self.gossip.step(loss=loss)
-        if self.gossip.steps >= self._last:
+        is_over = False
+        if "steps" not in self._options:
+            self.gossip.catch_up()
+            is_over = self.gossip.done and self.gossip.steps < self._planned
+        has_skipped = not self._loops_restored or self.gossip.steps > self._steps - self._before
+        if is_over or (has_skipped and self.gossip.steps >= self._planned):
             trainer.should_stop = True
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -11,7 +11,7 @@ the end of training the Trainer has the merged model, which `save_model` then sa
 evaluations are in the run's summary: those before the end of training for each worker's own model,
 and later ones for the merged model. `decent launch --resume` continues from the checkpoints of
 decent, with the states of the optimizer and the learning rate, in the epoch and at the batch where
-training stopped.
+training stopped. A slow worker skips steps, so that all end together.
 
 The Trainer computes where to resume before it calls any callback, and then always begins its first
 epoch. So the callback lets the data loader skip the batches that were read, and corrects the epoch.
@@ -148,7 +148,8 @@ class Gossip(TrainerCallback):
         self._begun = False
         scheduler = given["lr_scheduler"]
         if self.gossip is None or self.gossip.merged_among:
-            options = {"steps": state.max_steps, **self._options}
+            batch_size = args.train_batch_size * args.gradient_accumulation_steps
+            options = {"steps": state.max_steps, "batch_size": batch_size, **self._options}
             self.gossip = gossip.Gossip(given["model"], given["optimizer"], **options)
             self._scheduler = Scheduler(scheduler)
             self._progress = Progress(state)
@@ -158,6 +159,8 @@ class Gossip(TrainerCallback):
             self.gossip.world.readers.end()  # the Trainer itself continues in its data
         else:
             self._begin_again(state, scheduler)
+        if "steps" not in self._options:  # otherwise the plan is not the Trainer's
+            self.gossip.catch_up()
         if self.gossip.steps > state.global_step:
             self._continue(args, state, given["train_dataloader"])
 
@@ -225,6 +228,14 @@ class Gossip(TrainerCallback):
         assert self.gossip is not None
         latest = state.log_history[-1] if state.log_history else {}
         self.gossip.step(loss=latest.get("loss"))
+        if "steps" in self._options:
+            return
+        before = self.gossip.steps
+        skipped = self.gossip.catch_up() - before
+        if skipped:
+            _skip_steps(args, state, control, skipped)
+        if self.gossip.done:
+            control.should_training_stop = True
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Record the results of an evaluation for the summary."""
@@ -241,6 +252,23 @@ class Gossip(TrainerCallback):
         assert self.gossip is not None
         self.gossip.merge()
         self.gossip.close()
+
+
+def _skip_steps(args: Any, state: Any, control: Any, skipped: int) -> None:
+    """Let the Trainer continue so many steps later, and do now what was due in between."""
+    before = state.global_step
+    state.global_step += skipped
+    trainer = _running_trainer()
+    if trainer is not None:  # it divides the sums of losses by the steps since these
+        trainer._globalstep_last_logged += skipped
+        trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + skipped
+
+    def was_due(strategy: str, every: int) -> bool:
+        return strategy == "steps" and every > 0 and before // every < state.global_step // every
+
+    control.should_log |= was_due(args.logging_strategy, state.logging_steps)
+    control.should_evaluate |= was_due(args.eval_strategy, state.eval_steps or 0)
+    control.should_save |= was_due(args.save_strategy, state.save_steps)
 
 
 def _running_trainer() -> Any:

@@ -37,6 +37,7 @@ from decent.trust import is_reference
 from decent.worker.wire import frames
 
 MAY_DIFFER = (
+    "batch_size",
     "exchange.bandwidth",
     "merge.alone",
     "runtime.announce",
@@ -58,9 +59,12 @@ MAY_DIFFER = (
     "script.arguments",
     "script.file",
     "simulation",
+    "work.until",
 )
 """settings, and tables of settings, that each machine chooses for itself. Scripts are compared by
 their text, and other arguments only cause a warning: they often name the machine's own data"""
+INHERITED = ("batch_size", "work.until")
+"""those of them that a machine which joins takes from the run, unless it sets them"""
 OWN_FILES = ("task.options.data", "task.options.model")
 """options of tasks that name files of this machine"""
 
@@ -90,6 +94,8 @@ class Terms(msgspec.Struct, frozen=True):
     """digests of the user's own modules that this code imports, by name"""
     arguments: list[str] = []
     """of the script"""
+    inherited: dict[str, Any] = {}
+    """the values of the settings `INHERITED`"""
 
     @classmethod
     def of(cls, config: Config, workers: Sequence[int]) -> Terms:
@@ -114,6 +120,7 @@ class Terms(msgspec.Struct, frozen=True):
             code={key: digest for key, digest in code.items() if digest},
             modules={name: _digest(str(file)) for name, file in find_modules(config).items()},
             arguments=[*config.script.arguments],
+            inherited={key: settings[key] for key in INHERITED if settings.get(key) is not None},
         )
 
     def check(self, other: Terms, whose: str) -> None:

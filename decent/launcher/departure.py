@@ -1,7 +1,8 @@
-"""Ask workers of a run on this machine to leave it before its end."""
+"""Ask workers of a run on this machine to leave it before its end, or to end it for all."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,6 +11,41 @@ from decent.errors import ConfigError, RuntimeFault
 from decent.folder import is_locked, read_stored
 from decent.run_folder import RunFolder
 
+POLL_S = 0.3
+
+
+def _states(folder: Path) -> dict[int, str]:
+    """Return the state of each worker of this machine. Raises ConfigError if no run trains."""
+    files = RunFolder(folder)
+    if not (files.config.is_file() and is_locked(folder) and files.status.is_file()):
+        raise ConfigError(f"{folder}: no run trains in this folder", remedy="check the path")
+    statuses = read_stored(files.status, "status")["workers"]
+    return {status["worker"]: status.get("state", "") for status in statuses}
+
+
+def all_wait(folder: Path) -> bool:
+    """Return whether all workers of this machine have ended their training, and wait for others."""
+    return {*_states(folder).values()} == {"merging"}
+
+
+def ask_to_finish(folder: Path) -> None:
+    """Ask the workers of the run in `folder` to end the training of all. Raises ConfigError if no
+    run trains there."""
+    for worker in _states(folder):
+        RunFolder(folder).worker(worker).finish.touch()
+
+
+def wait_for_end(folder: Path) -> Path | None:
+    """Wait until the run has ended after `ask_to_finish`. Return its merged model, if any."""
+    files = RunFolder(folder)
+    try:
+        while is_locked(folder):
+            time.sleep(POLL_S)
+    finally:  # a request that no worker has seen must not end the resumed run
+        for worker in files.existing_workers():
+            worker.finish.unlink(missing_ok=True)
+    return files.merged if files.merged.exists() else None
+
 
 def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
     """Ask `workers`, by default all of this machine, to leave the run in `folder`. Return them.
@@ -17,15 +53,13 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
     Raises ConfigError if that is not possible.
     """
     files = RunFolder(folder)
-    if not (files.config.is_file() and is_locked(folder) and files.status.is_file()):
-        raise ConfigError(f"{folder}: no run trains in this folder", remedy="check the path")
+    here = [*_states(folder)]
     config = configs.load(files.config)
     if config.apart or config.runtime.gpus_per_worker > 1:
         raise ConfigError(
             "workers can leave only if they exchange models, and each has one process",
             remedy="stop the run with Ctrl-C, and continue it with decent launch --resume",
         )
-    here = [status["worker"] for status in read_stored(files.status, "status")["workers"]]
     unknown = {*workers} - {*here}
     if unknown:
         raise ConfigError(

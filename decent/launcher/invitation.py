@@ -24,7 +24,7 @@ from decent import trust
 from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile
 from decent.folder import write_atomic, write_secret, write_stored
-from decent.launcher.agreement import must_agree
+from decent.launcher.agreement import INHERITED, must_agree
 from decent.launcher.project import find_modules, find_references
 from decent.run_folder import RunFolder
 from decent.runtime.rendezvous import outer_address, own_address
@@ -264,7 +264,7 @@ def received_tables(
             table = tables
             for each in path:
                 table = table.setdefault(each, {})
-            if must_agree(key, value):
+            if must_agree(key, value) or key in INHERITED:
                 table[name] = value
         tables.pop("script", None)
         for key, value in offer.names_in(folder).items():

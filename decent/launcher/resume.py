@@ -33,8 +33,8 @@ from decent.script import NONE, Script
 from decent.topology import Topology
 from decent.worker import Span
 
-CHANGEABLE = ("runtime.", "simulation.")
-"""tables of the configuration that may change before a run resumes"""
+CHANGEABLE = ("runtime.", "simulation.", "work.until")
+"""tables and keys of the configuration that may change before a run resumes"""
 FIXED = ("runtime.chunk_kib", "runtime.ledger")
 """settings in these tables that must not change"""
 NOT_STORED = ("script", "chunk_kib", "spans", "returning", "damaged", "shared_name")

@@ -43,14 +43,14 @@ def _power_of(optimizer: Optimizer) -> float:
 
 
 def describe(optimizers: Sequence[Optimizer], power: float, largest: float) -> str:
-    """Return a sentence for the log, given the `largest` factor for the power 1."""
+    """Return a sentence for the log, given the `largest` factor."""
     names = " and ".join(dict.fromkeys(type(each).__name__ for each in optimizers))
     if not power:
         return (
             f"the learning rate of {names} stays as it is; with more workers a higher one may help"
         )
     return (
-        f"the learning rate of {names} is raised up to {largest**power:.2g} times, as far as the "
+        f"the learning rate of {names} is raised up to {largest:.2g} times, as far as the "
         "workers' steps differ by noise (--set schedule.scale_lr=false keeps it)"
     )
 

@@ -16,6 +16,8 @@ from decent.records import Status, WorkerResult
 
 LOW = 0.5
 """A lower contribution is worth a warning."""
+SLOW = 0.04
+"""A worker with a lower share of the highest speed is told that it adds little."""
 REMEDIES = {
     "peer expected": "check that its neighbours can be reached",
     "peer silent": "check the connection to its neighbours",
@@ -42,18 +44,29 @@ def contribution(
 def of_status(status: Status) -> float | None:
     """Return the contribution of a worker that runs."""
     result = status.get("result") or {}
-    return contribution(status.get("step"), status, result.get("merged_among"))
+    return contribution(
+        status.get("own_steps", status.get("step")), status, result.get("merged_among")
+    )
 
 
 def of_result(result: WorkerResult) -> float | None:
     """Return the contribution of a worker that has ended, or has failed."""
     counters = result.get("stats") or result
     merged_among = None if _was_left_out(result) else result.get("merged_among")
-    return contribution(result.get("steps"), counters, merged_among)
+    return contribution(result.get("own_steps", result.get("steps")), counters, merged_among)
 
 
 def _was_left_out(result: WorkerResult) -> bool:
     return result.get("id") in (result.get("stats") or {}).get("weightless", ())
+
+
+def describe_slow(counters: Mapping[str, Any], worker: int | None = None) -> str:
+    """Return a sentence if the worker with this status, or these `stats`, is too slow to matter."""
+    speed = counters.get("speed") or 1.0
+    if speed >= SLOW:
+        return ""
+    who = counters.get("worker", worker)
+    return f"worker {who} is about {1 / speed:.0f} times slower than the fastest, and adds little"
 
 
 def warn_of_low(results: list[WorkerResult]) -> list[str]:

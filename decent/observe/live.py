@@ -32,6 +32,7 @@ from decent.observe.console import DisplayGuard
 from decent.observe.table import format_count, format_share, format_value, make_table
 from decent.records import Status
 from decent.run_folder import RunFolder
+from decent.waiting import describe_wait, format_duration
 
 STATES = (
     "starting",
@@ -55,6 +56,8 @@ SPARE_LINES = 10
 """lines of the terminal that are not rows of the table"""
 WIDE = 90
 """columns of a terminal that has room for the share of the steps that has reached other workers"""
+SHORT_WAIT_S = 10.0
+"""a shorter wait for other workers is not mentioned"""
 LINE_EVERY_S = 3.0
 PROGRESS_EVERY_S = 10.0
 """time between the first two lines about the same progress; later ones are further apart"""
@@ -268,7 +271,20 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0) -> str:
     relays = sum(each.get("relays") or 0 for each in alive)
     if relays:
         parts.append(f"{format_count(int(relays), 'connection')} through a relay")
+    parts += filter(None, [_describe_wait(alive), *map(contribution.describe_slow, alive)])
     return f"{state}: {', '.join(parts)}"
+
+
+def _describe_wait(statuses: Sequence[Status]) -> str:
+    """Return for whom the workers that have ended their training wait, if that takes a while."""
+    left_s = {
+        peer: seconds
+        for status in statuses
+        if status.get("state") == "merging"
+        for peer, seconds in status.get("unfinished_s", {}).items()
+        if seconds is None or seconds > SHORT_WAIT_S
+    }
+    return describe_wait(left_s)
 
 
 def _stage(status: Status) -> int:
@@ -354,12 +370,6 @@ def _left_s(status: Status, rate: float) -> float:
     if not steps or rate <= 0:
         return math.inf
     return max(0, steps - (status.get("step") or 0)) / rate
-
-
-def format_duration(seconds: float) -> str:
-    """Return a duration as hours, minutes and seconds, such as 1:02:03."""
-    whole = round(seconds)
-    return f"{whole // 3600}:{whole // 60 % 60:02d}:{whole % 60:02d}"
 
 
 # the output of workers

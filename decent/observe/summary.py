@@ -56,6 +56,8 @@ from decent.version import VERSION
 
 ENOUGH_DUE = 10
 """If so many exchanges were due and none was made, that is not a coincidence."""
+MOST_DATA = 0.9
+"""A run that has seen less of the data that it was planned for is worth a warning."""
 
 
 def summarise(
@@ -108,6 +110,9 @@ def summarise(
         "merged_among": list(outcome.get("merged_among") or []),
         "left_out": changes.left_out_of_merge(_results(outcome)),
         "held_out": next(filter(None, held_out), None),
+        "data_seen": min(
+            (each["data_seen"] for each in results.values() if "data_seen" in each), default=None
+        ),
         "buffers": dict(buffers),
         "wall_s": outcome.get("wall_s"),
         "faults": faults,
@@ -196,6 +201,7 @@ def _worker(me: int, name: str, alive: bool, result: WorkerResult) -> WorkerSumm
         "alive": alive,
         "ended": result.get("ended"),
         "steps": result.get("steps"),
+        "own_steps": result.get("own_steps", result.get("steps")),
         "contribution": contribution.of_result(result),
         "loss": result.get("loss"),
         "wait_ms": result.get("wait_ms"),
@@ -335,7 +341,8 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
         steps = each.get("steps") or 0
         planned = each.get("planned") or 0
         if each.get("ended") == "merged" and 0 < steps < planned:
-            found.append(f"worker {each['id']} was merged after {steps} of {planned} steps")
+            found.append(_describe_early_merge(each, steps, planned))
+        found += filter(None, [contribution.describe_slow(each.get("stats") or {}, each["id"])])
         if each.get("ended") == "left":
             found.append(_describe_departure(each))
         has_met_others = bool((each.get("stats") or {}).get("round_trips_s"))
@@ -355,6 +362,7 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
                 "exchanging models is useless; decent.shard(loader) gives each worker its own part"
             )
     found += dict.fromkeys(text for each in _results(outcome) for text in each.get("notices", []))
+    found += _warn_of_unseen_data(_results(outcome))
     found += changes.warn_of_changes(_results(outcome))
     stats = [each["stats"] for each in _results(outcome) if each.get("stats")]
     if len(stats) > 1 and not apart and not any(map(_made, stats)):
@@ -373,6 +381,29 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     elif not (apart or outcome.get("interrupted") or others_left):
         found += _trained_alone(_results(outcome)) or contribution.warn_of_low(_results(outcome))
     return found
+
+
+def _describe_early_merge(result: WorkerResult, steps: int, planned: int) -> str:
+    text = f"worker {result['id']} was merged after {steps} of {planned} steps"
+    if result.get("own_steps", steps) >= planned:
+        text += (
+            ": it has taken over data of others, but its loop counts its own steps. Loop over "
+            "gossip.range(), or over whole epochs"
+        )
+    return text
+
+
+def _warn_of_unseen_data(results: list[WorkerResult]) -> list[str]:
+    """Return a warning if the run has trained on less of the data than was planned."""
+    for each in results:
+        if each.get("data_seen", 1.0) < MOST_DATA * each.get("data_planned", 0.0):
+            return [
+                f"the run has trained on {100 * each['data_seen']:.0f} % of the data of worker "
+                f"{each['id']}, because it ended early, or workers were slow, absent or had other "
+                "data. Workers take over each other's share if decent.shard gets the DataLoader of "
+                "a loop over epochs, and Gossip the planned steps"
+            ]
+    return []
 
 
 def _others_have_left(results: list[WorkerResult]) -> bool:

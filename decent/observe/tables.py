@@ -62,7 +62,7 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     ideal = summary.get("ideal")
     if ideal:
         parts.append(Padding(describe_last_point(ideal), (1, 0, 0, 0)))
-    for line in (describe_adapters(summary), describe_relayed(summary)):
+    for line in (describe_work(summary), describe_adapters(summary), describe_relayed(summary)):
         if line:
             parts.append(Text(f"\n{line}", "dim"))
     if summary["interrupted"]:
@@ -77,6 +77,19 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
         if lines:
             parts.append(Text("\n" + "\n".join(f"{heading}: {line}" for line in lines), style))
     return Group(*parts)
+
+
+def describe_work(summary: Summary) -> str:
+    """Return the workers' own steps, if they differ, and the share of the data that was seen."""
+    workers = _shown(summary["workers"])
+    parts = []
+    if any(each.get("own_steps", each["steps"]) != each["steps"] for each in workers):
+        made = ", ".join(f"{each.get('own_steps') or 0:,}" for each in workers)
+        parts.append(f"steps that each worker has made itself: {made}")
+    seen = summary.get("data_seen")
+    if seen is not None:
+        parts.append(f"the run has trained on {100 * seen:.0f} % of the data")
+    return "; ".join(parts)
 
 
 def describe_adapters(summary: Summary) -> str:

@@ -26,10 +26,10 @@ from decent.observe.live import (
     SPEED_OVER_S,
     STYLES,
     View,
-    format_duration,
 )
 from decent.observe.table import format_count, format_value
 from decent.records import Status
+from decent.waiting import format_duration
 
 HEADINGS = ("network", "state", "", "step", "loss")
 RARELY_S = 60.0

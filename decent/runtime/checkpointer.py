@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import statistics
 import time
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import zip_longest
@@ -69,6 +70,8 @@ class TrainingState(TypedDict):
     """the metrics for the summary"""
     read: NotRequired[list[Any]]
     """where training was in its data (see `readers`)"""
+    progress: NotRequired[dict[str, Any]]
+    """the run's step, and the division of the data (see `progress`)"""
 
 
 class Stateful(Protocol):
@@ -95,6 +98,7 @@ class Checkpointer:
         self._readers = world.readers
         self._optimizers = optimizers
         self._objects: dict[str, Stateful] = {}
+        self._progress: Callable[[], dict[str, Any]] = dict
         self._every = world.config.runtime.checkpoint_every
         self._writer = BackgroundWriter()
         self._pauses_s: list[float] = []
@@ -193,8 +197,10 @@ class Checkpointer:
                 storable(each.state_dict(), name)  # fails now, and not at the first checkpoint
             self._objects[name] = each
 
-    def begin(self, session: Session) -> None:
-        """Restore the random generators, and take checkpoints from now on."""
+    def begin(self, session: Session, progress: Callable[[], dict[str, Any]] = dict) -> None:
+        """Restore the random generators, and take checkpoints from now on, with the state that
+        `progress` returns."""
+        self._progress = progress
         if self.found:
             restore_random_states(self.found["random"])
         if self._files and self._can_resume:
@@ -256,6 +262,7 @@ class Checkpointer:
             "written": self.journal.length(),
             "measured": dict(self.measured),
             "read": self._readers.positions(),
+            "progress": self._progress(),
         }
 
     def close(self) -> None:

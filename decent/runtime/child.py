@@ -113,11 +113,14 @@ def train(config: Config) -> None:
         model, optimizer, samples = trainer.model, trainer.optimizer, trainer.samples
         if compares_models(trainer.task) and not config.apart:
             comparison = ModelComparison(trainer)
-        with Gossip(model, optimizer, steps=config.steps, samples=samples) as gossip:
+        with Gossip(
+            model, optimizer, steps=config.steps, samples=samples, batch_size=config.batch_size
+        ) as gossip:
             gossip.keep(trainer=trainer)
             if not gossip.resumed:
                 trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model
-            for _ in range(gossip.steps, config.steps):
+            for step in gossip.range():
+                trainer.steps = step
                 gossip.step(loss=trainer.step())
             gossip.log(**trainer.evaluate())
             gossip.note(notices=notices)

@@ -10,13 +10,17 @@ Messages are dictionaries. The training process sends {do: …}:
     merge     round, weight, vector: take the mean over all workers
     taken     the training process has copied what this worker adds to the merge
     cut       take a checkpoint
+    progress  training: what this worker knows of its progress; at_once: tell the peers now
+    peers     send their progress
+    finish    ask all workers to end their training now
     common    send the common model of continuous means
     leave     within_s: exchange once more with each neighbour, because the worker leaves
     close     end
 
 The communicator sends:
 
-    ready     steps: peers are there, and training may begin after so many steps
+    ready     peers are there, and training may begin after so many `steps`, at the run's `step`
+    peers     their states and reports; own: this worker's report
     fixed     the shared state holds what this worker adds to the merge, until `taken`
     merged    round; among: the workers in the mean; weight: of this one; vector
     cut       the checkpoint's span, or None if none was taken
@@ -36,6 +40,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from decent.runtime.background_tasks import DriftTask, KeepAlive
@@ -49,6 +54,7 @@ from decent.runtime.shared_state import SharedState
 from decent.worker import Driver, Packet, Reduction, RunSettings, Worker
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.slots import copy_in_slices
+from decent.worker.wire.messages import Training
 
 LINGER_S = 10.0
 """how long a worker that has the merged model stays for others that still need it"""
@@ -226,6 +232,12 @@ class Communicator:
                 self._showing = False
             elif message["do"] == "cut":
                 self._checkpoint()
+            elif message["do"] == "progress":
+                self._take_progress(message)
+            elif message["do"] == "peers":
+                self._show_peers()
+            elif message["do"] == "finish":
+                self.worker.run_progress.finish = True
             elif message["do"] == "common":
                 self.worker.deferred.run("common", self._show_common, self.now())
             elif message["do"] == "leave":
@@ -247,6 +259,19 @@ class Communicator:
         number = message["round"]
         self._merges[number] = self.worker.reduce(number, vector, message["weight"], now_s)
         self._send_packets()
+
+    def _take_progress(self, message: dict[str, Any]) -> None:
+        self.worker.run_progress.training = msgspec.convert(message["training"], Training)
+        if message["at_once"]:
+            self.worker.membership.send_progress()
+
+    def _show_peers(self) -> None:
+        progress = self.worker.run_progress
+        peers = {
+            me: (peer.state == "dead", peer.epoch, progress.reports.get(me))
+            for me, peer in self.worker.peers.items()
+        }
+        self._tell(peers=peers, own=progress.report())
 
     def _show_common(self) -> None:
         assert isinstance(self.worker.means, ContinuousMeans)
@@ -272,7 +297,8 @@ class Communicator:
             raise self.worker.context.fatal
         if not self._ready and self.worker.ready:
             self._ready = True
-            self._tell(ready=True, steps=self.worker.context.clock.steps)
+            step = self.worker.run_progress.step_to_join_at()
+            self._tell(ready=True, steps=self.worker.context.clock.steps, step=step)
         if self._has_to_show and self.worker.reductions[0].started:
             self._has_to_show = False
             self._showing = True
@@ -291,6 +317,7 @@ class Communicator:
         if now_s >= self._publish_at_s:
             self._publish_at_s = now_s + PUBLISH_S
             self.shared.publish(self.worker.context.stats.as_dict())
+            self.shared.publish_progress(self.worker.run_progress)
             self.records.flush()
             self.network.reconnect()
             self._name_left_out()

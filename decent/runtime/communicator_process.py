@@ -34,6 +34,7 @@ from decent.runtime.processes import socket_folder
 from decent.runtime.shared_state import SharedState
 from decent.schedule import Schedule
 from decent.topology import Topology
+from decent.waiting import describe_wait
 from decent.worker import Codec, Limits, Span
 from decent.worker.ledger.probes import Mode, kept_chunks
 
@@ -140,23 +141,36 @@ class CommunicatorProcess:
     def wake(self) -> None:
         """Tell it that a step is done that it waits for. If the channel is full, it has enough
         messages to wake up."""
-        if has_room(self._channel):
-            self.send(do="wake")
+        self.send_if_room(do="wake")
 
-    def wait_for(self, key: str, patience_s: float = math.inf) -> dict[str, Any]:
-        """Return the next message that has `key`. Raises the communicator's error if it fails."""
-        start_s = logged_s = time.monotonic()
+    def send_if_room(self, **message: Any) -> bool:
+        """Send a short message, unless that would have to wait. Return whether it was sent."""
+        if not has_room(self._channel):
+            return False
+        self.send(**message)
+        return True
+
+    def take(self, key: str, wait_s: float = 0.0) -> dict[str, Any] | None:
+        """Return the next message that has `key`, or None if it does not come in this time."""
         while True:
             for message in self._unread:
                 if key in message:
                     self._unread.remove(message)
                     return message
-            if self._channel.poll(min(POLL_S, patience_s)):
-                message = self._read()
-                if "error" in message:
-                    raise as_error(message["error"], message["text"])
-                self._unread.append(message)
-                continue
+            if not self._channel.poll(wait_s):
+                return None
+            message = self._read()
+            if "error" in message:
+                raise as_error(message["error"], message["text"])
+            self._unread.append(message)
+
+    def wait_for(self, key: str, patience_s: float = math.inf) -> dict[str, Any]:
+        """Return the next message that has `key`. Raises the communicator's error if it fails."""
+        start_s = logged_s = time.monotonic()
+        while True:
+            message = self.take(key, min(POLL_S, patience_s))
+            if message is not None:
+                return message
             now_s = time.monotonic()
             if now_s > start_s + patience_s:
                 raise CommunicatorError(
@@ -164,8 +178,12 @@ class CommunicatorProcess:
                 )
             if now_s > logged_s + LOG_S:
                 logged_s = now_s
-                until = WAITING.get(key, "")
-                print(f"worker {self._me}: waiting for the other workers{until}", flush=True)
+                unfinished = self._state.unfinished_s() if key in ("fixed", "merged") else {}
+                text = (
+                    describe_wait(unfinished)
+                    or f"waiting for the other workers{WAITING.get(key, '')}"
+                )
+                print(f"worker {self._me}: {text}", flush=True)
             self._check_pulse()
             self._meanwhile()
 

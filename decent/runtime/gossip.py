@@ -8,12 +8,14 @@ without `decent launch` and without a topology, `Gossip` changes nothing and cos
 from __future__ import annotations
 
 import atexit
+import math
 import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from numbers import Integral
 from typing import Any, cast
 
 import numpy as np
@@ -23,7 +25,7 @@ from torch.optim import Optimizer
 from decent import merge as merge_package
 from decent.averaging import Averaging
 from decent.dynamics import Dynamics
-from decent.errors import ModelError, RuntimeFault
+from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.learning import (
     Layout,
     check_no_shared_memory,
@@ -44,6 +46,7 @@ from decent.runtime.checkpointer import Checkpointer, Stateful
 from decent.runtime.first_batch import FirstBatch
 from decent.runtime.method import Method, choose_method
 from decent.runtime.metrics import Metrics
+from decent.runtime.progress import RunProgress
 from decent.runtime.schedulers import Schedulers
 from decent.runtime.session import PeerSession, Session, spec_of
 from decent.runtime.worker_group import group_of
@@ -51,7 +54,7 @@ from decent.runtime.world import World, resolve
 from decent.schedule import Continuous
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology
-from decent.worker.continuous.step_size import MOST_RATIO
+from decent.worker.continuous.step_size import largest_factor
 
 Vector = np.ndarray[Any, Any]
 LEAVE_S = 60.0
@@ -67,9 +70,10 @@ class Gossip:
 
     The averaging, topology, schedule, dynamics and merge come from `decent launch`, unless they are
     given here: "all" or "pairs"; a `Topology`; a schedule as a name, an object or a generator
-    function; dynamics and merge as a name or an object. `steps` is the planned number of local
-    steps, for schedules that depend on progress. `samples` is the weight of this worker if the
-    merge weighs by samples.
+    function; dynamics and merge as a name or an object. `steps` is the planned number of steps,
+    by which all workers end together (see `range`). `samples` is the weight of this worker if the
+    merge weighs by samples. `batch_size` is the number of samples in a step; give it if machines
+    differ in it, and the data do not come from a loader of `decent.shard`.
 
     By default, all workers average their models together from time to time. Unless `averaging` is
     set, a topology, or a schedule or dynamics for pairs, makes them average in pairs.
@@ -96,7 +100,10 @@ class Gossip:
         steps: int | None = None,
         samples: int = 1,
         world: World | None = None,
+        batch_size: int | None = None,
     ) -> None:
+        if batch_size is not None and not (isinstance(batch_size, Integral) and batch_size > 0):
+            raise ConfigError(f"batch_size = {batch_size!r} is not a whole number above 0")
         self.world, self.topology = resolve(world, topology, steps)
         check_savable(model)
         check_no_shared_memory(model)
@@ -106,7 +113,7 @@ class Gossip:
 
         self._model = model
         self._samples = samples
-        self._planned = steps or self.world.steps
+        planned = steps or self.world.steps
         own_merge = merge_package.get(merge) if isinstance(merge, str) else merge
         self._merge = own_merge or config.make_merge()
         merge_package.check_live(self._merge)
@@ -121,21 +128,26 @@ class Gossip:
         self._checkpointer = Checkpointer(
             self.world, workers, model, self._group.whole_optimizers(optimizers)
         )
-        self._schedulers = Schedulers(self.world.folder, self.world.me)
-        self._steps = self._checkpointer.steps
+        self._schedulers = Schedulers(self.world.folder, self.world.me, optimizers)
+        self._progress = RunProgress(
+            self.world, planned, int(batch_size or 0), self._schedulers, self._while_waiting
+        )
+        self._progress.begin(self._checkpointer.steps, self._checkpointer.steps)
         self._learnable = [*learnable(model).values()]
         self._result = ResultWriter(
             self.world.me,
             self.world.folder,
-            self._planned,
+            planned,
             self._checkpointer.measured,
             self._learnable,
             self.world.here,
             FrozenParameters(model),
         )
-        self._metrics = Metrics(self._checkpointer.journal, self._planned, tracker.of(self.world))
+        self._metrics = Metrics(self._checkpointer.journal, planned, tracker.of(self.world))
         uses_process_group = not self._apart and workers == 1 and self.world.ranks == 1
         self._session = Session(self.world, model, uses_process_group)
+
+        self._progress.connect(self._session, is_shared=False, knows_all=False)
 
         self._reported_s = -np.inf
         layout = Layout.of(model)
@@ -157,6 +169,8 @@ class Gossip:
         self._closed = False
         self._trained = False
         """whether step() was called"""
+        self._is_overdue = False
+        """whether it was called after the run had ended at its last planned step"""
         self._first_batch: FirstBatch | None = None
         """None before training and after the first step"""
         self._merged_on_exit = False
@@ -166,20 +180,24 @@ class Gossip:
         lr_power = step_size.power_for(method.schedule, optimizers) if workers > 1 else 0.0
         self._rates = step_size.ScaledRates(optimizers if lr_power else [])
         self._checkpointer.restore()
+        found = self._checkpointer.found
+        if found and found.get("progress"):
+            self._progress.restore(found["progress"])
         if workers > 1 and self._group.is_first:
             self._join(method, optimizers, lr_power)
         self._synchronise_group()
-        found = self._checkpointer.found
         read = found.get("read") if found else None
         self._resumed: bool
-        begun = self._group.broadcast((self._steps, bool(found), read))
-        self._steps, self._resumed, read = begun
-        self.world.readers.begin(model, self._steps, self._planned, read)
+        begun = self._group.broadcast((self._progress.counts, bool(found), read))
+        counts, self._resumed, read = begun
+        self._progress.begin(*counts)
+        self.world.readers.begin(model, self.steps, planned, read)
+        self.world.readers.before_pass = self._progress.before_pass
         initial.seed_worker(self.world, steps, self._steps)
         if workers > 1 and config.script.is_set:
             self._first_batch = FirstBatch(model)
         initial.save_initial_model(self.world, model, self._steps)
-        self._checkpointer.begin(self._session)
+        self._checkpointer.begin(self._session, self._progress.state)
         self._report(state="training")
         self.world.stop.patient = True
 
@@ -190,7 +208,9 @@ class Gossip:
         if self.world.config.runtime.record:
             self._result.note(arithmetic=arithmetic_environment())
         weight = self._merge.weight(self._samples)
-        spec = spec_of(self.world, self.topology, method, layout, self._planned, weight, lr_power)
+        spec = spec_of(
+            self.world, self.topology, method, layout, self._progress.planned, weight, lr_power
+        )
         self._session = session = PeerSession(
             self.world,
             spec,
@@ -201,9 +221,16 @@ class Gossip:
             self._group.access,
         )
         self._report(state="starting", communicator=session.pid)
-        self._steps = session.start()
+        config = self.world.config
+        is_shared = config.shares_progress_with(method.names["averaging"])
+        knows_all = len(self.topology.neighbours(self.world.me)) == self.topology.n - 1
+        self._progress.connect(session, is_shared, knows_all)
+        steps = session.start()
+        if self._checkpointer.found is None:
+            has_joined = is_shared and self.world.rejoins
+            self._progress.begin(session.joined_at if has_joined else steps, steps)
         if isinstance(method.schedule, Continuous) and method.schedule.scale_lr:
-            largest = min(MOST_RATIO, self.topology.n)
+            largest = largest_factor(self.topology.n, lr_power)
             told = step_size.describe(optimizers, lr_power, largest)
             print(f"worker {self.world.me}: {told}", flush=True)
         self._report(state="ready")
@@ -217,24 +244,95 @@ class Gossip:
         Raises the communicator's error if it has failed, and InputError for a metric that is not a
         scalar or a change of the model that peers cannot follow.
         """
+        progress = self._progress
+        was_over = progress.is_over
+        is_first = not self._trained
         self._trained = True
-        self._steps += 1
-        self.world.readers.step(self._steps)
+        progress.count_step()
+        self.world.readers.step(self.steps)
         self._end_first_batch()
         reports = time.monotonic() > self._reported_s + REPORT_S
         self._session.step(thorough=reports)
-        written = self._metrics.step(self._steps, metrics)
-        self._status["step"] = self._steps
+        written = self._metrics.step(self.steps, metrics)
         self._status["loss"] = written.get("loss", self._status.get("loss"))
-        self._schedulers.publish(self._steps)
+        self._schedulers.publish(self.steps)
         self._checkpointer.check(self._steps)
+        if (reports or is_first) and self._result.ended == "training" and not self._closed:
+            progress.exchange()
         if reports:
             self._result.check_included()
+            self._heed_finish()
             self._report()
             if self._session.joined and self.world.asked_to_leave():
                 self._leave()
         self.world.stop.heed(self._save_before_stop, self._while_waiting)
+        progress.find_target()
         self._synchronise_group()
+        if progress.is_over and (was_over or not progress.ends_by_itself):
+            self._end_script()
+
+    def range(self) -> Iterator[int]:
+        """Yield the run's step before each step of this worker, until the run ends:
+
+            for step in gossip.range():
+                ...
+                gossip.step()
+
+        At the fastest worker that is `range(gossip.steps, steps)`. A slow one skips numbers, so
+        that all end together, and all do to end by a deadline. Learning-rate schedulers follow.
+
+        Raises ConfigError if neither the planned steps nor a deadline are known.
+        """
+        if not self._progress.planned and self.world.config.work.until is None:
+            raise ConfigError(
+                "gossip.range() does not know when to end",
+                remedy="give Gossip(model, optimizer, steps=N), or launch with --for or --until",
+            )
+        return self._steps_of_run()
+
+    def _steps_of_run(self) -> Iterator[int]:
+        while True:
+            step = self.catch_up()
+            if self._progress.is_done:
+                return
+            yield step
+            self._progress.skip_number(step)
+
+    def catch_up(self) -> int:
+        """Skip the steps by which this worker lags, as `range` does, and return `steps`.
+
+        This is for a loop that cannot use `range`: call it before each step, until `done`.
+        """
+        self._progress.follows = True
+        self._progress.skip()
+        return self.steps
+
+    @property
+    def done(self) -> bool:
+        """Whether the planned steps are done, the deadline has come, or a user has asked to end."""
+        return self._progress.is_done
+
+    def _heed_finish(self) -> None:
+        """End the training of all workers, if `decent finish` has asked for it."""
+        if self.world.asked_to_finish():
+            self._session.finish()
+
+    def _end_script(self) -> None:
+        """Merge now, because the run is over and the script's loop does not know. Raises
+        SystemExit, so that the script ends with exit code 0."""
+        if self.steps >= (self._progress.planned or math.inf) and not self._is_overdue:
+            self._is_overdue = True  # the loop may end by itself now
+            return
+        if self._result.ended != "training":
+            return
+        print(
+            f"worker {self.world.me}: the run ends at step {self.steps}, so the model is merged "
+            "and the rest of the script is skipped. A loop over gossip.range() ends by itself",
+            flush=True,
+        )
+        self.merge()
+        self.close()
+        raise SystemExit(0)
 
     def _leave(self) -> None:
         """Leave the run before its end, because `decent leave` has asked for it.
@@ -246,7 +344,7 @@ class Gossip:
         self._result.note(left_to=self._session.leave(LEAVE_S))
         self._result.ended = "left"
         with unfrozen(self._learnable):
-            self._result.save_own_model(self._whole_model, self._steps)
+            self._result.save_own_model(self._whole_model, self.steps)
         self.close()
         raise SystemExit(0)
 
@@ -260,15 +358,25 @@ class Gossip:
         """Let the other processes of this worker take part in what rank 0 has done."""
         if self._group.is_first:
             self._group.lr_factor = self._session.lr_factor
+            self._group.target = self._progress.target
+            self._group.is_over = self._progress.is_over
             self._group.let_continue()
         else:
             self._group.follow()
+            self._progress.target = self._group.target
+            self._progress.is_over = self._group.is_over
         self._rates.set_factor(self._group.lr_factor)
 
     @property
     def steps(self) -> int:
-        """The number of local steps done, including those before a resumed run was interrupted."""
-        return self._steps
+        """The run's step: the steps done, also before a resumed run was interrupted. It differs
+        from the calls of `step()` if this worker has skipped steps, or has read data of others."""
+        return self._progress.step
+
+    @property
+    def _steps(self) -> int:
+        """The steps that this worker has made itself."""
+        return self._progress.own_steps
 
     @property
     def resumed(self) -> bool:
@@ -302,8 +410,8 @@ class Gossip:
         self._schedulers.add(objects)
         if self._resumed:
             self._group.broadcast_states(objects)
-        elif self._steps and not self._trained:  # it has joined a run that others had begun
-            self._schedulers.advance(self._group.broadcast(self._schedulers.expected(self._steps)))
+        elif self.steps and not self._trained:  # it has joined a run that others had begun
+            self._schedulers.advance(self._group.broadcast(self._schedulers.expected(self.steps)))
 
     def log(self, **metrics: Any) -> None:
         """Record results for the summary.
@@ -318,7 +426,7 @@ class Gossip:
                 remedy="record its results before that",
             )
         merged = self._result.ended == "merged"
-        self._result.measure(**self._metrics.log(self._steps, merged, metrics))
+        self._result.measure(**self._metrics.log(self.steps, merged, metrics))
         if merged or self._closed:
             self._write_result()
 
@@ -328,7 +436,7 @@ class Gossip:
 
     def plan(self, steps: int) -> None:
         """Replace the planned number of local steps, for example if batches become smaller."""
-        self._planned = steps
+        self._progress.planned = steps
         self._result.note(planned=steps)
         self._metrics.planned = steps
 
@@ -370,20 +478,22 @@ class Gossip:
 
         weight = self._merge.weight(self._samples if samples is None else samples)
         self._result.note(weight=weight)
+        self._progress.end()
         self._result.note(**self._session.end_training())
         self._result.check_included()
         model = self._whole_model
         with unfrozen(self._learnable):
             saves = self._session.saves_own_model
-            self._result.begin_merge(model, self._steps, saves)
+            self._result.begin_merge(model, self.steps, saves)
             if self._session.joined:
-                self._report(state="merging", step=self._steps)
-            keep_own = partial(self._result.save_own_model, model, self._steps)
+                self._report(state="merging")
+            keep_own = partial(self._result.save_own_model, model, self.steps)
             among = self._session.merge(weight, keep_own if saves else lambda: None)
             self._result.set_merged(among, self._apart)
             if self._session.merged_weight is not None:  # 0 if this model was left out
                 weight = self._session.merged_weight
                 self._result.note(weight=weight)
+            self._result.note(**self._progress.data_seen())
             if not self._apart:
                 if self.world.ranks > 1:
                     batches = None
@@ -481,6 +591,7 @@ class Gossip:
         """Do what is due while this process waits for its communicator."""
         self._result.check_included()
         self._report()
+        self._heed_finish()
         self._checkpointer.check(self._steps)
         self.world.stop.heed(self._save_before_stop, self._while_waiting)
 
@@ -494,7 +605,7 @@ class Gossip:
             if not self._checkpointer.take(self._steps):
                 self._session.sync()
                 with unfrozen(self._learnable):
-                    self._result.save_own_model(self._whole_model, self._steps)
+                    self._result.save_own_model(self._whole_model, self.steps)
         finally:
             self._status["state"] = "kept"
 
@@ -508,11 +619,12 @@ class Gossip:
             self._report(state="keeping")
         whole = self._whole_model is self._model
         with unfrozen(self._learnable):
-            self._result.save_unmerged_model(self._model, self._steps, whole)
+            self._result.save_unmerged_model(self._model, self.steps, whole)
 
     def _write_result(self) -> None:
         result = self._result.write(
-            steps=self._steps,
+            steps=self.steps,
+            own_steps=self._steps,
             loss=self._status.get("loss"),
             stats=self._stats,
             checkpoints=self._checkpointer.report(),
@@ -525,4 +637,6 @@ class Gossip:
         """Report the status of this worker to the launcher."""
         self._reported_s = time.monotonic()
         self._status |= cast(Status, news) | self._session.status()
-        self.world.report({"steps": self._planned, **self._status})
+        if self._trained:
+            self._status |= {"step": self.steps, "own_steps": self._steps}
+        self.world.report({"steps": self._progress.planned, **self._status})

@@ -36,6 +36,7 @@ class Metrics:
         """the names that the step before had"""
         self._unwritten: dict[str, Any] = {}
         """the line of the latest step, if it is not written yet"""
+        self._step = 0
         self._flush_at_s = 0.0
         self._closed = False
 
@@ -49,8 +50,10 @@ class Metrics:
             self.flush()
         self._unwritten = {"step": step, **found} if found else {}
         is_new = self._previous is not None and not found.keys() <= self._previous
-        if is_new or step % EVERY == 0 or step == self.planned:
+        is_due = step // EVERY > self._step // EVERY if self._step else step % EVERY == 0
+        if is_new or is_due or step == self.planned:  # steps may be skipped or repeated
             self.flush()
+        self._step = step
         self._previous = set(found)
         return found
 

@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from decent.runtime.division import Division
+
 
 class Position(NamedTuple):
     """A place in the data of a reader."""
@@ -42,6 +44,28 @@ class Pass:
     """the number of batches that all readers together had read with the latest one"""
 
 
+@dataclass(frozen=True)
+class Share:
+    """This worker has `own` of a data set's `samples`. A loader of `decent.shard` has a `reader`,
+    and a `batch_size`."""
+
+    samples: int
+    own: int
+    fingerprint: int
+    reader: Reader | None = None
+    batch_size: int = 1
+
+    @property
+    def position(self) -> Position | None:
+        """Where training is in these data; None if they are not known to be used for it."""
+        return None if self.reader is None else self.reader.position
+
+    def read(self) -> int:
+        """Return the samples that were read for training; 0 if that is not known."""
+        position = self.position or Position(0, 0)
+        return position.epoch * self.own + position.batches * self.batch_size
+
+
 class Readers:
     """All readers of a training process, in the order in which the script has created them."""
 
@@ -52,6 +76,12 @@ class Readers:
         """batches that all readers together have read"""
         self.begun = 0
         """local steps that were done before this process began"""
+        self.shares: list[Share] = []
+        """all data with a length that `decent.shard` has divided"""
+        self.divisions: list[Division] = []
+        """of the loaders whose epochs can be divided by speed"""
+        self.before_pass: Callable[[Division], None] = lambda division: None
+        """is called before such a loader is read for training"""
         self._readers: list[Reader] = []
         self._model: nn.Module | None = None
         self._planned: int | None = None
@@ -91,6 +121,8 @@ class Readers:
         self._positions = []
         for reader in self._readers:
             reader.restore(None)
+        for division in self.divisions:
+            division.is_leased = False
 
     def step(self, steps: int) -> None:
         """Record what has been read for a local step; `steps` were done in total."""
@@ -101,6 +133,10 @@ class Readers:
             if reader.trains or each.read_at == latest:
                 reader.position = Position(each.epoch, each.batches, each.evaluating)
                 reader.continues = False
+
+    def training_share(self) -> Share | None:
+        """Return the data on which the script trains; the largest if no loader shows which."""
+        return max(self.shares, key=lambda each: (bool(each.position), each.samples), default=None)
 
     def positions(self) -> list[Any]:
         """Return the position of each reader; None for those that are not used for training."""
@@ -140,6 +176,8 @@ class Reader:
         """whether batches are read between steps"""
         self.continues = False
         """whether the next pass continues at `position`"""
+        self.is_training_pass = False
+        """whether the latest pass that has begun may be one of training"""
         self._readers = readers
         self.length = length
         self._shift = 0
@@ -165,6 +203,10 @@ class Reader:
             self._shift = self.position.epoch + self._is_complete() - number
         return number + self._shift
 
+    def before_pass(self, division: Division) -> None:
+        """Note that the loader with this `division` is about to be read for training."""
+        self._readers.before_pass(division)
+
     def _is_complete(self) -> bool:
         """Return whether the epoch at `position` has been read to its end, as far as is known."""
         length = self.length()
@@ -178,7 +220,9 @@ class Reader:
         number = self.number
         self.number += 1
         evaluating = self._readers.evaluating
-        if evaluating and not (self.position and self.position.evaluating):
+        is_evaluation = evaluating and not (self.position and self.position.evaluating)
+        self.is_training_pass = self._readers.training and not is_evaluation
+        if is_evaluation:
             yield from batches(self.epoch(number), 0)
             return
         if self._is_surplus():

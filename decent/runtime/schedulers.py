@@ -1,23 +1,32 @@
-"""Sets the learning-rate schedulers of a worker that joins late to where those of the others are.
+"""Let the learning-rate schedulers of a script follow the run's step.
 
-Such a worker begins at a neighbour's step. Whether a scheduler advances with each step or with each
-epoch is up to the script. So each worker publishes, whenever its steps have doubled, how far its
-schedulers are by then.
+A scheduler that has advanced once with each step is advanced further when the worker skips steps,
+and set back when the worker makes a step that the run does not count.
+
+A worker that joins late begins at a neighbour's step. Whether a scheduler advances with each step
+or with each epoch is up to the script. So each worker publishes, whenever its steps have doubled,
+how far its schedulers are by then.
 """
 
 from __future__ import annotations
 
+import gc
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from torch import Tensor
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
 from decent.errors import DamagedFile
 from decent.folder import read_json, write_stored
 from decent.run_folder import RunFolder
+
+MISSED = 0.05
+"""the share of the steps in which a scheduler may not have advanced, as after an overflow"""
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -27,10 +36,41 @@ class Progress(msgspec.Struct, frozen=True):
     advanced: dict[str, int] = {}
 
 
-class Schedulers:
-    """The schedulers that worker `me` has given to `Gossip.keep`. `run` is the run folder."""
+class Following:
+    """Moves a `scheduler` if it advances with each step."""
 
-    def __init__(self, run: Path | None, me: int) -> None:
+    def __init__(self, scheduler: LRScheduler) -> None:
+        self.scheduler = scheduler
+        self._owed = 0  # advances that it lacks; negative if it has too many
+        self._before: tuple[dict[str, Any], list[Any], int] | None = None  # state, rates, advances
+
+    def follow(self, step: int, by: int) -> None:
+        """Note that the scheduler belongs at `step`, `by` so many more than the script's calls."""
+        scheduler = self.scheduler
+        groups = scheduler.optimizer.param_groups
+        self._owed += by
+        advances = _advances(scheduler)
+        if advances and abs(advances + self._owed - step) <= 1 + MISSED * advances:
+            if self._owed < 0 and self._before is not None:
+                state, rates, then = self._before
+                scheduler.load_state_dict(state)
+                for group, rate in zip(groups, rates, strict=False):
+                    _set_rate(group, rate)
+                self._owed += advances - then
+            _advance(scheduler, self._owed)
+            self._owed = min(0, self._owed)
+        rates = [float(group["lr"]) for group in groups]
+        self._before = scheduler.state_dict(), rates, _advances(scheduler)
+
+
+class Schedulers:
+    """The schedulers of worker `me`: those that it has given to `Gossip.keep`, and others of its
+    `optimizers`. `run` is the run folder."""
+
+    def __init__(self, run: Path | None, me: int, optimizers: Sequence[Optimizer] = ()) -> None:
+        self._optimizers = optimizers
+        self._following: list[Following] | None = None  # until a scheduler has to be moved
+        self._beyond = 0  # steps by which the run is beyond the last one for schedulers
         self._files = None if run is None else RunFolder(run)
         self._me = me
         self._schedulers: dict[str, LRScheduler] = {}
@@ -55,12 +95,22 @@ class Schedulers:
 
     def advance(self, expected: Mapping[str, int]) -> None:
         """Advance each scheduler until it has done so as often as `expected`."""
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # no optimizer has made a step yet
-            for name, count in expected.items():
-                scheduler = self._schedulers[name]
-                for _ in range(count - _advances(scheduler)):
-                    scheduler.step()
+        for name, count in expected.items():
+            scheduler = self._schedulers[name]
+            _advance(scheduler, count - _advances(scheduler))
+
+    def follow(self, step: int, by: int, last: int | None = None) -> None:
+        """Note that the run has reached `step`, `by` so many more than the script has made since
+        the last call. Schedulers stay at the step `last`, if that is given."""
+        beyond = 0 if last is None else max(0, step - last)
+        by -= beyond - self._beyond
+        self._beyond = beyond
+        if self._following is None:
+            if not by and (last is None or step < last):
+                return
+            self._following = [*map(Following, _find(self._optimizers, self._schedulers.values()))]
+        for each in self._following:
+            each.follow(step - beyond, by)
 
     def publish(self, steps: int) -> None:
         """Publish the progress of the schedulers if it is time."""
@@ -81,6 +131,40 @@ class Schedulers:
                 except (DamagedFile, msgspec.ValidationError):
                     continue
         return max(found, key=lambda each: each.steps)
+
+
+def _find(optimizers: Sequence[Optimizer], kept: Iterable[LRScheduler]) -> list[LRScheduler]:
+    """Return the `kept` schedulers and those of these optimizers, except parts of other schedulers.
+
+    An optimizer does not know its schedulers, so all objects are searched. It may be a wrapper of
+    the one that they have, with the same groups of parameters.
+    """
+    groups = {id(group) for optimizer in optimizers for group in optimizer.param_groups}
+    found = [
+        each
+        for each in gc.get_objects()
+        if issubclass(type(each), LRScheduler)
+        and not isinstance(each, ReduceLROnPlateau)
+        and hasattr(each, "optimizer")
+        and id(each.optimizer.param_groups[0]) in groups
+    ]
+    parts = {id(part) for each in found for part in getattr(each, "_schedulers", ())}
+    return [each for each in dict.fromkeys([*kept, *found]) if id(each) not in parts]
+
+
+def _advance(scheduler: LRScheduler, times: int) -> None:
+    if times > 0:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about steps of a scheduler without its optimizer's
+            for _ in range(times):
+                scheduler.step()
+
+
+def _set_rate(group: dict[str, Any], rate: float) -> None:
+    if isinstance(group["lr"], Tensor):
+        group["lr"].fill_(rate)
+    else:
+        group["lr"] = rate
 
 
 def _advances(scheduler: LRScheduler) -> int:

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, TypeVar, cast
 
+import msgspec
 import numpy as np
 import torch
 from torch import distributed, nn
@@ -31,6 +32,7 @@ from decent.runtime import async_model_sync, first_model
 from decent.runtime.async_model_sync import AsyncModelSync
 from decent.runtime.communicator_process import CommunicatorProcess, Spec
 from decent.runtime.contacts import Contacts
+from decent.runtime.leases import Neighbour
 from decent.runtime.locks import TrainingLock, TurnCounter
 from decent.runtime.method import Method
 from decent.runtime.model_sync import ModelSync, ParameterAccess
@@ -41,6 +43,7 @@ from decent.topology import Topology
 from decent.transport import configured
 from decent.worker import Span
 from decent.worker.ledger.probes import Probes, StepMeter
+from decent.worker.wire import messages as m
 
 Vector = np.ndarray[Any, Any]
 T = TypeVar("T")
@@ -76,10 +79,13 @@ class Session:
     """whether this worker's own model is saved before the merge"""
     merged_weight: float | None = None
     """this worker's weight in the merge, if a communicator has decided it"""
+    joined_at = 0
+    """the run's step when this worker was ready"""
 
     def __init__(self, world: World, model: nn.Module, uses_process_group: bool = True) -> None:
         self._model = model
         self._me = world.me
+        self._is_finishing = False
         self._unmerged: dict[str, Any] | None = None
         exists = distributed.is_available() and distributed.is_initialized()
         self._grouped = uses_process_group and exists
@@ -90,6 +96,29 @@ class Session:
     def lr_factor(self) -> float:
         """The factor for the learning rates in the next step."""
         return 1.0
+
+    @property
+    def lead(self) -> float:
+        """The share of its plan that the foremost peer has done."""
+        return 0.0
+
+    @property
+    def is_finishing(self) -> bool:
+        """Whether a user has asked to end the run now, at any worker."""
+        return self._is_finishing
+
+    def finish(self) -> None:
+        """Ask all workers to end their training now."""
+        self._is_finishing = True
+
+    def tell_progress(self, training: m.Training, at_once: bool) -> bool:
+        """Pass on what training knows, unless that would have to wait. Return whether it did."""
+        return True
+
+    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
+        """Return this worker's report, and what is known of its peers. If the answer takes longer
+        than `wait_s`, return None; then a later call has it."""
+        return None
 
     def step(self, thorough: bool) -> None:
         """Count a local step. With `thorough`, check model and communicator too."""
@@ -221,6 +250,9 @@ class PeerSession(Session):
             )
         self._world = world
         self._model = model
+        self._is_finishing = False
+        self._has_asked = False
+        """whether an answer about the neighbours is under way"""
         self._rounds = 0
         """the number of means that were requested"""
         self._merged = set[int]()
@@ -296,6 +328,7 @@ class PeerSession(Session):
             patience_s = math.inf
         ready = self._communicator.wait_for("ready", patience_s)
         steps: int = ready["steps"]
+        self.joined_at = ready["step"]
         self._began_s = self._now_s()
         self._first_step = steps
         self._shared.begin(steps)
@@ -311,6 +344,40 @@ class PeerSession(Session):
     @property
     def lr_factor(self) -> float:
         return self._model_sync.lr_factor
+
+    @property
+    def lead(self) -> float:
+        return self._shared.lead
+
+    @property
+    def is_finishing(self) -> bool:
+        return self._is_finishing or bool(self._shared.finishing)
+
+    def finish(self) -> None:
+        self._is_finishing = True
+        self._communicator.send(do="finish")
+
+    def tell_progress(self, training: m.Training, at_once: bool) -> bool:
+        return self._communicator.send_if_room(do="progress", training=training, at_once=at_once)
+
+    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
+        communicator = self._communicator
+        if self._has_asked and wait_s is None:  # that answer may be old
+            communicator.wait_for("peers")
+            self._has_asked = False
+        answer: dict[str, Any] | None
+        if wait_s is None:
+            communicator.send(do="peers")
+            answer = communicator.wait_for("peers")
+        else:
+            self._has_asked = self._has_asked or communicator.send_if_room(do="peers")
+            answer = communicator.take("peers", wait_s)
+        if answer is None:
+            return None
+        self._has_asked = False
+        return msgspec.convert(
+            (answer["own"], answer["peers"]), tuple[m.Progress, dict[int, Neighbour]]
+        )
 
     def step(self, thorough: bool) -> None:
         self._model_sync.step(thorough)
@@ -477,6 +544,7 @@ class PeerSession(Session):
             "exchanges": exchanges,
             "exchanged_at": exchanged_at,
             "waited_s": self._lock.waited_s,
+            "unfinished_s": self._shared.unfinished_s(),
         }
 
     def _now_s(self) -> float:

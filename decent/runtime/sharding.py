@@ -7,18 +7,21 @@ way: a data set of Hugging Face's `datasets` still has `map`, and a stream its l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from inspect import signature
 from itertools import islice
-from typing import Any
+from typing import Any, cast
 
+import torch
 from torch.utils import data as sets
 from torch.utils.data import DataLoader, IterableDataset
 
 from decent.errors import TaskError
-from decent.runtime.readers import Reader
+from decent.learning.fingerprint import fingerprint
+from decent.runtime.division import Division, LoaderData
+from decent.runtime.readers import Reader, Share
 from decent.runtime.world import World, here
 from decent.schedule import stream
 
@@ -40,9 +43,15 @@ def shard(data: Any) -> Any:
     not shuffle, give every n-th sample to a worker. A loader that shuffles divides the data again
     in each epoch, and repeats a few samples so that all workers get equally many.
 
+    If `Gossip` knows the planned steps, the loader that is trained on gives fast workers more of an
+    epoch, and leaves out none of it (see `division`). With `work.data = "private"`, workers have
+    data of their own, and each keeps all of them.
+
     Raises TaskError for fewer samples than workers, and for a loader with its own sampler.
     """
     world = here()
+    if world.config.work.data == "private":
+        world = replace(world, me=0, n=1)
     world = replace(world, me=world.me * world.ranks + world.rank, n=world.n * world.ranks)
     if world.n == 1 and world.folder is None:
         return data
@@ -62,11 +71,22 @@ def shard(data: Any) -> Any:
     _check_size(len(data), world)
     order = stream(world.config.seed, "shard").permutation(len(data))
     own = sorted(order[world.me :: world.n].tolist())
+    _note_share(data, world)
     if _is_from(data, "datasets", "Dataset"):
         return data.select(own)
     if _is_from(data, "pandas", "DataFrame", "Series"):
         return data.iloc[own]
     return sets.Subset(data, own)
+
+
+def _note_share(data: Any, world: World, reader: Reader | None = None, batch_size: int = 1) -> int:
+    """Remember that these data are divided, and return their fingerprint."""
+    workers = world.n // world.ranks
+    own = len(range(world.me // world.ranks, len(data), workers))
+    share = Share(len(data), own, fingerprint(data), reader, batch_size * world.ranks)
+    if world.folder is not None:
+        world.readers.shares.append(share)
+    return share.fingerprint
 
 
 def _is_from(data: Any, package: str, *names: str) -> bool:
@@ -143,6 +163,11 @@ class Loader(DataLoader[Any]):
     """A loader that continues where training stopped, if this worker is restarted."""
 
     reader: Reader | None = None
+    division: Division | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy is not read for training."""
+        return vars(self) | {"division": None}
 
     def __iter__(self) -> Any:
         if self.reader is None:
@@ -150,8 +175,16 @@ class Loader(DataLoader[Any]):
         return self.reader.read(self._batches)
 
     def _batches(self, epoch: int, skipped: int) -> Iterator[Any]:
+        division = self.division
+        assert self.reader is not None
+        if division is None or division.is_open or not self.reader.is_training_pass:
+            return self._read(epoch, skipped, None)
+        self.reader.before_pass(division)
+        return division.read(epoch, partial(self._read, epoch, skipped))
+
+    def _read(self, epoch: int, skipped: int, division: Division | None) -> Iterator[Any]:
         if isinstance(self.sampler, Epochs | EveryIndex):
-            self.sampler.begin(epoch, skipped * (self.batch_size or 1))
+            self.sampler.begin(epoch, skipped * (self.batch_size or 1), division)
             skipped = 0
         return islice(super().__iter__(), skipped, None)
 
@@ -161,11 +194,18 @@ class Epochs(sets.DistributedSampler[Any]):
 
     reader: Reader | None = None
     _skipped = 0
+    _division: Division | None = None
 
-    def begin(self, epoch: int, skipped: int) -> None:
-        """Begin the next iteration in this epoch, without its first samples."""
+    def begin(self, epoch: int, skipped: int, division: Division | None) -> None:
+        """Begin the next iteration in this epoch, without its first samples. A `division` may
+        replace them."""
         self.epoch = epoch
         self._skipped = skipped
+        self._division = division
+
+    def order(self, epoch: int) -> Sequence[int]:
+        """Return the indices of all workers' samples in an epoch, as the base class draws them."""
+        return _permutation(len(self.dataset), self.seed + epoch)  # type: ignore[arg-type]
 
     def set_epoch(self, epoch: int) -> None:
         super().set_epoch(epoch)
@@ -174,9 +214,16 @@ class Epochs(sets.DistributedSampler[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         found = islice(super().__iter__(), self._skipped, None)
-        self.epoch += 1
-        self._skipped = 0
-        return found
+        division = self._division
+        self.begin(self.epoch + 1, 0, None)
+        return found if division is None else division.indices(found)
+
+
+@lru_cache(maxsize=3)
+def _permutation(samples: int, seed: int) -> Sequence[int]:
+    generator = torch.Generator().manual_seed(seed)
+    order: Any = torch.randperm(samples, generator=generator, device="cpu").numpy()
+    return cast(Sequence[int], order)
 
 
 class EveryIndex(sets.Sampler[int]):
@@ -186,15 +233,23 @@ class EveryIndex(sets.Sampler[int]):
     def __init__(self, samples: int, first: int, n: int) -> None:
         self._own = range(first, samples, n)
         self._skipped = 0
+        self._division: Division | None = None
 
-    def begin(self, epoch: int, skipped: int) -> None:
-        """Begin the next iteration without the first samples; all epochs are alike."""
+    def begin(self, epoch: int, skipped: int, division: Division | None) -> None:
+        """Begin the next iteration without the first samples; all epochs are alike. A `division`
+        may replace them."""
         self._skipped = skipped
+        self._division = division
+
+    def order(self, epoch: int) -> Sequence[int]:
+        """Return the indices of all workers' samples in an epoch."""
+        return range(self._own.stop)
 
     def __iter__(self) -> Iterator[int]:
         found = iter(self._own[self._skipped :])
-        self._skipped = 0
-        return found
+        division = self._division
+        self.begin(0, 0, None)
+        return found if division is None else division.indices(found)
 
     def __len__(self) -> int:
         return len(self._own)
@@ -222,6 +277,15 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
         share.reader = world.readers.add(partial(_length, share))
         if isinstance(share.sampler, Epochs):
             share.sampler.reader = share.reader
+        if isinstance(share.sampler, Epochs | EveryIndex):
+            size = share.batch_size
+            found = _note_share(data, world, share.reader, size or 1)
+            if size and world.ranks == 1:
+                order = share.sampler.order
+                share.division = Division(
+                    LoaderData(len(data), found, world.n, size, len(share), order)
+                )
+                world.readers.divisions.append(share.division)
     return share
 
 
@@ -270,6 +334,10 @@ def _check_sampler(loader: DataLoader[Any]) -> None:
 
 
 def _check_size(samples: int, world: World) -> None:
+    if not samples:
+        raise TaskError(
+            "the data set has no samples", remedy="check the path of this machine's data"
+        )
     if samples < world.n:
         raise TaskError(
             f"{samples} samples are not enough for {world.n} workers",

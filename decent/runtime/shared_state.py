@@ -3,7 +3,7 @@
 It is one piece of anonymous memory, so it disappears with the last process that has it open:
 
     page 0       integers and counters, each written by one of the two processes, without a lock
-    then         the time of the last exchange with each neighbour
+    then         the time of the last exchange with each neighbour, and the time until its end
     then         the projections of local steps that the ledger needs (see `worker.ledger`)
     then         how far each chunk of row 0 and the model are synchronised
     from `start` the state [slots, values]; row 0 is the parameter vector that peers see
@@ -27,6 +27,7 @@ import numpy as np
 from decent.runtime.earlier_values import EarlierValues
 from decent.worker.context import Stats
 from decent.worker.ledger.probes import PROBES
+from decent.worker.progress import Progress
 
 PAGE = 4096
 NEVER = 2**62
@@ -69,6 +70,8 @@ class SharedState:
     """how often training has held the lock, counted in recorded runs only; written by training"""
     planned_step = SharedInteger(5)
     """the step after which the communicator will need the whole model; written by it"""
+    finishing = SharedInteger(7)
+    """1 if a user has asked to end the run now, at any worker; written by the communicator"""
 
     def __init__(
         self,
@@ -83,7 +86,7 @@ class SharedState:
         self._neighbours = [str(peer) for peer in neighbours]
         self.chunk = min(chunk or values, values)
         chunks = -(-values // self.chunk)
-        sums_start = PAGE + _whole_pages(8 * len(neighbours))
+        sums_start = PAGE + _whole_pages(16 * len(neighbours))
         chunks_start = sums_start + _whole_pages(8 * measured_chunks * PROBES)
         self.start = chunks_start + _whole_pages(8 * 5 * chunks)
         base_start = self.start + slots * values * np.dtype(dtype).itemsize
@@ -93,6 +96,7 @@ class SharedState:
         self.integers = np.frombuffer(memory, np.int64, 8)
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=64)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
+        self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
         self.residual = np.frombuffer(memory, np.float64, slots, offset=1024)
         self.state: np.ndarray[Any, Any] = np.frombuffer(
             memory, dtype, slots * values, offset=self.start
@@ -121,7 +125,8 @@ class SharedState:
         self.step_sums: np.ndarray[Any, Any] = np.frombuffer(
             memory, np.float64, measured_chunks * PROBES, offset=sums_start
         ).reshape(measured_chunks, PROBES)
-        self._exchanged_s = np.frombuffer(memory, np.float64, len(neighbours), offset=PAGE)
+        by_neighbour = np.frombuffer(memory, np.float64, 2 * len(neighbours), offset=PAGE)
+        self._exchanged_s, self._unfinished_s = by_neighbour.reshape(2, len(neighbours))
 
     def begin(self, steps: int) -> None:
         """Set the number of local steps done before training starts or resumes."""
@@ -170,6 +175,23 @@ class SharedState:
         self._floats[1] = sum(stats["skipped"].values())
         self._floats[2:] = [stats[name] for name in COUNTERS]
         self._exchanged_s[:] = [stats["exchanged_s"].get(peer, 0.0) for peer in self._neighbours]
+
+    def publish_progress(self, progress: Progress) -> None:
+        """Write what the communicator knows about the progress of the run."""
+        self._lead[0] = progress.lead()
+        self.finishing = progress.finish
+        left_s = progress.unfinished_s()
+        self._unfinished_s[:] = [left_s.get(int(peer), 0.0) for peer in self._neighbours]
+
+    @property
+    def lead(self) -> float:
+        """The share of its plan that the foremost peer has done."""
+        return float(self._lead[0])
+
+    def unfinished_s(self) -> dict[str, float | None]:
+        """Return the time that each neighbour which still trains needs; None if it is unknown."""
+        left = zip(self._neighbours, self._unfinished_s.tolist(), strict=True)
+        return {peer: round(s, 1) if s < math.inf else None for peer, s in left if s}
 
     def counters(self) -> dict[str, float]:
         """Return the statistics that the communicator published last."""

@@ -35,6 +35,9 @@ class SingleProcess:
 
     lr_factor = 1.0
     """for the learning rates; rank 0 sets it, and `let_continue` passes it on"""
+    target = 0
+    is_over = False
+    """the same for these two fields of `RunProgress`"""
     is_first = True
     """whether this is rank 0"""
     access: ParameterAccess | None = None
@@ -118,7 +121,7 @@ class WorkerGroup(SingleProcess):
 
     def let_continue(self) -> None:
         self._write_back()
-        self._send(CONTINUE, round(self.lr_factor * FACTOR_UNITS))
+        self._send(CONTINUE, round(self.lr_factor * FACTOR_UNITS), self.target, self.is_over)
         self.lr_factor = round(self.lr_factor * FACTOR_UNITS) / FACTOR_UNITS
 
     def gather(self, parameter: nn.Parameter) -> Tensor:
@@ -159,6 +162,8 @@ class WorkerGroup(SingleProcess):
             command, *arguments = self._receive()
             if command == CONTINUE:
                 self.lr_factor = arguments[0] / FACTOR_UNITS
+                self.target = arguments[1]
+                self.is_over = bool(arguments[2])
                 return
             if command == ACCESS:
                 start, stop, action = arguments

@@ -91,12 +91,11 @@ class World:
     def asked_to_leave(self) -> bool:
         """Return whether `decent leave` has asked this worker to leave the run. Each request counts
         once."""
-        if self.folder is None:
-            return False
-        request = RunFolder(self.folder).worker(self.me).leave
-        asked = request.exists()
-        request.unlink(missing_ok=True)
-        return asked
+        return self.folder is not None and _take(RunFolder(self.folder).worker(self.me).leave)
+
+    def asked_to_finish(self) -> bool:
+        """Return the same for `decent finish`."""
+        return self.folder is not None and _take(RunFolder(self.folder).worker(self.me).finish)
 
     def add_gossip(self) -> Phase:
         """Note that a Gossip is being created, and return its phase.
@@ -132,6 +131,14 @@ class World:
                 "decent launch --set merge=apart --set schedule=never",
             )
         return apart
+
+
+def _take(request: Path) -> bool:
+    """Remove the file of a request, and return whether it existed."""
+    asked = request.exists()
+    if asked:
+        request.unlink(missing_ok=True)
+    return asked
 
 
 _current: World | None = None

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Protocol
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from decent.config import Config
@@ -23,6 +24,7 @@ from decent.schedule import stream
 from decent.simulation.network import Network
 from decent.worker import Packet, Reduction, Span, Tree, Worker, consistent_cut
 from decent.worker.deferred import Busy
+from decent.worker.progress import Follower
 from decent.worker.slots import Array
 from decent.worker.wire import frames
 from decent.worker.wire import messages as m
@@ -98,7 +100,7 @@ class Cluster:
 
     `learner` takes the local steps of each worker, as many as the worker has planned; then the
     worker takes part in the merge with its weight. Without a learner there are contacts, but no
-    gradients.
+    gradients. With `shares_progress`, slow workers skip steps, so that all end together.
 
     `make(me, epoch, lines)` returns a new worker for one that restarts. `lines` is None, or the
     number of lines of the ledger to keep if the new worker will be restored from a checkpoint.
@@ -119,7 +121,10 @@ class Cluster:
         merge: bool = True,
         seed: int = 0,
         make: Callable[[int, int, int | None], Worker] | None = None,
+        shares_progress: bool = False,
     ) -> None:
+        self._shares_progress = shares_progress
+        self._followers: dict[int, Follower] = {}
         self.workers = {worker.me: worker for worker in workers}
         self._make = make
         self.network = network
@@ -146,6 +151,7 @@ class Cluster:
             self._start(worker)
 
     def _start(self, worker: Worker) -> None:
+        self._followers[worker.me] = Follower()
         worker.start(self.now_s)
         self._after_event(worker)
         self._next_step(worker)
@@ -254,13 +260,18 @@ class Cluster:
     def _next_step(self, worker: Worker) -> None:
         """Plan the worker's next step, or let it join the merge after its last one."""
         planned = worker.steps or 0
+        progress = worker.run_progress
+        if self._shares_progress and not worker.joining:
+            follower = self._followers[worker.me]
+            step = follower.next_step(progress.step, planned, progress.lead(), self.now_s)
+            progress.training = replace(progress.training, ahead=step - worker.context.clock.steps)
         if worker.joining:  # it has no parameters yet
             self.at(self.now_s + RETRY_S, lambda: self._run(worker, self._next_step))
-        elif self.learner is not None and worker.context.clock.steps < planned:
+        elif self.learner is not None and progress.step < planned:
             slowdown = self.slowdown.get(worker.me, 1.0)
             duration_s = slowdown * next(self._durations[worker.me])
             self.at(self.now_s + duration_s, lambda: self._run(worker, self._step))
-        elif planned and worker.context.clock.steps >= planned and self.merging:
+        elif planned and progress.step >= planned and self.merging:
             vector = worker.slots.array[0]
             weight = self.weights[worker.me]
             self.merges[worker.me] = worker.reduce(0, vector, weight, self.now_s)

@@ -16,6 +16,7 @@ from decent.errors import RuntimeFault
 from decent.journal import Journal
 from decent.learning import Layout, Trainer, add_residual, bind, load_vector, to_vector
 from decent.learning.buffers import Replica
+from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.frozen import FrozenParameters
 from decent.learning.held_out import compares_models, held_out_table
 from decent.learning.optimizer import check_step_size
@@ -33,6 +34,7 @@ from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Driver, Ledger, RunSettings, Worker
 from decent.worker.exchange import codecs
+from decent.worker.wire.messages import Training
 
 REFRESH_S = 0.2
 """Seconds between two updates of the live view."""
@@ -85,6 +87,7 @@ class NetworkRun:
             paces=paces(config, n),
             weights=self.weights,
             seed=config.seed,
+            shares_progress=config.shares_progress,
         )
 
     def _network(self) -> Network:
@@ -138,6 +141,7 @@ class NetworkRun:
         )
         worker.context.set_lr_factor = self._rates[me].set_factor
         worker.means.weight = self.weights[me]
+        worker.run_progress.training = Training(config.steps, data=declared_fingerprint(config, me))
         if config.merge.of == "rest":
             worker.reductions.freeze = worker.slots.freeze_at_rest
         if worker.slots.system.residual.any():
@@ -153,6 +157,7 @@ class NetworkRun:
     def _learn(self, worker: Worker) -> None:
         """Take one local step, and note the loss."""
         me = worker.me
+        self.trainers[me].steps = worker.run_progress.step
         self.losses[me] = self.trainers[me].step()
         step = self.trainers[me].steps
         if step % METRICS_EVERY == 0 or step == self.config.steps:
@@ -190,7 +195,7 @@ class NetworkRun:
         return {
             "worker": me,
             "state": state,
-            "step": worker.context.clock.steps,
+            "step": worker.run_progress.step,
             "steps": self.config.steps,
             "loss": self.losses[me],
             "exchanges": round(stats.started + stats.answered + stats.means),
@@ -219,7 +224,10 @@ class NetworkRun:
         if reduction is not None and reduction.result is not None:
             writer.set_merged(list(reduction.among))
         writer.note(parameters=worker.slots.values, stats=worker.context.stats.as_dict())
-        return writer.write(steps=trainer.steps, loss=self.losses[me])
+        own_steps = worker.context.clock.steps
+        return writer.write(
+            steps=worker.run_progress.step, own_steps=own_steps, loss=self.losses[me]
+        )
 
     def merge(self) -> tuple[dict[str, float], list[int]]:
         """Put the merged parameters into the models of all workers that are alive.

@@ -44,6 +44,8 @@ def simulate(
             "there is nothing to simulate: the workers neither exchange nor merge",
             remedy='run it by decent launch, or set merge = "mean"',
         )
+    if config.work.until is not None:
+        raise ConfigError("a simulation cannot have a deadline", remedy="remove work.until")
     started_s = time.monotonic()
     interrupted = False
     workers = config.make_topology().n

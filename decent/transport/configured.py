@@ -64,6 +64,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
         chunk,
         bandwidth=bandwidth,
         max_open=exchange.max_open,
+        weighs_by_speed=config.shares_progress_with("all"),
         merges_whole=values * itemsize <= WHOLE_MERGE_BYTES[remote],
         alone=config.merge.alone,
         start_s=runtime.start_s,

@@ -64,6 +64,8 @@ class Limits:
     """whether means during the run continue without a peer that is silent, and not yet dead"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
+    weighs_by_speed: bool = False
+    """whether the share of a worker in continuous means follows from its speed and its data"""
     alone: bool = False
     """whether one worker of several may end with a merge of its own model only"""
 
@@ -96,6 +98,7 @@ class Stats(Checkpointed):
     means: int = 0  # over all workers, during the run
     means_due: int = 0  # how many of these the schedule has asked for
     lr_factor: float = 1.0  # by which continuous means have last raised the learning rate
+    speed: float = 1.0  # its samples in a second, divided by those of the fastest worker
     models_sent: float = 0.0
     bytes_sent: int = 0
     bytes_received: int = 0

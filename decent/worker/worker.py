@@ -37,6 +37,7 @@ from decent.worker.peers.departure import LEFT, Departure
 from decent.worker.peers.download import Download, send_parameters
 from decent.worker.peers.membership import Membership
 from decent.worker.peers.peer import Peer, Peers
+from decent.worker.progress import Progress
 from decent.worker.setup import Driver, RunSettings
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
@@ -71,7 +72,6 @@ class Worker:
         self.steps = settings.steps
         self.ledger = driver.ledger
         self.download: Download | None = None
-        self.finished = False  # no more local steps, so no more exchanges are started
         self.deferred = DeferredWork(driver.guard)
         self.context = context = Context(
             me,
@@ -106,13 +106,14 @@ class Worker:
         }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates})
         self.exchanges = Exchanges(context, Mixing(context, slots, meter, codec), self.peers)
+        self.run_progress = Progress(clock, self.peers, settings.steps)
         self.means: Means | ContinuousMeans
         tree_neighbours: dict[int, Peer] = {}
         if isinstance(schedule, Continuous):
             check_continuous(topology, dynamics)
             self.identity["schedule"] = "continuous"
             self.means = ContinuousMeans(
-                context, slots, self.peers, self._continue_at, settings.lr_power
+                context, slots, self.peers, self.run_progress, self._continue_at, settings.lr_power
             )
         else:
             kind = Means if context.limits.calls_to_means else UncalledMeans
@@ -128,7 +129,9 @@ class Worker:
             means=self.means,
             tree_neighbours=tree_neighbours,
         )
-        self.membership = Membership(context, self.identity, self.exchanges, self.reductions)
+        self.membership = Membership(
+            context, self.identity, self.exchanges, self.reductions, self.run_progress
+        )
         self.departure = Departure(context, self.exchanges)
 
         parts: dict[str, Part] = {
@@ -140,6 +143,7 @@ class Worker:
             "peers": self.peers,
             "exchanges": self.exchanges,
             "means": self.means,
+            "progress": self.run_progress,
         }
         if self.ledger is not None:
             self.ledger.attach(context, slots)
@@ -162,6 +166,15 @@ class Worker:
     def outbox(self) -> list[m.Packet]:
         """The packets that the driver has to send."""
         return self.context.outbox
+
+    @property
+    def finished(self) -> bool:
+        """Whether there are no more local steps, so that no more exchanges are started."""
+        return self.run_progress.ended
+
+    @finished.setter
+    def finished(self, finished: bool) -> None:
+        self.run_progress.ended = finished
 
     @property
     def ready(self) -> bool:
@@ -195,7 +208,7 @@ class Worker:
     @property
     def progress(self) -> float | None:
         """The share of the planned steps that is done, or None without a plan."""
-        return None if not self.steps else min(1.0, self.context.clock.steps / self.steps)
+        return None if not self.steps else min(1.0, self.run_progress.step / self.steps)
 
     # events
 
@@ -204,6 +217,7 @@ class Worker:
         for peer in self.peers.values():
             peer.begin(now_s)
         self.context.clock.advance(self.context.clock.steps, now_s)
+        self.run_progress.time_from(now_s)
         if isinstance(self.means, ContinuousMeans):
             self.means.start()
         self.poll(now_s)
@@ -217,6 +231,7 @@ class Worker:
         self.context.now_s = now_s
         if steps != self.context.clock.steps:
             self.context.clock.advance(steps, now_s)
+            self.run_progress.on_steps(now_s)
             self.deferred.poll(now_s, step_ended=True)
             self.context.trace("gradient", steps=steps)
             self.context.instrument.on_steps(steps)
@@ -399,6 +414,7 @@ class Worker:
             self.checkpoints.restore(tree, new_epoch=True)
             self.means.return_late(up_to_date=False)
             self._report_restart()
+        self.run_progress.since = self.context.epoch + 1
 
     def start_download(self) -> None:
         """Read the parameters from a neighbour that has some. Call this before `start`."""
@@ -415,6 +431,7 @@ class Worker:
         """Continue at the step of the peer whose parameters this worker has read: `vector`, unless
         they are in the slots already."""
         self.context.clock.advance(steps, self.context.now_s)
+        self.run_progress.time_from(self.context.now_s)
         self.checkpoints.step = steps
         self.context.stats.shared_steps = steps  # it has nothing that the others lack
         time = self.context.time

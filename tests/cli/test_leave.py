@@ -35,3 +35,18 @@ def test_a_worker_leaves_and_the_others_are_merged(tmp_path: Path) -> None:
     assert summary["faults"] == []
     assert summary["how_to_merge"] is None
     assert decent("leave", run).exit_code == 2  # it has ended
+
+
+def test_finish_ends_a_run_with_a_merged_model(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    words = ["launch", "-n", "2", "--set", "steps=10000000", "-o", str(run)]
+    with subprocess.Popen([sys.executable, "-m", "decent", *words]) as launched:
+        while not (run / "status.json").exists():
+            assert launched.poll() is None
+            time.sleep(0.1)
+        done = decent("finish", run)
+        assert launched.wait(60) == 0
+    assert f"merged model: {run / 'merged.safetensors'}" in done.stderr
+    summary = json.loads((run / "summary.json").read_text())
+    assert (summary["merged_among"], summary["faults"]) == ([0, 1], [])
+    assert decent("finish", run).exit_code == 2

@@ -91,6 +91,13 @@ class Liar:
                 return self.random.choice(WORDS)
         return getattr(self, name)()
 
+    def progress(self) -> m.Progress | None:
+        """Return a report with extreme counts and speeds."""
+        choice = self.random.choice
+        planned, batch, data, steps = (choice([0, 1, 50, *HUGE]) for _ in range(4))
+        training = m.Training(planned, choice([0, -(2**52), 2**52]), batch, data)
+        return choice([None, m.Progress(training, steps, choice([0.0, 1e-320, m.LONGEST_S]))])
+
     def _continuous(self, kind: type[m.Message]) -> Packet:
         """Return a packet of continuous means, most of whose fields fit the victim's state."""
         choice = self.random.choice

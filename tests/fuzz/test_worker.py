@@ -6,6 +6,7 @@ from __future__ import annotations
 import gc
 import tracemalloc
 from contextlib import suppress
+from dataclasses import replace
 from itertools import cycle
 from random import Random
 from typing import Any
@@ -208,11 +209,13 @@ def test_a_liar_causes_no_error_whatever_it_sends(codec: Any) -> None:
 def test_a_liar_causes_no_error_in_continuous_means() -> None:
     """It can spoil the common model, and then its peers stop as if they had diverged."""
     tally = Tally("lies about continuous means")
+    limits = replace(LIMITS, weighs_by_speed=True)
     c = cluster(
-        COMPLETE, Gossip(), Continuous(), initial=np.zeros((5, VALUES), "f4"), limits=LIMITS,
+        COMPLETE, Gossip(), Continuous(), initial=np.zeros((5, VALUES), "f4"), limits=limits,
         network=Network(COMPLETE, Link(0.02), 1), trace=Forgetful(), learner=dither, steps=30,
+        shares_progress=True,
     )  # fmt: skip
-    lies(c, packets(2_500), UNTIL_S / 2, tally, False, CONTINUOUS)
+    lies(c, packets(2_500), UNTIL_S / 2, tally, False, [*CONTINUOUS, m.Beat])
     c.at(2.0, lambda: c.kill(LIAR))
     c.run(2 * UNTIL_S)
     assert all("diverged" in why for me, why in c.down.items() if me != LIAR)

@@ -144,3 +144,14 @@ trainer.fit(module, decent.shard(loader), loader)
     found = [(result["steps"], result["planned"]) for result in outcome["results"]]
     assert found == [(15, 15)] * 2
     assert (job.folder / "run/phases/1/merged.safetensors").exists()
+
+
+@pytest.mark.slow
+def test_a_slow_trainer_ends_with_the_fast_one(job: Job) -> None:
+    step = "        return self.layer(batch[0]).square().mean()"
+    script = "import time\n" + VALIDATES.replace("max_steps=10", "max_steps=100")
+    script = script.replace(step, f"        time.sleep([0.02, 0.5][decent.world().me])\n{step}")
+    outcome = job.run(config(2), script)
+    assert outcome["faults"] == []
+    assert [result["steps"] for result in outcome["results"]] == [100, 100]
+    assert outcome["results"][1]["own_steps"] < 50

@@ -65,11 +65,11 @@ def pretrained(monkeypatch: pytest.MonkeyPatch) -> str:
 def test_workers_learn_each_others_text(job: Job, pretrained: str) -> None:
     """All parameters are trained. The two embeddings are nine tenths of them."""
 
-    def stop_after_twenty_rounds(statuses: Statuses) -> None:
-        if all(each.get("exchanges", 0) >= 20 for each in statuses):
+    def stop_after_thirty_rounds(statuses: Statuses) -> None:
+        if all(each.get("exchanges", 0) >= 30 for each in statuses):
             (job.folder / "enough").touch()
 
-    outcome = job.run(config(2), SCRIPT, [pretrained], act=stop_after_twenty_rounds)
+    outcome = job.run(config(2), SCRIPT, [pretrained], act=stop_after_thirty_rounds)
     assert outcome["faults"] == []
     assert outcome["merged_among"] == [0, 1]
     check_outcome("all", outcome)

@@ -163,3 +163,43 @@ def test_the_trainer_may_train_twice(job: Job, tmp_path: Path) -> None:
     assert outcome["merged_among"] == [0, 1]
     assert [result["steps"] for result in outcome["results"]] == [10, 10]
     assert (job.folder / "run/phases/1/merged.safetensors").exists()
+
+
+UNEQUAL = """
+import time
+import torch
+from transformers import Trainer, TrainingArguments
+import decent
+from decent.integrations.transformers import Gossip
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+    def forward(self, x, labels):
+        time.sleep([0.02, 0.5][decent.world().me])
+        return {"loss": 0 * self.layer(x).sum() + 3}
+
+rows = [{"x": torch.ones(1), "labels": torch.zeros(1)} for _ in range(200)]
+args = TrainingArguments(
+    "out", num_train_epochs=1, per_device_train_batch_size=1, logging_steps=10, report_to=[],
+    save_strategy="no", disable_tqdm=True, use_cpu=True,
+)
+trainer = Trainer(Model(), args, train_dataset=decent.shard(rows), callbacks=[Gossip()])
+trainer.train()
+losses = {round(each["loss"], 3) for each in trainer.state.log_history if "loss" in each}
+print("ends", trainer.state.global_step, trainer.lr_scheduler.last_epoch, *losses)
+"""
+
+
+@pytest.mark.slow
+def test_a_slow_trainer_ends_with_the_fast_one(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its schedule and its logged losses are right, and the result says what it has not read."""
+    monkeypatch.chdir(job.folder)
+    outcome = job.run(config(2), UNEQUAL)
+    assert outcome["faults"] == []
+    fast, slow = outcome["results"]
+    assert slow["own_steps"] < 50
+    assert "ends 100 100 3.0" in job.said(0)
+    assert "ends 100 100 3.0" in job.said(1)
+    assert slow["data_seen"] == (fast["own_steps"] + slow["own_steps"]) / 200

@@ -128,7 +128,7 @@ KINDS: dict[str, tuple[Tamper, str]] = {
         "dynamics.name is now 'gossip', and was 'a2cid2'",
     ),
     "codec changed": (setting('codec = "exact"', 'codec = "int8"'), "exchange.codec is now 'int8'"),
-    "chunk changed": (setting('"auto"', "8"), "runtime."),
+    "chunk changed": (setting('chunk_kib = "auto"', "chunk_kib = 8"), "runtime."),
     "steps changed": (setting("steps = 20000", "steps = 9"), "steps is now 9, and was 20000"),
     "task changed": (setting('"digits"', '"ridge"'), "task.name is now 'ridge', and was 'digits'"),
     "seed changed": (setting("seed = 0", "seed = 1"), "seed is now 1, and was 0"),

@@ -93,6 +93,9 @@ class Peer:
     def send(self, **said: Any) -> None:
         self._said |= said
 
+    def send_if_room(self, **said: Any) -> bool:
+        return True
+
     def wait_for(self, word: str, patience_s: float = 0.0) -> dict[str, Any]:
         if word == "merged" and self._said["vector"] is None:
             x = self.board.state[0]
@@ -101,7 +104,7 @@ class Peer:
             x[:] = (x + self.vector) / 2
             self.merged = x.copy()
         asked = {name: self._said.get(name) for name in ("vector", "weight")}
-        return {"steps": 0, "among": [0, 1], **asked}
+        return {"steps": 0, "step": 0, "among": [0, 1], **asked}
 
     def check(self) -> None: ...
     def close(self) -> dict[str, Any]:

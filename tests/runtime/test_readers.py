@@ -215,7 +215,8 @@ gossip.merge()
 
 
 def test_a_restarted_worker_reads_each_sample_once_in_an_epoch(job: Job) -> None:
-    given = {"runtime__checkpoint_every": 4, "runtime__restarts": 1}
+    """Of its own share, which no other worker takes over here."""
+    given = {"runtime__checkpoint_every": 4, "runtime__restarts": 1, "work__shared": "false"}
     outcome = job.run(config(2, **given), EPOCHS)
     assert outcome["faults"] == []
     assert len(outcome["restarts"]) == 1

@@ -34,10 +34,15 @@ DURATIONS = st.floats(0, m.LONGEST_S)
 SECONDS = st.floats(-1e12, 1e12)
 LAYERS = st.builds(m.Layer, st.integers(1, 2**32 - 1), st.integers(0, 2**62 - 1))
 TIMINGS = st.builds(m.Timing, SECONDS, DURATIONS, st.floats(1e-3, 1e15))
+LEASES = st.lists(st.builds(m.Lease, *[COUNTS] * 5), max_size=3).map(tuple)
+READINGS = st.none() | st.builds(m.Reading, COUNTS, COUNTS, LEASES, COUNTS, COUNTS, COUNTS)
+TRAININGS = st.builds(m.Training, COUNTS, st.integers(-99, 99), COUNTS, COUNTS, READINGS)
+PROGRESSES = st.builds(m.Progress, TRAININGS, COUNTS, DURATIONS, COUNTS, ended=..., finish=...)
 FIELDS = {
     m.Content: st.builds(
         m.Content, *[COUNTS] * 5, st.lists(LAYERS, min_size=1, max_size=4).map(tuple)
     ),
+    m.Progress | None: st.none() | PROGRESSES,
     m.Timing | None: st.none() | TIMINGS,
     m.Receipt | None: st.none() | st.builds(m.Receipt, TIMINGS, DURATIONS),
     m.Mark: st.builds(m.Mark, COUNTS, COUNTS, WORKERS, WORKERS),

@@ -3,7 +3,7 @@
     a       the common model, the same at all workers
     d_i     x_i − a, the changes of worker i that a does not have yet
     q_i     the largest values of d_i, rounded: as many as the links of worker i carry
-    w_i     the worker's share of all weights
+    w_i     the factor of its updates: at equal speeds, its share of all weights (see `shares`)
 
     worker i sends w_i·q_i to all others, and does     a ← a + w_i·q_i     x_i ← x_i + w_i·q_i − q_i
     each other worker j does, whenever that arrives    a ← a + w_i·q_i     x_j ← x_j + w_i·q_i
@@ -35,6 +35,7 @@ from decent.worker.continuous.sender import Sender
 from decent.worker.merge.encoding import Encoding
 from decent.worker.merge.reduction import Reduction
 from decent.worker.peers.peer import Peer
+from decent.worker.progress import Progress
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 
@@ -54,12 +55,13 @@ class ContinuousMeans:
         context: Context,
         slots: Slots,
         peers: Mapping[int, Peer],
+        progress: Progress,
         on_joined: Callable[[int], None],
         lr_power: float = 0.0,
     ) -> None:
         self.context = context
         self.replica = Replica(context, slots, peers, lr_power)
-        self.sender = Sender(self.replica)
+        self.sender = Sender(self.replica, progress)
         self.recovery = Recovery(self.replica, self._on_model_read)
         self._on_joined = on_joined
         self._begins = True  # with its own parameters as the common model

@@ -17,7 +17,10 @@ from decent.worker.continuous.common import LARGEST, UNIT
 from decent.worker.continuous.history import Entry
 from decent.worker.continuous.replica import Other, Replica
 from decent.worker.continuous.screen import ROUNDING, Decision
+from decent.worker.continuous.shares import Member, Share, share_of
+from decent.worker.continuous.step_size import warmth
 from decent.worker.merge.screening import BEHIND
+from decent.worker.progress import Progress
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_payload
@@ -83,7 +86,7 @@ class Round:
 class Sender:
     """Sends the updates of one worker, which has this `weight` among all."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, progress: Progress) -> None:
         self.weight = 1.0
         self.round_s = 0.0
         """the planned duration of the latest round"""
@@ -95,6 +98,8 @@ class Sender:
         """whether the rounds after the training are over too"""
         self._replica = replica
         self._context = replica.context
+        self._progress = progress
+        self._has_straggled = False  # so its difference has the changes of many steps
         self._round: Round | None = None
         self._free_s = -math.inf  # when the links will have carried the latest update
         self._began_s: float | None = None  # when the first round began
@@ -174,13 +179,29 @@ class Sender:
         """Return whether this worker still trains, and half of the weight has ended with as many
         steps. Then it keeps its changes until its end. Otherwise it would repeat them again and
         again, and pull the common model all the way to its own data."""
-        steps = self._context.clock.steps
         ended = [
             status.weight
             for status in self._replica.statuses()
-            if status.stage != m.Stage.TRAINING and status.steps >= (1 - BEHIND) * steps
+            if status.stage != m.Stage.TRAINING and not self._has_ended_early(status)
         ]
         return not self.ending and bool(ended) and 2 * sum(ended) >= sum(self.weights())
+
+    def _has_ended_early(self, status: m.Status) -> bool:
+        """Return whether a peer has ended because it had less to do. It only follows then."""
+        report = self._progress.reports.get(status.src)
+        step = status.steps + (report.training.ahead if report else 0)
+        return status.stage != m.Stage.TRAINING and step < (1 - BEHIND) * self._progress.step
+
+    def share(self) -> Share:
+        """Return this worker's part in the common model."""
+        members = [Member(self.weight, self._progress.report())]
+        for other in self._replica.not_dead:
+            status = other.status
+            if status is not None and status.weight and not self._has_ended_early(status):
+                members.append(Member(status.weight, self._progress.reports.get(status.src)))
+        if not self._context.limits.weighs_by_speed:
+            members = [Member(each.weight, None) for each in members]
+        return share_of(members)
 
     # one piece: look at it, encode it, send it
 
@@ -239,12 +260,16 @@ class Sender:
         if max(difference.max(), -difference.min()) >= LARGEST:
             self._context.fail_diverged()
             return
-        weight = self.weight / (sum(self.weights()) or 1.0)
+        is_straggler = self._is_straggler()
+        self._has_straggled |= is_straggler
+        part = self.share()
+        weight = part.share
         if not self._replica.screen.report.written:  # what a script has written is no step
+            weight = part.share if self._has_straggled else part.factor
             weight *= self._replica.step_size.gain
         rate = self._rate(round.seconds)
         encoded = None
-        if weight and not self._is_straggler():
+        if weight and not is_straggler:
             limit = largest_payload(self._context.limits.chunk, difference.dtype)
             share = self._share(rate, round.seconds, difference.size, limit)
             round.share = share
@@ -358,7 +383,10 @@ class Sender:
         among = [status.src for status in self._replica.statuses(same_root=True)]
         if not self.ending:
             step_size = self._replica.step_size
-            step_size.on_round(round.share, round.length, 1 + len(among))
+            part = self.share()
+            warm = warmth(self._progress.step, self._progress.training.planned)
+            step_size.on_round(round.share, round.length, min(1 + len(among), part.machines), warm)
+            stats.speed = part.speed if self._progress.is_speed_known else 1.0
             stats.lr_factor = step_size.lr_factor
             context.set_lr_factor(step_size.lr_factor)
         if not among:

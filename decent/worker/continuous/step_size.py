@@ -7,13 +7,12 @@ in the updates u_j that each worker j has recently sent:
     R = (Σ ‖u_j‖)² / ‖Σ u_j‖²
 
 R is 1 if all workers move in the same direction, as they do at the start of a training, or if it
-oscillates. It is N if their steps are independent. The common model moves about R^0.7 times as far
-as the plain mean would, by two factors:
+oscillates. It is N if their steps are independent. The common model moves up to R times as far as
+the plain mean would, by two factors:
 
     f   of the optimizer's learning rate. It helps while the means come promptly; otherwise the
         workers only move further apart
-    g   of an update, as it is added to the common model. It helps if values are sent rarely. If
-        they are sent promptly, it is below 1: a worker's own steps then anticipate the others'
+    g   of an update, as it is added to the common model. It helps if values are sent rarely
 
 experiments/worth has the measurements.
 """
@@ -34,17 +33,35 @@ SMOOTHING = 0.1
 """the weight of the latest round in R"""
 PROMPT, RARE = 2.0, 400.0
 """local steps from one update of a value to the next, between which f gives way to g"""
-PROMPT_GAIN, RARE_GAIN = -0.35, 0.7
-"""the exponents of R in g, at these two"""
+NORMALISED = (1.25, 0.0), (0.0, 0.8)
+"""the exponents of R in f and g at these two, for Adam and the like"""
+WITH_MOMENTUM = (0.75, 0.0), (0.35, 0.45)
+"""the same for SGD with momentum"""
 MOST_RATIO = 4.0
-"""the largest R that is used; larger ones have not been tried"""
+"""the largest R that is used, and the largest f; larger ones have not been tried"""
+WARM_SHARE = 0.3
+"""with Adam and the like, f reaches its full size after this share of the planned steps"""
+WARM_STEPS = 300
+"""or after so many, if there is no plan"""
+
+
+def largest_factor(workers: int, power: float) -> float:
+    """Return the largest f in a run of so many workers. `power` is described in `StepSize`."""
+    (exponent, _), _ = NORMALISED if power == 1 else WITH_MOMENTUM
+    return float(min(MOST_RATIO, min(MOST_RATIO, workers) ** exponent))
+
+
+def warmth(step: int, planned: int) -> float:
+    """Return how far f may have grown at this step, from 0 to 1. Early in a training, the best
+    learning rate of one machine is already near the highest that the model bears."""
+    return min(1.0, step / (WARM_SHARE * planned or WARM_STEPS))
 
 
 class StepSize:
     """The factors `lr_factor` (f) and `gain` (g) of one of so many `workers`.
 
-    `power` is the exponent of R that the optimizer bears in f: see `learning.step_size`. With 0,
-    both factors stay 1.
+    `power` stands for the optimizer (see `learning.step_size`): 1 for Adam and the like, less for
+    SGD with momentum. With 0, both factors stay 1.
     """
 
     def __init__(self, workers: int, values: int, power: float) -> None:
@@ -61,22 +78,24 @@ class StepSize:
             sampled = np.flatnonzero(positions % self._stride == 0)
             self._recent[origin][positions[sampled] // self._stride] += values[sampled]
 
-    def on_round(self, share: float, steps: int, workers: int) -> None:
+    def on_round(self, share: float, steps: int, machines: float, warm: float = 1.0) -> None:
         """Compute the factors after a round. It has sent this `share` of the values, with so many
-        local `steps`; `workers` take part."""
+        local `steps`. The workers that take part count as so many `machines` (see `shares`).
+        `warm` is the result of `warmth`."""
         if not self.power:
             return
         total = float(np.linalg.norm(self._recent.sum(0)))
         if 0 < total < math.inf:
             ratio = (float(np.linalg.norm(self._recent, axis=1).sum()) / total) ** 2
             self.ratio += SMOOTHING * (min(ratio, MOST_RATIO) - self.ratio)
-        self.ratio = min(self.ratio, workers)
+        self.ratio = min(self.ratio, machines)
         self._recent *= MEMORY
 
         interval = min(RARE, max(PROMPT, steps / share))
         rarity = math.log(interval / PROMPT) / math.log(RARE / PROMPT)
-        self.lr_factor = self.ratio ** (self.power * (1 - rarity))
-        exponent = PROMPT_GAIN + rarity * (RARE_GAIN - PROMPT_GAIN)
-        if self.power < 1:
-            exponent = self.power * max(0.0, exponent)
-        self.gain = self.ratio**exponent
+        prompt, rare = NORMALISED if self.power == 1 else WITH_MOMENTUM
+        of_rate, of_gain = (a + rarity * (b - a) for a, b in zip(prompt, rare, strict=True))
+        if self.power == 1:
+            of_rate *= warm
+        self.lr_factor = min(MOST_RATIO, self.ratio**of_rate)
+        self.gain = self.ratio**of_gain

@@ -23,6 +23,7 @@ from decent.worker.context import Context
 from decent.worker.exchange.exchanges import Exchanges
 from decent.worker.merge.merges import Merges
 from decent.worker.peers.peer import Answers, Peer
+from decent.worker.progress import Progress
 from decent.worker.wire import messages as m
 
 
@@ -37,6 +38,7 @@ class Membership:
     identity: dict[str, Any]
     exchanges: Exchanges
     reductions: Merges
+    progress: Progress
     beat_at_s: float = -math.inf
     _beats: int = 0  # how many were sent to each peer
 
@@ -55,6 +57,7 @@ class Membership:
             answer=hello is None,
             asked_s=self.context.now_s if hello is None else hello.asked_s,
             to_epoch=peer.epoch,
+            progress=self.progress.report(),
         )
 
     def on_hello(self, hello: m.Hello) -> None:
@@ -78,6 +81,7 @@ class Membership:
         if hello.epoch > peer.epoch:
             self._begin_epoch(peer, hello.epoch)
         self.on_sign_of_life(peer)
+        self._note_progress(hello)
         self.reductions.tell_excluded(peer.id)
         if hello.answer:
             self.greet(peer, hello)
@@ -149,17 +153,32 @@ class Membership:
             self.beat_at_s = self.context.now_s + self.context.limits.beat_s
             measured = self.context.stats.round_trips_s
             asks = self._beats % self.context.limits.beats_per_answer == 0
+            report = self.progress.report()
             for peer in self.peers.values():
                 if peer.met:
                     answer = asks or str(peer.id) not in measured
                     asked_s = self.context.now_s if answer else None
-                    self.context.send(peer.id, m.Beat, asked_s=asked_s, answer=answer)
+                    self.context.send(
+                        peer.id, m.Beat, asked_s=asked_s, answer=answer, progress=report
+                    )
             self._beats += 1
             self.reductions.send_heartbeats()
         return late_s
 
+    def send_progress(self) -> None:
+        """Tell the peers this worker's progress before the next heartbeat is due."""
+        report = self.progress.report()
+        for peer in self.peers.values():
+            if peer.met:
+                self.context.send(peer.id, m.Beat, progress=report)
+
+    def _note_progress(self, message: m.Hello | m.Beat) -> None:
+        if message.progress is not None:
+            self.progress.on_report(message.src, message.progress, message.cut <= self.context.cut)
+
     def on_heartbeat(self, peer: Peer, beat: m.Beat) -> None:
         """Reply if the peer asks for it, or measure the round trip if this is a reply to ours."""
+        self._note_progress(beat)
         if beat.asked_s is None:
             return
         took_s = self.context.now_s - beat.asked_s

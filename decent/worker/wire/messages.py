@@ -23,6 +23,9 @@ MAX_REPORTS = 256
 MAX_LAYERS = 16
 """maximum number of layers in an update"""
 
+MAX_LEASES = 250
+"""maximum number of leases in a message"""
+
 LONGEST_S = 3600.0
 """maximum duration in a message"""
 
@@ -35,6 +38,60 @@ OwnWeight = Annotated[float, msgspec.Meta(ge=0, le=1e200)]  # so that the sum of
 Seconds = Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)]
 Duration = Annotated[float, msgspec.Meta(ge=0, le=LONGEST_S)]
 Counts = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_REPORTS)]
+
+
+class Lease(NamedTuple):
+    """The samples from `start` to before `stop` belong to the process of `worker` that began at
+    `since`. Of two leases for a sample, that with the higher `version` counts."""
+
+    start: Count
+    stop: Count
+    version: Count
+    worker: Count
+    since: Count
+
+
+class Reading(msgspec.Struct, frozen=True, array_like=True):
+    """How a worker reads the data that `decent.shard` has divided. Its `share` has so many samples,
+    and it has `read` so many. With `leases` it divides epochs by speed, and has `skipped` so many
+    samples. If the data then set the pace of the run, that has so many `epochs`. The first is
+    shuffled as the script's epoch `first`."""
+
+    share: Count = 0
+    read: Count = 0
+    leases: Annotated[tuple[Lease, ...], msgspec.Meta(max_length=MAX_LEASES)] = ()
+    epochs: Count = 0
+    skipped: Count = 0
+    first: Count = 0
+
+
+class Training(msgspec.Struct, frozen=True, array_like=True):
+    """What a worker's training process knows; 0 stands for unknown. The run's step is `ahead` of
+    its own steps. A step has `batch` samples, and `data` is their data set's fingerprint. `reading`
+    is None before its first step."""
+
+    planned: Count = 0
+    ahead: Annotated[int, msgspec.Meta(gt=-(2**53), lt=2**53)] = 0
+    batch: Count = 0
+    data: Count = 0
+    reading: Reading | None = None
+
+
+class Progress(msgspec.Struct, frozen=True, array_like=True):
+    """How far a worker is, after `steps` own steps that take `step_s` each. `worker.progress`
+    describes the other fields."""
+
+    training: Training
+    steps: Count = 0
+    step_s: Duration = 0.0
+    since: Count = 0
+    ended: bool = False
+    finish: bool = False
+
+    @property
+    def step(self) -> int:
+        """The run's step at this worker."""
+        return max(0, self.steps + self.training.ahead)
 
 
 class Counted(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +123,7 @@ class Hello(Message, frozen=True):
     answer: bool
     asked_s: Real
     to_epoch: Known
+    progress: Progress | None = None
 
 
 class Refuse(Message, frozen=True):
@@ -80,6 +138,7 @@ class Beat(Message, frozen=True):
 
     asked_s: Real | None = None
     answer: bool = False
+    progress: Progress | None = None
 
 
 class Gone(Message, frozen=True):

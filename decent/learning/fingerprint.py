@@ -1,0 +1,62 @@
+"""Tell whether workers have the same data, without showing the data.
+
+A fingerprint is a digest of a data set's length, and of a few of its values if they are in memory.
+No sample is loaded, because that may be random, take long, or open files before a loader forks.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import Subset, TensorDataset
+
+from decent.config import Config
+
+ROWS = 16
+"""about so many samples are looked at"""
+VALUES = 8
+"""of each"""
+
+
+def declared_fingerprint(config: Config, worker: int) -> int:
+    """Return the fingerprint that follows from `work.data`; 0 if the script's data decide. A task
+    gives each worker data of its own."""
+    if config.work.data == "auto" and config.script.is_set:
+        return 0
+    return 1 if config.work.data == "same" else 2 + worker
+
+
+def fingerprint(data: Any) -> int:
+    """Return the fingerprint of a data set with a length."""
+    rows = range(0, len(data), max(1, len(data) // ROWS))
+    words = [str(len(data)), *(word for row in rows for word in _words_of_row(data, row))]
+    return 1 + int.from_bytes(hashlib.blake2b(" ".join(words).encode(), digest_size=6).digest())
+
+
+def _words_of_row(data: Any, row: int) -> Iterator[str]:
+    if type(data) is Subset:
+        yield from _words_of_row(data.dataset, data.indices[row])
+    elif type(data) is TensorDataset:
+        for tensor in data.tensors:
+            yield from _words(tensor[row])
+    elif type(data) in (list, tuple, Tensor, np.ndarray):
+        yield from _words(data[row])
+
+
+def _words(value: Any) -> Iterator[str]:
+    """Yield the numbers in a sample. They are rounded, because machines compute slightly different
+    ones. Texts are left out, as they may be paths on this machine."""
+    if isinstance(value, Tensor | np.ndarray):
+        flat = value.reshape(-1)
+        yield from _words(flat[:: max(1, len(flat) // VALUES)].tolist())
+    elif isinstance(value, list | tuple):
+        for each in value[:VALUES]:
+            yield from _words(each)
+    elif isinstance(value, dict):
+        yield from _words([*value.values()])
+    elif isinstance(value, int | float):
+        yield f"{round(value, 3) + 0.0:.2g}"

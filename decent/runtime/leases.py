@@ -1,0 +1,251 @@
+"""Which worker reads which samples of an epoch. No worker coordinates that, or waits for consent.
+
+Each epoch is first divided into equal *lanes*, one for each worker. A sample's *place* is its lane
+and its number there, counted through all epochs. Each worker has a table with the owner of every
+place and a version, and tells its peers that table. Of two entries, the higher version counts.
+
+A worker reads only its own places, and only these changes are made:
+
+    use       the owner has trained on a place, or skips it: it gets the last version
+    give      the owner passes a place to a worker that would finish before it
+    inherit   the oldest worker takes the places of one that is dead, absent or has ended
+
+So every place is used, and none twice unless its owner counted as dead.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from decent.worker.wire.messages import Lease, Progress
+
+LANE = 2**44
+"""the places in a lane"""
+USED = 2**31
+"""the last version"""
+TOLERANCE_S = 1.0
+"""a worker gives places away if it would finish an epoch so much later than the mean"""
+AHEAD_S = 5.0
+"""the epochs that the run reaches in this time are balanced already"""
+MOST_BALANCED = 8
+"""if these are more, they are balanced in so many groups"""
+
+
+class Owner(NamedTuple):
+    """A process of a worker. The oldest sorts first."""
+
+    since: int
+    worker: int
+
+
+class Neighbour(NamedTuple):
+    """A peer as the communicator knows it: the `epoch` of its process, and its latest report."""
+
+    dead: bool
+    epoch: int
+    progress: Progress | None
+
+
+class Leases:
+    """The table at the process `me`, for lanes that have these `lengths` in each epoch."""
+
+    def __init__(self, lengths: Sequence[int], me: Owner) -> None:
+        self.me = me
+        self.table = [Lease(k * LANE, (k + 1) * LANE, 0, k, 0) for k in range(len(lengths))]
+        """sorted, and without gaps"""
+        self.samples = sum(lengths)
+        """in an epoch"""
+        self._lengths = lengths
+        self._taken: deque[range] = deque()  # by the loader, and not used yet
+
+    def merge(self, leases: Iterable[Lease]) -> None:
+        """Take the entries of another table that are newer."""
+        known = {*self.table}
+        for lease in leases:
+            if lease not in known:
+                self._write(lease)
+
+    def locate(self, place: int) -> tuple[int, int, int]:
+        """Return the epoch of a place, its lane, and its number in that epoch and lane."""
+        lane, offset = divmod(place, LANE)
+        epoch, number = divmod(offset, self._lengths[lane])
+        return epoch, lane, number
+
+    # questions. `epoch` means that epoch and all before
+
+    def left(self, epoch: int, owner: Owner | None = None) -> int:
+        """Return how many places are not used yet, of one `owner` or of all."""
+        return sum(each.stop - each.start for each in self._unused(epoch, owner))
+
+    def first_epoch(self, owner: Owner | None = None) -> int | None:
+        """Return the first epoch in which one `owner`, or any, has a place."""
+        return min((self.locate(each.start)[0] for each in self._unused(LANE, owner)), default=None)
+
+    def used(self) -> int:
+        """Return how many places are used."""
+        return sum(each.stop - each.start for each in self.table if each.version == USED)
+
+    # this worker reads
+
+    def take(self, epoch: int, most: int) -> range:
+        """Return some of this worker's places, which are not given away from now on; none if it has
+        no more. The oldest come first."""
+        free = min(self._free(epoch), key=self._age, default=range(0))
+        places = free[:most]
+        if places:
+            self._taken.append(places)
+        return places
+
+    def use(self, count: int) -> int:
+        """Mark the first `count` of the taken places as used. Return how many there were."""
+        used = 0
+        while self._taken and used < count:
+            places = self._taken.popleft()
+            now, later = places[: count - used], places[count - used :]
+            self._write(Lease(now.start, now.stop, USED, 0, 0))
+            used += len(now)
+            if later:
+                self._taken.appendleft(later)
+        return used
+
+    def put_back(self) -> None:
+        """Note that the taken places will not be used now."""
+        self._taken.clear()
+
+    def skip(self, epoch: int) -> int:
+        """Mark all places of this worker as used. Return how many they were."""
+        self.put_back()
+        self._taken.extend([*self._free(epoch)])
+        return self.use(LANE)
+
+    # owners change
+
+    def inherit(self, is_gone: Callable[[Owner], bool]) -> None:
+        """Take all places whose owner `is_gone`."""
+        for lease in [*self.table]:
+            if lease.version < USED and _owner(lease) != self.me and is_gone(_owner(lease)):
+                self._pass(range(lease.start, lease.stop), self.me)
+
+    def balance(self, epoch: int, rates: Mapping[Owner, float], batch: int) -> None:
+        """Give places to other workers, so that all finish `epoch` at the same time.
+
+        `rates` has the samples in a second of each worker, also of this one, which gives whole
+        batches of this size.
+        """
+        left = {owner: self.left(epoch, owner) for owner in rates}
+        mean_s = sum(left.values()) / sum(rates.values())
+        lacking = {owner: mean_s * rate - left[owner] for owner, rate in rates.items()}
+        excess = -lacking[self.me]
+        if excess <= TOLERANCE_S * rates[self.me]:
+            return
+        gift = batch * int(excess / batch + 0.25)
+        takers = {owner: count for owner, count in lacking.items() if count > 0}
+        for owner in sorted(takers, key=takers.__getitem__):
+            count = round(gift * takers[owner] / sum(takers.values()))
+            self._give(epoch, count, owner)
+            gift -= count
+            del takers[owner]
+
+    def _give(self, epoch: int, count: int, owner: Owner) -> None:
+        """Give away so many places. The latest go first."""
+        for free in sorted(self._free(epoch), key=self._age, reverse=True):
+            if count > 0:
+                self._pass(free[-count:], owner)
+                count -= len(free)
+
+    def _pass(self, places: range, owner: Owner) -> None:
+        for lease in [*self.table]:
+            start, stop = max(lease.start, places.start), min(lease.stop, places.stop)
+            if start < stop and lease.version < USED:
+                version = min(lease.version + 1, USED - 1)
+                self._write(Lease(start, stop, version, owner.worker, owner.since))
+
+    # the table
+
+    def _unused(self, epoch: int, owner: Owner | None) -> Iterator[Lease]:
+        for lease in self.table:
+            if lease.version < USED and owner in (None, _owner(lease)):
+                lane = lease.start // LANE
+                stop = min(lease.stop, lane * LANE + (epoch + 1) * self._lengths[lane])
+                if lease.start < stop:
+                    yield lease._replace(stop=stop)
+
+    def _free(self, epoch: int) -> Iterator[range]:
+        """Yield the places of this worker that it has not taken."""
+        taken = sorted(self._taken, key=lambda each: each.start)
+        for lease in self._unused(epoch, self.me):
+            start = lease.start
+            for places in taken:
+                if places.start < lease.stop and start < places.stop:
+                    if start < places.start:
+                        yield range(start, places.start)
+                    start = places.stop
+            if start < lease.stop:
+                yield range(start, lease.stop)
+
+    def _age(self, places: range) -> tuple[int, bool]:
+        epoch, lane, _ = self.locate(places.start)
+        return epoch, lane != self.me.worker
+
+    def _write(self, new: Lease) -> None:
+        """Enter a lease wherever it is newer than the table."""
+        table: list[Lease] = []
+        for old in self.table:
+            start, stop = max(old.start, new.start), min(old.stop, new.stop)
+            parts = [old]
+            if start < stop and new[2:] > old[2:]:  # the version, and then the owner
+                middle = new._replace(start=start, stop=stop)
+                parts = [old._replace(stop=start), middle, old._replace(start=stop)]
+            for part in parts:
+                if part.start == part.stop:
+                    continue
+                if part.start % LANE and table[-1][2:] == part[2:]:
+                    part = part._replace(start=table.pop().start)
+                table.append(part)
+        self.table = table
+
+
+def _owner(lease: Lease) -> Owner:
+    return Owner(lease.since, lease.worker)
+
+
+def share_out(
+    leases: Leases, own: Progress, neighbours: Mapping[int, Neighbour], last_epoch: int
+) -> None:
+    """Take the tables of the `neighbours` that have the same data as this worker, whose report is
+    `own`. Then inherit and give places, up to those of `last_epoch`."""
+    rates = {leases.me: _rate(own)}
+    undecided = set[Owner]()  # they have not said yet how they read their data
+    for worker, (dead, _, report) in neighbours.items():
+        owner = Owner(0 if report is None else report.since, worker)
+        trains = not dead and not (report is not None and report.ended)
+        if report is None or report.training.reading is None:
+            if trains:
+                undecided.add(owner)
+        elif report.training.reading.leases and report.training.data == own.training.data:
+            leases.merge(report.training.reading.leases)
+            if trains:
+                rates[owner] = _rate(report) or rates[leases.me]
+
+    def is_gone(owner: Owner) -> bool:
+        neighbour = neighbours.get(owner.worker)
+        is_not_heard_yet = neighbour is not None and owner.since > neighbour.epoch + 1
+        return not (is_not_heard_yet or owner in rates or owner in undecided)
+
+    if leases.me == min([*rates, *undecided]):
+        leases.inherit(is_gone)
+    epochs = [epoch for epoch in map(leases.first_epoch, rates) if epoch is not None]
+    if not rates[leases.me] or not epochs:
+        return
+    ahead = math.ceil(AHEAD_S * sum(rates.values()) / leases.samples)
+    last = min(last_epoch, min(epochs) + ahead)
+    for epoch in reversed(range(last, min(epochs) - 1, -math.ceil(ahead / MOST_BALANCED))):
+        leases.balance(epoch, rates, own.training.batch)
+
+
+def _rate(report: Progress) -> float:
+    """Return the samples that a worker uses in a second; 0 if that is not known yet."""
+    return report.training.batch / max(report.step_s, 1e-9) if report.step_s else 0.0

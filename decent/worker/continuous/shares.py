@@ -1,0 +1,77 @@
+"""How much the updates of each worker count, if workers differ in speed or in their data.
+
+Worker i makes s_i steps in a second, and learns from r_i samples then. Its *share* of the common
+model's movement is
+
+    p_i ∝ weight_i · r_i^γ        γ = 1    the same data: every sample counts alike
+                                  γ = ½    private data. With 0 speed would not matter at all, but
+                                           the noise of a slow worker's few steps spoils the model
+
+A slow worker has its share with fewer steps, so its updates are multiplied by p_i · s/s_i, where
+s = Σ p_j·s_j is the pace of the common model (as in FedNova: Wang et al., arXiv 2007.07481). At
+equal speeds that is p_i, and the shares are the weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from decent.worker.wire import messages as m
+
+SAME, PRIVATE = 1.0, 0.5
+"""the values of γ"""
+EQUAL = 0.8
+"""a worker with this share of the highest speed counts as equally fast"""
+MOST_FACTOR = 2.0
+"""for an update"""
+
+
+class Member(NamedTuple):
+    """A worker, with its report on its progress if there is one."""
+
+    weight: float
+    progress: m.Progress | None
+
+
+class Share(NamedTuple):
+    """The part of one worker in the common model."""
+
+    share: float
+    factor: float
+    """for its updates"""
+    speed: float
+    """its samples in a second, divided by those of the fastest worker"""
+    machines: float
+    """the common model has as little noise as the mean of so many of the fastest workers"""
+
+
+def share_of(members: Sequence[Member]) -> Share:
+    """Return the part of the first of the `members`."""
+    reports = [each.progress or m.Progress(m.Training()) for each in members]
+    shortest_s = min((each.step_s for each in reports if each.step_s), default=0.0)
+    paces = [_relative(shortest_s, each.step_s) for each in reports]
+    batches = [each.training.batch for each in reports]
+    if not all(batches):
+        batches = [1] * len(members)
+    rates = [pace * batch for pace, batch in zip(paces, batches, strict=True)]
+    rates = [rate / max(rates) for rate in rates]
+
+    fingerprints = {each.training.data for each in reports} - {0}
+    exponent = PRIVATE if len(fingerprints) > 1 else SAME
+    parts = [each.weight * rate**exponent for each, rate in zip(members, rates, strict=True)]
+    total = sum(parts)
+    if not total:
+        return Share(0.0, 0.0, rates[0], 1.0)
+    shares = [part / total for part in parts]
+    factor = shares[0]
+    if min(paces) < 1:
+        pace = sum(share * own for share, own in zip(shares, paces, strict=True))
+        factor = min(MOST_FACTOR, shares[0] * pace / paces[0])
+    noise = sum(share**2 / rate for share, rate in zip(shares, rates, strict=True))
+    return Share(shares[0], factor, rates[0], max(1.0, 1 / noise))
+
+
+def _relative(shortest_s: float, step_s: float) -> float:
+    """Return the speed of a worker, where the fastest has 1; also if it is not known yet."""
+    return 1.0 if EQUAL * step_s <= shortest_s else max(1e-6, shortest_s / step_s)

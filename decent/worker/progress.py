@@ -1,0 +1,186 @@
+"""One progress for the run: what workers tell each other about it, and when a slow one skips steps.
+
+A worker has two counts. Its *own steps* are those that it has made. The *run's step* says how far
+the planned work is done, and learning rates and the end of training follow it. They are equal
+unless a worker has skipped steps, or has taken over data of others.
+
+Each heartbeat has both counts and the worker's speed. No worker coordinates the others: one that
+lags compares itself with its neighbours, and continues at the step of the foremost.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator, Mapping
+from statistics import median_low
+from typing import Any
+
+from msgspec.structs import replace
+
+from decent.worker.pace import StepClock
+from decent.worker.peers.peer import Peer
+from decent.worker.wire import messages as m
+
+SAMPLE_S = 0.5
+"""steps are timed in groups that take at least so long"""
+SAMPLES = 15
+"""the speed is the median of so many groups, so that a pause for an evaluation does not count"""
+AS_MUCH = 0.9
+"""a plan is as large as another one if it has this share of its steps or samples"""
+SLACK_S = 2.0
+SLACK_SHARE = 0.01
+"""a worker may lag by this time, or by this share of its training's time, without skipping"""
+
+
+class Progress:
+    """The progress of one worker, whose steps `clock` counts, and of its `peers`.
+
+    The driver keeps `training` up to date.
+    """
+
+    def __init__(self, clock: StepClock, peers: Mapping[int, Peer], planned: int | None) -> None:
+        self.training = m.Training(planned=planned or 0)
+        self.ended = False
+        """whether this worker makes no more steps"""
+        self.finish = False
+        """whether a user has asked to end the run now, at any worker"""
+        self.since = 0
+        """tells this worker's processes apart: 0 if it began with the run, and else higher for each
+        later start"""
+        self.reports: dict[int, m.Progress] = {}
+        """the latest report of each peer"""
+        self._clock = clock
+        self._peers = peers
+        self._durations_s: deque[float] = deque(maxlen=SAMPLES)
+        self._timed: tuple[int, float] | None = None  # steps and time at which a group began
+        self._step_s = 0.0
+
+    def time_from(self, now_s: float) -> None:
+        """Time the steps from now on."""
+        self._timed = self._clock.steps, now_s
+
+    def on_steps(self, now_s: float) -> None:
+        """Note that the clock has counted further steps."""
+        steps, since_s = self._timed or (self._clock.steps, now_s)
+        if now_s >= since_s + SAMPLE_S and self._clock.steps > steps:
+            self._durations_s.append((now_s - since_s) / (self._clock.steps - steps))
+            self._step_s = min(m.LONGEST_S, median_low(self._durations_s))
+            self.time_from(now_s)
+
+    @property
+    def is_speed_known(self) -> bool:
+        """Whether enough steps were timed that a slow start does not count."""
+        return len(self._durations_s) > SAMPLES // 2
+
+    @property
+    def step(self) -> int:
+        """The run's step at this worker."""
+        return max(0, self._clock.steps + self.training.ahead)
+
+    def report(self) -> m.Progress:
+        """Return what this worker tells its peers."""
+        steps = self._clock.steps
+        return m.Progress(self.training, steps, self._step_s, self.since, self.ended, self.finish)
+
+    def on_report(self, peer: int, report: m.Progress, may_use_leases: bool = True) -> None:
+        """Take the report of a peer. Its leases are not usable before this worker has taken the
+        checkpoint that the peer has taken."""
+        before = self.reports.get(peer)
+        if not may_use_leases:
+            reading = None if before is None else before.training.reading
+            report = replace(report, training=replace(report.training, reading=reading))
+        self.reports[peer] = report
+        self.finish |= report.finish
+
+    def living(self) -> Iterator[tuple[int, m.Progress]]:
+        """Yield the peers that are not dead, with their reports."""
+        return (each for each in self.reports.items() if self._peers[each[0]].state != "dead")
+
+    def lead(self) -> float:
+        """Return the share of its plan that the foremost peer has done.
+
+        Peers with a smaller plan do not count, or they would end this worker's training early.
+        Neither do those that divide epochs with this worker: the data set its pace.
+        """
+        own = self.training
+        shares = [
+            each.step / each.training.planned
+            for _, each in self.living()
+            if _is_as_large(each.training, own) and not _share_epochs(each.training, own)
+        ]
+        return min(1.0, max(shares, default=0.0))
+
+    def step_to_join_at(self) -> int:
+        """Return the run's step for a worker that has just taken over a peer's model and steps."""
+        planned = self.training.planned
+        others = [each.training for _, each in self.living()]
+        step = round(self.lead() * planned)
+        if not step or all(each.planned == planned and each.ahead >= 0 for each in others):
+            return max(step, self._clock.steps)  # which is newer than the reports
+        return step
+
+    def unfinished_s(self) -> dict[int, float]:
+        """Return the time that each peer which still trains needs for its planned steps; inf if
+        that is not known."""
+        left = {}
+        for peer, each in self.living():
+            if not each.ended:
+                steps = each.training.planned - each.step
+                left[peer] = steps * each.step_s if steps >= 0 and each.step_s else math.inf
+        return left
+
+    def state(self) -> dict[str, Any]:
+        """Return what `restore` needs. The driver tells the rest again."""
+        return {"since": self.since}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint."""
+        self.since = state["since"]
+
+
+def _is_as_large(plan: m.Training, other: m.Training) -> bool:
+    if not plan.planned or not other.planned:
+        return False
+    samples = plan.planned * plan.batch
+    return plan.planned >= AS_MUCH * other.planned or (
+        samples >= AS_MUCH * other.planned * other.batch > 0
+    )
+
+
+def _share_epochs(peer: m.Training, own: m.Training) -> bool:
+    return bool(own.reading and own.reading.epochs) and peer.data == own.data
+
+
+class Follower:
+    """Decides between two steps of a worker whether it skips some.
+
+    It does if making up for the steps that it lacks would take too long. So workers of about equal
+    speed make all their steps.
+    """
+
+    def __init__(self) -> None:
+        self._began_s: float | None = None
+        self._before: deque[tuple[float, int]] = deque(maxlen=2)  # times, and the lead then
+
+    def next_step(self, step: int, planned: int, lead: float, now_s: float) -> int:
+        """Return the run's step at which a worker continues that has reached `step`. `lead` is
+        described in `Progress`."""
+        foremost = round(lead * planned)
+        if self._began_s is None:
+            self._began_s = now_s
+        before = [*self._before]
+        self._before.append((now_s, foremost))
+        if len(before) < 2 or foremost <= step:
+            return step
+
+        # The shorter of the last two steps counts, because one may have included a pause.
+        (first_s, first), (second_s, second) = before
+        step_s = min(second_s - first_s, now_s - second_s)
+        slack_s = max(SLACK_S, SLACK_SHARE * (now_s - self._began_s))
+        if (foremost - step) * step_s <= slack_s:
+            return step
+        others_steps = min(second - first, foremost - second)  # during one step of this worker
+        if step_s > slack_s and foremost + others_steps > planned:
+            return planned  # the others would wait for its next step
+        return foremost
