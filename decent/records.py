@@ -64,6 +64,8 @@ class Status(TypedDict, total=False):
     """the run's step"""
     own_steps: int
     """the steps that this worker has made itself"""
+    joined_after: int
+    """those of the peer whose model it began with, which `shared_steps` includes"""
     steps: int | None
     """the planned number of local steps"""
     loss: float | None
@@ -132,7 +134,8 @@ class WorkerResult(TypedDict, total=False):
     steps: int
     """the run's step at which it has ended"""
     own_steps: int
-    """the steps that it has made itself; one that joins late begins with a neighbour's count"""
+    joined_after: int
+    """as in `Status`"""
     data_seen: float
     """the share of the data of `decent.shard` that the run has trained on"""
     data_planned: float

@@ -7,7 +7,7 @@ rates are restored when a step ends.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -19,6 +19,9 @@ NORMALISED = re.compile("Adam|Muon|Lion|RMSprop|Adafactor")
 """names of optimizers whose steps do not grow with the gradient, so that they cannot explode"""
 SELF_TUNING = re.compile("Adapt|Prodigy|Free")
 """names of their variants that find a step size themselves"""
+FADING = 10.0
+"""a raised rate exceeds the script's highest one by at most this, times the share of the run that
+is left. So it comes down in the end, also if the script's rate is constant"""
 
 
 def power_for(schedule: Schedule, optimizers: Sequence[Optimizer]) -> float:
@@ -56,10 +59,17 @@ def describe(optimizers: Sequence[Optimizer], power: float, largest: float) -> s
 
 
 class ScaledRates:
-    """Multiplies the learning rates of `optimizers` by `factor` in each of their steps."""
+    """Multiplies the learning rates of `optimizers` by `factor` in each of their steps.
 
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+    `progress` returns the share of the planned steps that is done, or None without a plan.
+    """
+
+    def __init__(
+        self, optimizers: Sequence[Optimizer], progress: Callable[[], float | None] = lambda: None
+    ) -> None:
         self.factor = 1.0
+        self._progress = progress
+        self._highest: dict[int, float] = {}  # rate of the script, by the id of a group
         self._rates: list[tuple[dict[str, Any], float]] = []  # of the running step, by group
         self._depth = 0  # one optimizer may call the step of another
         self._handles = []
@@ -84,7 +94,15 @@ class ScaledRates:
         for group in optimizer.param_groups:
             if self.factor != 1 and not any(group is scaled for scaled, _ in self._rates):
                 self._rates.append((group, group["lr"]))
-                group["lr"] = group["lr"] * self.factor
+                group["lr"] = self._raised(group)
+
+    def _raised(self, group: dict[str, Any]) -> float:
+        rate: float = group["lr"]
+        highest = self._highest[id(group)] = max(rate, self._highest.get(id(group), 0.0))
+        done = self._progress()
+        if done is None:
+            return rate * self.factor
+        return min(rate * self.factor, highest * (1 + FADING * max(0.0, 1 - done)))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self, *_: Any) -> None:

@@ -41,11 +41,18 @@ def contribution(
     return min(1.0, float(shared) / steps)
 
 
+def _local_steps(record: Status | WorkerResult, otherwise: int | None) -> int | None:
+    """Return a worker's steps as `shared_steps` counts them."""
+    if "own_steps" not in record:
+        return otherwise
+    return record["own_steps"] + record.get("joined_after", 0)
+
+
 def of_status(status: Status) -> float | None:
     """Return the contribution of a worker that runs."""
     result = status.get("result") or {}
     return contribution(
-        status.get("own_steps", status.get("step")), status, result.get("merged_among")
+        _local_steps(status, status.get("step")), status, result.get("merged_among")
     )
 
 
@@ -53,7 +60,7 @@ def of_result(result: WorkerResult) -> float | None:
     """Return the contribution of a worker that has ended, or has failed."""
     counters = result.get("stats") or result
     merged_among = None if _was_left_out(result) else result.get("merged_among")
-    return contribution(result.get("own_steps", result.get("steps")), counters, merged_among)
+    return contribution(_local_steps(result, result.get("steps")), counters, merged_among)
 
 
 def _was_left_out(result: WorkerResult) -> bool:

@@ -417,7 +417,8 @@ def _trained_alone(results: list[WorkerResult]) -> list[str]:
     if len(results) != 1:
         return []
     stats = results[0].get("stats") or {}
-    if stats.get("round_trips_s") or stats.get("started") or not stats.get("skipped"):
+    has_places = stats.get("skipped") or stats.get("silent")
+    if stats.get("round_trips_s") or stats.get("started") or not has_places:
         return []
     return [f"worker {results[0]['id']} trained alone, because no other worker joined the run"]
 

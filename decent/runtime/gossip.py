@@ -178,7 +178,7 @@ class Gossip:
         atexit.register(self.close)
 
         lr_power = step_size.power_for(method.schedule, optimizers) if workers > 1 else 0.0
-        self._rates = step_size.ScaledRates(optimizers if lr_power else [])
+        self._rates = step_size.ScaledRates(optimizers if lr_power else [], self._progress.share)
         self._checkpointer.restore()
         found = self._checkpointer.found
         if found and found.get("progress"):
@@ -229,6 +229,7 @@ class Gossip:
         if self._checkpointer.found is None:
             has_joined = is_shared and self.world.rejoins
             self._progress.begin(session.joined_at if has_joined else steps, steps)
+            self._progress.joined_after = steps
         if isinstance(method.schedule, Continuous) and method.schedule.scale_lr:
             largest = largest_factor(self.topology.n, lr_power)
             told = step_size.describe(optimizers, lr_power, largest)
@@ -624,7 +625,7 @@ class Gossip:
     def _write_result(self) -> None:
         result = self._result.write(
             steps=self.steps,
-            own_steps=self._steps,
+            **self._progress.fields(),
             loss=self._status.get("loss"),
             stats=self._stats,
             checkpoints=self._checkpointer.report(),
@@ -638,5 +639,5 @@ class Gossip:
         self._reported_s = time.monotonic()
         self._status |= cast(Status, news) | self._session.status()
         if self._trained:
-            self._status |= {"step": self.steps, "own_steps": self._steps}
+            self._status |= cast(Status, {"step": self.steps, **self._progress.fields()})
         self.world.report({"steps": self._progress.planned, **self._status})

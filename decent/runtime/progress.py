@@ -45,6 +45,9 @@ class RunProgress:
     ) -> None:
         self.planned = planned
         self.own_steps = 0
+        """as the communicator counts them"""
+        self.joined_after = 0
+        """how many of them are the steps of the peer whose model this worker began with"""
         self.follows = False
         """whether the script's loop asks for the run's step"""
         self.target = 0
@@ -93,6 +96,14 @@ class RunProgress:
     def counts(self) -> tuple[float, int]:
         """The arguments of `begin` for another process of this worker."""
         return self._exact, self.own_steps
+
+    def share(self) -> float | None:
+        """Return the share of the planned steps that is done, or None without a plan."""
+        return self.step / self.planned if self.planned else None
+
+    def fields(self) -> dict[str, Any]:
+        """Return the counts of own steps for a status or a result."""
+        return {"own_steps": self.own_steps - self.joined_after, "joined_after": self.joined_after}
 
     def begin(self, step: float, own_steps: int) -> None:
         """Set both counts, before training."""
@@ -320,9 +331,10 @@ class RunProgress:
     def state(self) -> dict[str, Any]:
         """Return what `restore` needs."""
         division = self._stored_division if self._division is None else self._division.state()
-        return {"step": self._exact, "division": division}
+        return {"step": self._exact, "joined_after": self.joined_after, "division": division}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
         self.begin(state["step"], self.own_steps)
+        self.joined_after = state["joined_after"]
         self._stored_division = state["division"]

@@ -29,7 +29,9 @@ class Training:
         self.trainer = Trainer.of(config, me, n)
         self.layout = Layout.of(self.trainer.model)
         self._steps = config.steps
-        self._rates = ScaledRates([self.trainer.optimizer])
+        self._rates = ScaledRates(
+            [self.trainer.optimizer], lambda: self.trainer.steps / config.steps
+        )
         self._disturbance = torch.Generator().manual_seed(me) if disturbed else None
 
     def begin(self, shared: SharedState, residual: bool) -> None:

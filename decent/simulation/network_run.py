@@ -53,7 +53,6 @@ class NetworkRun:
         n = self.topology.n
         self.trainers = [Trainer.of(config, me, n) for me in range(n)]
         check_step_size(self.dynamics, [trainer.optimizer for trainer in self.trainers])
-        self._rates = [ScaledRates([trainer.optimizer]) for trainer in self.trainers]
         self.losses = [math.nan] * n
         self._journals: list[Journal] = []
         self._folders: list[WorkerFolder | None] = [None] * n
@@ -139,7 +138,8 @@ class NetworkRun:
             ),
             Driver(record=self._journal(trace), ledger=ledger),
         )
-        worker.context.set_lr_factor = self._rates[me].set_factor
+        rates = ScaledRates([trainer.optimizer], lambda: worker.progress)
+        worker.context.set_lr_factor = rates.set_factor
         worker.means.weight = self.weights[me]
         worker.run_progress.training = Training(config.steps, data=declared_fingerprint(config, me))
         if config.merge.of == "rest":

@@ -77,3 +77,18 @@ def test_which_optimizers_are_scaled(make: Make, power: float) -> None:
     assert power_for(Continuous(), optimizers) == power
     assert power_for(Continuous(scale_lr=False), optimizers) == 0
     assert power_for(Everyone(), optimizers) == 0
+
+
+def test_a_constant_rate_comes_back_to_its_own_value() -> None:
+    """Otherwise the model would end with the noise of the raised rate."""
+    weight = nn.Parameter(torch.zeros(()))
+    optimizer = optim.SGD([weight], lr=1.0)
+    lengths: list[float] = []
+    rates = ScaledRates([optimizer], lambda: len(lengths) / 10)
+    rates.set_factor(4.0)
+    for _ in range(11):
+        weight.data.zero_()
+        weight.grad = -torch.ones(())
+        optimizer.step()
+        lengths.append(weight.item())
+    assert lengths == pytest.approx([4.0] * 8 + [3.0, 2.0, 1.0])
