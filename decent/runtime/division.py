@@ -61,11 +61,15 @@ class Division:
 
     def __init__(self, data: LoaderData) -> None:
         self.data = data
-        self.is_leased = False
         self.is_open = False
         """whether a pass has begun, and not ended"""
         self.unused = 0
         """batches that the script has got since its last step"""
+        self.reset()
+
+    def reset(self) -> None:
+        """Prepare for a new training."""
+        self.is_leased = False
         self.epoch = 0
         self.epochs = 0
         """of the run, if the data set its pace; otherwise 0"""

@@ -315,7 +315,7 @@ class Gossip:
 
     def _heed_finish(self) -> None:
         """End the training of all workers, if `decent finish` has asked for it."""
-        if self.world.asked_to_finish():
+        if self._trained and self.world.asked_to_finish():
             self._session.finish()
 
     def _end_script(self) -> None:

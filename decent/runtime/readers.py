@@ -107,6 +107,8 @@ class Readers:
         self.steps = steps
         self.begun = steps
         self._planned = planned
+        for division in self.divisions:  # an earlier training of the script may have used it
+            division.reset()
         self._positions = [None if each is None else Position(*each) for each in positions or []]
         for number in range(len(self._readers)):
             self._restore(number)

@@ -91,7 +91,7 @@ def test_a_slow_worker_skips_steps(job: Job) -> None:
     assert len(slow) < 75
     assert [each["steps"] for each in summary["workers"]] == [150, 150]
     assert [each["own_steps"] for each in summary["workers"]] == [150, len(slow)]
-    assert summary["notices"] == []
+    assert all(text.endswith("adds little") for text in summary["notices"])
 
 
 @pytest.mark.parametrize(
@@ -106,9 +106,9 @@ def test_fast_workers_take_more_of_each_epoch(job: Job, options: dict[str, Any])
     outcome = job.run(config(3), EPOCHS, ["[0.01, 0.01, 0.4]", json.dumps(options)])
     summary = summary_of(job, outcome)
     assert uses(job, 3) == dict.fromkeys(range(301), 3)
-    assert sum(map(len, said(job, 2))) < 200
+    assert sum(map(len, said(job, 2))) < 250
     assert summary["data_seen"] == 1.0
-    assert summary["notices"] == []
+    assert all(text.endswith("adds little") for text in summary["notices"])
 
 
 @pytest.mark.slow
@@ -137,6 +137,14 @@ def test_a_resumed_run_reads_each_sample_once(job: Job) -> None:
     out = job.folder / "run"
     summary_of(job, launch(job.config, out, resume=prepare_resume(out)))
     assert uses(job, 3) == dict.fromkeys(range(301), 3)
+
+
+@pytest.mark.slow
+def test_a_second_training_divides_the_loader_again(job: Job) -> None:
+    first, training = EPOCHS.split("scheduler = ")
+    script = first + 2 * ("scheduler = " + training)
+    summary_of(job, job.run(config(2), script, ["[0.005, 0.1]", '{"sizes": [8, 8]}']))
+    assert uses(job, 2) == dict.fromkeys(range(301), 6)
 
 
 @pytest.mark.slow

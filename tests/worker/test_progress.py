@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from decent.observe.contribution import describe_slow
 from decent.testing import Cluster, Pace
 from decent.worker import Worker
 from decent.worker.continuous.shares import Member, share_of
@@ -105,3 +107,13 @@ def test_a_sample_counts_the_same_at_any_speed_and_batch_size() -> None:
     factors = [share_of(members[k:] + members[:k]).factor for k in range(3)]
     assert factors[1] == pytest.approx(factors[0])
     assert factors[2] == pytest.approx(4 * factors[0])
+
+
+def test_a_very_slow_worker_is_told_so() -> None:
+    c = unequal([1, 0.03], steps=330)
+    merged(c)
+    fast, slow = (describe_slow(each.context.stats.as_dict(), me) for me, each in c.workers.items())
+    assert not fast
+    assert re.fullmatch(
+        r"worker 1 is about 3\d times slower than the fastest, and adds little", slow
+    )
