@@ -16,14 +16,18 @@ import numpy as np
 from problems import Learner, problem_of
 
 from decent import config as configs
+from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.step_size import ScaledRates, power_for
 from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import RunSettings, Worker
+from decent.worker.continuous import sparse
+from decent.worker.continuous.common import UNIT
 from decent.worker.exchange import codecs
 from decent.worker.slots import Array
+from decent.worker.wire.messages import Training
 
 ROUND_TRIP_S = 0.08
 JITTER = 0.03
@@ -45,6 +49,18 @@ class Run:
     workers: int = 1
     bits: float = 0.0
     option: float = 0.0
+    speeds: str = ""
+    """of the workers, such as "1, 0.2"; by default all have 1"""
+    data: str = "same"
+    """the value of `work.data`"""
+
+    def paces(self) -> list[float]:
+        """Return the speed of each worker."""
+        return (
+            [float(each) for each in self.speeds.split(",")]
+            if self.speeds
+            else [1.0] * self.workers
+        )
 
     def learners(self) -> list[Learner]:
         problem = problem_of(self.problem)
@@ -78,6 +94,8 @@ def streaming_diloco(run: Run) -> Result:
     """Average one of 8 fragments of the model after another, in 4 bits, as often as the link allows
     (Douillard et al., arXiv 2501.18512). A mean arrives when the next fragment leaves. It is
     followed by an outer step with Nesterov's momentum `option`; half of the local values are kept.
+
+    A slow worker makes as many local steps as its speed allows, and counts by them.
     """
     learners = run.learners()
     outer = learners[0].vector.copy()
@@ -87,13 +105,18 @@ def streaming_diloco(run: Run) -> Result:
     arriving: list[tuple[float, slice, Array]] = []
     sent = 0
 
+    def mean(changes: list[Array]) -> Array:
+        return np.average(changes, axis=0, weights=np.float32(run.paces()))
+
     def outer_step(part: slice, change: Array) -> None:
         momentum[part] = run.option * momentum[part] + change
         outer[part] += 0.7 * (change + run.option * momentum[part])
 
     for step in range(1, run.steps + 1):
-        for learner in learners:
-            learner.step()
+        for learner, speed in zip(learners, run.paces(), strict=True):
+            if int(step * speed) > int((step - 1) * speed):
+                learner.done = step - 1
+                learner.step()
         while arriving and arriving[0][0] <= step:
             _, part, change = arriving.pop(0)
             outer_step(part, change)
@@ -104,16 +127,22 @@ def streaming_diloco(run: Run) -> Result:
             changes = [_rounded(each.vector[part] - outer[part], 7) for each in learners]
             sent += 1
             arrival_s = max(step, sent * fragment_s) + ROUND_TRIP_S
-            arriving.append((arrival_s, part, np.mean(changes, axis=0)))
+            arriving.append((arrival_s, part, mean(changes)))
 
     # It ends with the outer parameters, or with one more mean if that takes under 5 % of the time.
     last_s = run.all_reduce_s(4)
     if last_s < 0.05 * run.steps:
         changes = [_rounded(each.vector - outer, 7) for each in learners]
-        return Result(learners[0].loss_of(outer + np.mean(changes, axis=0)), run.steps + last_s)
+        return Result(learners[0].loss_of(outer + mean(changes)), run.steps + last_s)
     for _, part, change in arriving:
         outer_step(part, change)
     return Result(learners[0].loss_of(outer), max(run.steps, sent * fragment_s))
+
+
+def diloco_without_the_slow(run: Run) -> Result:
+    """Train with the fastest workers only."""
+    fast = replace(run, workers=run.paces().count(1.0), speeds="")
+    return streaming_diloco(fast) if fast.workers > 1 else data_parallel(fast)
 
 
 def sparse_loco(run: Run) -> Result:
@@ -175,6 +204,32 @@ def gossip(run: Run) -> Result:
     return _with_workers(run, words)
 
 
+def sparse_pairs(run: Run) -> Result:
+    """Let each worker keep a public copy of its model at 4 neighbours, and send them the largest
+    differences to it after each step (Koloskova et al., arXiv 1907.09356). A model moves towards
+    its neighbours' copies by the share `option`. One mean in 8 bits ends the run."""
+    learners = run.learners()
+    public = np.stack([each.vector for each in learners])
+    far = round(math.sqrt(run.workers))
+    share = sparse.share_for(0.9 * run.bits / 4)
+    for _ in range(run.steps):
+        around = sum(np.roll(public, by, axis=0) for by in (1, -1, far, -far)) / 4
+        for learner, own, target in zip(learners, public, around, strict=True):
+            learner.step()
+            learner.vector += run.option * (target - own)
+            if not np.isfinite(learner.vector).all():
+                return Result(math.inf, run.steps)
+            if sent := sparse.encode(learner.vector - own, share, UNIT):
+                own[sent.vector.positions] += sent.vector.integers * UNIT
+    mean = np.mean([each.vector for each in learners], axis=0)
+    return Result(learners[0].loss_of(mean), run.steps + run.all_reduce_s(8))
+
+
+def continuous_means(run: Run) -> Result:
+    """Run decent's workers with continuous means, however many they are."""
+    return _with_workers(run, ["schedule=continuous"])
+
+
 def whole_means(run: Run) -> Result:
     """Run decent's workers with means of the whole model, and outer steps."""
     return _with_workers(run, ["schedule=everyone"])
@@ -190,12 +245,13 @@ def _with_workers(run: Run, words: list[str]) -> Result:
 
     As in a real run, what arrives during a step reaches the model only after that step.
     """
-    config = configs.load(None, [f"workers={run.workers}", f"steps={run.steps}", *words])
+    config = configs.load(
+        None, [f"workers={run.workers}", f"steps={run.steps}", f"work.data={run.data}", *words]
+    )
     topology = config.make_topology()
     dynamics = config.make_dynamics()
     learners = run.learners()
     values = learners[0].vector.size
-    rates = [ScaledRates([each.optimizer]) for each in learners]
     limits = configured.limits(config, values, 4, remote=True)
     # Chunks are scaled down with the model, so that one takes a second at most.
     chunk = min(limits.chunk, max(256, round(run.bits * values / 32)))
@@ -214,11 +270,16 @@ def _with_workers(run: Run, words: list[str]) -> Result:
         )
         for me, each in enumerate(learners)
     ]
-    for worker, each in zip(workers, rates, strict=True):
-        worker.context.set_lr_factor = each.set_factor
+    for worker, learner in zip(workers, learners, strict=True):
+        rates = ScaledRates([learner.optimizer], lambda worker=worker: worker.progress)
+        worker.context.set_lr_factor = rates.set_factor
+        worker.run_progress.training = Training(
+            run.steps, data=declared_fingerprint(config, worker.me)
+        )
 
     def step(worker: Worker) -> None:
         learner = learners[worker.me]
+        learner.done = worker.run_progress.step
         parameters = worker.slots.array[0]
         parameters -= learner.vector
         learner.step()
@@ -227,8 +288,15 @@ def _with_workers(run: Run, words: list[str]) -> Result:
 
     link = Link(ROUND_TRIP_S / 2)
     network = Network(topology, link, run.seed, uplink_bps=run.bits * values, header_bytes=0)
-    paces = [Pace(1.0, JITTER)] * run.workers
-    cluster = Cluster(workers, network, learner=step, paces=paces, seed=run.seed)
+    paces = [Pace(1 / speed, JITTER) for speed in run.paces()]
+    cluster = Cluster(
+        workers,
+        network,
+        learner=step,
+        paces=paces,
+        seed=run.seed,
+        shares_progress=config.shares_progress,
+    )
 
     def all_have_the_model(cluster: Cluster) -> bool:
         merges = cluster.merges
@@ -243,8 +311,11 @@ def _with_workers(run: Run, words: list[str]) -> Result:
 CONTENDERS: dict[str, Callable[[Run], Result]] = {
     "data parallel": data_parallel,
     "Streaming DiLoCo": streaming_diloco,
+    "DiLoCo without the slow": diloco_without_the_slow,
     "SparseLoCo": sparse_loco,
     "gossip": gossip,
+    "sparse pairs": sparse_pairs,
     "whole means": whole_means,
+    "continuous means": continuous_means,
     "default": default,
 }

@@ -16,7 +16,7 @@ from decent.reproduce import style
 Row = dict[str, Any]
 LIMIT = "data parallel, free network"
 OVER_THE_LINK = "data parallel over the link"
-UNTUNED = ("default",)
+UNTUNED = ("default", "continuous means", "whole means")
 """contenders that get the learning rate of one machine alone, and no search"""
 
 
@@ -27,24 +27,31 @@ def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) ->
         progress(f"{run.problem}: {run.contender}, {run.workers} workers, lr {run.lr:g}", done)
 
     runs = Runs(Path(settings["keep"]) if settings["keep"] else None, show)
-    seeds = range(settings["seeds"])
-    rows: list[Row] = []
+    rows: dict[str, list[Row]] = {}
     curves = {}
     for number, group in enumerate(settings["groups"]):
         done = number / len(settings["groups"])
         problem = settings["problems"][group["problem"]]
+        name = problem.get("name", group["problem"])
         steps = problem["steps"]
-        first = Run(group["problem"], "data parallel", steps, problem["lr"], seed=0)
-        alone = Alone(runs, first, [round(k * steps) for k in settings["lengths"]], seeds)
+        first = Run(name.removeprefix("private "), "data parallel", steps, problem["lr"], seed=0)
+        lengths = [round(k * steps) for k in problem["lengths"]]
+        alone = Alone(runs, first, lengths, range(settings["seeds"]))
         curves[group["problem"]] = [
             {"steps": length, "lr": alone.tuned[length].lr, "loss": loss}
             for length, loss in alone.losses.items()
         ]
+        seeds = range(group.get("seeds", settings["seeds"]))
         for workers in group["workers"]:
-            start = replace(alone.tuned[steps], workers=workers)
-            rows += _rows_of(runs, alone, start, group, seeds)
-    cells = _cells(rows)
-    return {"alone": curves, "rows": rows, "cells": cells, "table": _table(rows)}
+            start = replace(alone.tuned[steps], problem=name, data=group.get("data", "same"))
+            if isinstance(workers, str):
+                start = replace(start, workers=len(workers.split(",")), speeds=workers)
+            else:
+                start = replace(start, workers=workers)
+            table = rows.setdefault(group.get("table", "table"), [])
+            table += _rows_of(runs, alone, start, group, seeds)
+    tables = {name: _table(each) for name, each in rows.items()}
+    return {"alone": curves, "rows": rows, "cells": _cells(rows["table"]), **tables}
 
 
 def _rows_of(
@@ -59,7 +66,7 @@ def _rows_of(
         worths = list(map(alone.worth_of, results))
         return {
             "problem": run.problem,
-            "workers": run.workers,
+            "workers": run.speeds or run.workers,
             "bits": bits,
             "contender": name,
             "lr": run.lr,
@@ -69,17 +76,19 @@ def _rows_of(
             "worth": fmean(worths),
         }
 
-    limit = runs.tuned(start)
     for bits in group["bits"]:
-        yield row(LIMIT, limit)
-        yield row(OVER_THE_LINK, limit, data_parallel_s(replace(limit, bits=bits)))
+        if not start.speeds:
+            limit = runs.tuned(start)
+            yield row(LIMIT, limit)
+            if "table" not in group:
+                yield row(OVER_THE_LINK, limit, data_parallel_s(replace(limit, bits=bits)))
         for name in group["contenders"]:
             run = replace(start, contender=name, bits=bits)
             yield row(name, run if name in UNTUNED else runs.tuned(run))
 
 
-def _by_cell(rows: list[Row]) -> dict[tuple[str, int, float], dict[str, Row]]:
-    cells: dict[tuple[str, int, float], dict[str, Row]] = {}
+def _by_cell(rows: list[Row]) -> dict[tuple[str, int | str, float], dict[str, Row]]:
+    cells: dict[tuple[str, int | str, float], dict[str, Row]] = {}
     for row in rows:
         cells.setdefault((row["problem"], row["workers"], row["bits"]), {})[row["contender"]] = row
     return cells
@@ -89,15 +98,14 @@ def _cells(rows: list[Row]) -> dict[str, Any]:
     """Return how the default compares in each cell, by names without a dot."""
     found = {}
     for (problem, workers, bits), cell in _by_cell(rows).items():
-        if "default" in cell:
-            worth = cell["default"]["worth"]
-            rivals = [row["worth"] for name, row in cell.items() if name not in (LIMIT, *UNTUNED)]
-            name = f"{problem}, {workers} workers, {bits:g} bits".replace(".", ",")
-            found[name] = {
-                "worth": worth,
-                "of the limit": worth / cell[LIMIT]["worth"],
-                "over the best rival": worth / max(rivals),
-            }
+        worth = cell["default"]["worth"]
+        rivals = [row["worth"] for name, row in cell.items() if name not in (LIMIT, "default")]
+        name = f"{problem}, {workers} workers, {bits:g} bits".replace(".", ",")
+        found[name] = {
+            "worth": worth,
+            "of the limit": worth / cell[LIMIT]["worth"],
+            "over the best rival": worth / max(rivals),
+        }
     return found | {"least worth": min(each["worth"] for each in found.values())}
 
 
@@ -107,18 +115,21 @@ def _table(rows: list[Row]) -> list[Row]:
     table = []
     for (problem, workers, bits), cell in _by_cell(rows).items():
         line = {"problem": problem, "workers": workers, "bits": f"{bits:g}"}
-        for name in names:
-            line[name] = "–"
-            if name in cell:
-                spread = (max(cell[name]["worths"]) - min(cell[name]["worths"])) / 2
-                line[name] = f"{cell[name]['worth']:.2f} ± {spread:.2f}"
-        table.append(line)
+        table.append(line | {name: _entry(cell.get(name)) for name in names})
     return table
+
+
+def _entry(row: Row | None) -> str:
+    """Return the mean worth, and half of its range over the seeds."""
+    if row is None:
+        return "–"
+    spread = (max(row["worths"]) - min(row["worths"])) / 2
+    return f"{row['worth']:.2f} ± {spread:.2f}" if spread else f"{row['worth']:.2f}"
 
 
 def plot(figures: dict[str, Any], folder: Path) -> None:
     """Draw the first problem and number of workers: a panel for each link, a bar for each way."""
-    cells = _by_cell(figures["rows"])
+    cells = _by_cell(figures["rows"]["table"])
     problem, workers, _ = next(iter(cells))
     shown = {key[2]: cell for key, cell in cells.items() if key[:2] == (problem, workers)}
     names = ["one machine alone", *max(shown.values(), key=len)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from importlib.util import find_spec
 from typing import Any
@@ -25,7 +25,7 @@ from decent.schedule import stream
 PRETRAINED = "EleutherAI/pythia-14m"
 VOCABULARY = 1024
 """the most frequent tokens, which the pretrained model keeps; one of them stands for the rest"""
-WARM_UP = 0.05
+WARM_UP = 0.1
 """the share of the steps in which the learning rate rises"""
 
 Batch = tuple[Tensor, ...]
@@ -41,6 +41,8 @@ class Problem:
     train: Batch
     test: Batch
     batch_size: int
+    owners: Tensor | None = None
+    """the worker that has each sample of `train`, if the data are private"""
 
     def test_loss(self, model: nn.Module) -> float:
         """Return the mean loss on the held-out samples; inf if it is not finite."""
@@ -72,6 +74,9 @@ class Learner:
         self._steps = steps
         self._batch_size = batches * problem.batch_size
         self._draws = stream(seed, "batches", me)
+        self._rows = np.arange(len(problem.train[0]))
+        if problem.owners is not None:
+            self._rows = self._rows[problem.owners.numpy() == me]
 
     def step(self) -> None:
         """Make the next step."""
@@ -80,7 +85,7 @@ class Learner:
         falling = (1 + math.cos(math.pi * (self.done - 1) / self._steps)) / 2
         for group in self.optimizer.param_groups:
             group["lr"] = self._lr * min(rising, falling)
-        rows = self._draws.integers(len(self.problem.train[0]), size=self._batch_size)
+        rows = self._rows[self._draws.integers(len(self._rows), size=self._batch_size)]
         self.optimizer.zero_grad()
         batch = tuple(each[rows] for each in self.problem.train)
         self.problem.loss(self.model, batch).backward()
@@ -98,6 +103,9 @@ def problem_of(name: str) -> Problem:
     """Return the problem with this name."""
     if name == "images":
         return _images()
+    if name == "private images":  # one of two workers has the odd classes
+        images = _images()
+        return replace(images, owners=images.train[1] % 2)
     if name == "fine-tuning":
         return _fine_tuning()
     train, test = _python_sources(context=32)

@@ -15,9 +15,12 @@ from contenders import CONTENDERS, Result, Run
 SEARCH_SEED = 100
 RUNG = 1.6
 """the ratio of two neighbours among the learning rates"""
+MOMENTA = (0.0, 0.3, 0.6, 0.8, 0.9, 0.95)
 OPTIONS = {
-    "Streaming DiLoCo": (0.0, 0.3, 0.6, 0.8, 0.9, 0.95),
+    "Streaming DiLoCo": MOMENTA,
+    "DiLoCo without the slow": MOMENTA,
     "SparseLoCo": (0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0),
+    "sparse pairs": (0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8),
 }
 """the values of a contender's `option`; the search begins in the middle"""
 

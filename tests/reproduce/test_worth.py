@@ -1,0 +1,20 @@
+"""The manual shows the tables that the benchmark `worth` has measured."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from decent.reproduce.table import markdown
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.parametrize(
+    ("table", "page"), [("many workers", "choosing.md"), ("unequal workers", "unequal.md")]
+)
+def test_a_page_has_the_measured_table(table: str, page: str) -> None:
+    results = json.loads((ROOT / "experiments/worth/results/figures.json").read_text())
+    assert markdown(results["figures"][table]) in (ROOT / "docs" / page).read_text()
