@@ -12,6 +12,8 @@ from decent.observe.table import format_workers
 from decent.records import WorkerResult
 
 CHECK = "Check its learning rate and its data"
+OFTEN = 3
+"""a worker is named if it was suspect so often. Once, a peer may just have reported too little"""
 
 
 def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
@@ -25,7 +27,7 @@ def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
     found += [
         f"worker {worker} changed the model far more than the other workers. Its changes were "
         "used, because no majority showed which size is right. Compare the learning rates"
-        for worker in _named(results, "suspect")
+        for worker in _often_suspect(results)
         if worker not in left_out
     ]
     outdated = _named(results, "outdated")
@@ -63,6 +65,11 @@ def sent_nothing(result: WorkerResult) -> str:
         "sent its initial parameters until the merge: what it learned was not copied from the "
         "model. Please report this as a bug"
     )
+
+
+def _often_suspect(results: Sequence[WorkerResult]) -> list[int]:
+    counts = [(each.get("stats") or {}).get("suspect") or {} for each in results]
+    return sorted({int(worker) for each in counts for worker in each if each[worker] >= OFTEN})
 
 
 def _named(results: Sequence[WorkerResult], counter: str) -> list[int]:

@@ -81,13 +81,12 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
 
 def describe_work(summary: Summary) -> str:
     """Return the workers' own steps, if they differ, and the share of the data that was seen."""
-    workers = [each for each in _shown(summary["workers"]) if each["steps"] is not None]
-    parts = []
-    if any(each.get("own_steps", each["steps"]) != each["steps"] for each in workers):
-        made = ", ".join(
-            f"{each.get('own_steps') or 0:,} by worker {each['id']}" for each in workers
-        )
-        parts.append(f"steps made: {made}")
+    made = [
+        f"worker {each['id']} has made {each.get('own_steps'):,} steps itself"
+        for each in _shown(summary["workers"])
+        if each.get("own_steps", each["steps"]) != each["steps"]
+    ]
+    parts = [", ".join(made)] if made else []
     seen = summary.get("data_seen")
     if seen is not None:
         parts.append(f"the run has trained on {100 * seen:.0f} % of the data")

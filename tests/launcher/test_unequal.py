@@ -60,7 +60,8 @@ loader = decent.shard(DataLoader(TensorDataset(rows), batch_size=batch_size, **o
 scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-7, total_steps=3 * len(loader))
 with decent.Gossip(model, optimizer, steps=3 * len(loader)) as gossip:
     gossip.keep(scheduler=scheduler)
-    next(iter(loader))
+    if not gossip.steps:  # later there may be nothing left
+        next(iter(loader))
     for epoch in range(3):
         for [x] in loader:
             print("at", json.dumps(x.flatten().int().tolist()))

@@ -91,7 +91,8 @@ def test_gap_and_gradient_are_zero_at_the_optimum(objective: Convex) -> None:
     points = objective.optimum.repeat(objective.n, 1)
     size = gradients(objective, points).abs().sum() + objective.L * points.abs().sum()
     assert float(gradients(objective, points).sum(0).norm()) <= 1e-13 * float(size)
-    assert objective.measures(points) == {"distance": 0.0, "gap": 0.0}
+    last_bits = 1e-15 * abs(objective.optimal_value)  # a batch is summed in another order
+    assert objective.measures(points) == {"distance": 0.0, "gap": pytest.approx(0, abs=last_bits)}
     assert float(objective.values(points[:1])) == pytest.approx(objective.optimal_value, rel=1e-14)
 
 
