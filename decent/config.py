@@ -454,7 +454,7 @@ class Config(Strict, frozen=True):
 
     @property
     def shares_progress(self) -> bool:
-        """Whether all workers follow one progress, and so end together."""
+        """True if all workers follow one progress, and so end together."""
         return self.shares_progress_with(self.averaging)
 
     def shares_progress_with(self, averaging: str | None) -> bool:

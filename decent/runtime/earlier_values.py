@@ -1,4 +1,4 @@
-"""What row 0 of the shared state had before the communicator changed it.
+"""Keep the values that row 0 of the shared state had before the communicator changed it.
 
 Training needs these values b to find the changes x − b that its model lacks (see `model_sync`).
 They are kept by chunk, in one of two forms:

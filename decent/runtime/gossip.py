@@ -310,7 +310,7 @@ class Gossip:
 
     @property
     def done(self) -> bool:
-        """Whether the planned steps are done, the deadline has come, or a user has asked to end."""
+        """True after the planned steps, at the deadline, or if a user has asked to finish."""
         return self._progress.is_done
 
     def _heed_finish(self) -> None:

@@ -80,12 +80,12 @@ class RunProgress:
 
     @property
     def is_done(self) -> bool:
-        """Whether a loop that follows the run ends now."""
+        """True if a loop that follows the run ends now."""
         return self.is_over or self.step >= (self.planned or self.step + 1)
 
     @property
     def ends_by_itself(self) -> bool:
-        """Whether the script's loop notices when the run is over."""
+        """True if the script's loop notices when the run is over."""
         return self.follows or self._is_paced
 
     @property
