@@ -13,25 +13,14 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
+import virtual_workers
 from problems import Learner, problem_of
+from virtual_workers import ROUND_TRIP_S
 
-from decent import config as configs
-from decent.learning.fingerprint import declared_fingerprint
-from decent.learning.step_size import ScaledRates, power_for
-from decent.simulation.cluster import Cluster, Pace
-from decent.simulation.network import Network
-from decent.topology import Link
-from decent.transport import configured
-from decent.worker import RunSettings, Worker
 from decent.worker.continuous import sparse
 from decent.worker.continuous.common import UNIT
-from decent.worker.exchange import codecs
 from decent.worker.slots import Array
-from decent.worker.wire.messages import Training
 
-ROUND_TRIP_S = 0.08
-JITTER = 0.03
-"""of the duration of a step, for the contenders whose workers do not wait for each other"""
 BLOCK = 4096
 """values that share a scale, or among which the largest are selected"""
 
@@ -241,71 +230,18 @@ def default(run: Run) -> Result:
 
 
 def _with_workers(run: Run, words: list[str]) -> Result:
-    """Run the workers of a real run with these settings, over modelled links.
-
-    As in a real run, what arrives during a step reaches the model only after that step.
-    """
-    config = configs.load(
-        None, [f"workers={run.workers}", f"steps={run.steps}", f"work.data={run.data}", *words]
-    )
-    topology = config.make_topology()
-    dynamics = config.make_dynamics()
+    """Run the workers of a real run with these settings."""
     learners = run.learners()
-    values = learners[0].vector.size
-    limits = configured.limits(config, values, 4, remote=True)
-    # Chunks are scaled down with the model, so that one takes a second at most.
-    chunk = min(limits.chunk, max(256, round(run.bits * values / 32)))
-    if config.schedule.name != "continuous":
-        limits = replace(limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)
-    settings = RunSettings(
-        seed=run.seed,
+    outcome = virtual_workers.train(
+        learners,
+        [f"work.data={run.data}", *words],
         steps=run.steps,
-        limits=limits,
-        codec=codecs.get(config.exchange.codec),
-        lr_power=power_for(config.make_schedule(), [learners[0].optimizer]),
-    )
-    workers = [
-        Worker(
-            me, topology, dynamics, config.make_schedule(), dynamics.initial(each.vector), settings
-        )
-        for me, each in enumerate(learners)
-    ]
-    for worker, learner in zip(workers, learners, strict=True):
-        rates = ScaledRates([learner.optimizer], lambda worker=worker: worker.progress)
-        worker.context.set_lr_factor = rates.set_factor
-        worker.run_progress.training = Training(
-            run.steps, data=declared_fingerprint(config, worker.me)
-        )
-
-    def step(worker: Worker) -> None:
-        learner = learners[worker.me]
-        learner.done = worker.run_progress.step
-        parameters = worker.slots.array[0]
-        parameters -= learner.vector
-        learner.step()
-        parameters += learner.vector
-        learner.vector[:] = parameters
-
-    link = Link(ROUND_TRIP_S / 2)
-    network = Network(topology, link, run.seed, uplink_bps=run.bits * values, header_bytes=0)
-    paces = [Pace(1 / speed, JITTER) for speed in run.paces()]
-    cluster = Cluster(
-        workers,
-        network,
-        learner=step,
-        paces=paces,
+        bits=run.bits,
         seed=run.seed,
-        shares_progress=config.shares_progress,
+        speeds=run.paces(),
     )
-
-    def all_have_the_model(cluster: Cluster) -> bool:
-        merges = cluster.merges
-        return all(me in merges and merges[me].result is not None for me in cluster.alive)
-
-    cluster.run(until=all_have_the_model)
-    if len(cluster.alive) < run.workers:  # it has diverged
-        return Result(math.inf, cluster.now_s)
-    return Result(learners[0].loss_of(cluster.merges[0].result), cluster.now_s)
+    loss = math.inf if outcome.model is None else learners[0].loss_of(outcome.model)
+    return Result(loss, outcome.seconds)
 
 
 CONTENDERS: dict[str, Callable[[Run], Result]] = {

@@ -1,0 +1,122 @@
+"""Run the workers of a real run in virtual time, over modelled uplinks. A step takes a second.
+
+Only payloads count against a link: the small models stand for large ones, whose headers are
+negligible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple, Protocol
+
+import torch
+
+from decent import config as configs
+from decent.learning.fingerprint import declared_fingerprint
+from decent.learning.step_size import ScaledRates, power_for
+from decent.simulation.cluster import Cluster, Pace
+from decent.simulation.network import Network
+from decent.topology import Link
+from decent.transport import configured
+from decent.worker import RunSettings, Worker
+from decent.worker.exchange import codecs
+from decent.worker.slots import Array
+from decent.worker.wire.messages import Training
+
+ROUND_TRIP_S = 0.08
+JITTER = 0.03
+"""of the duration of a step"""
+
+
+class Learner(Protocol):
+    """The training of one worker. Its parameters are in `vector`, and it is at step `done`."""
+
+    vector: Array
+    optimizer: torch.optim.Optimizer
+    done: int
+
+    def step(self) -> None: ...
+
+
+class Outcome(NamedTuple):
+    """The merged `model`, which is None if the run has diverged."""
+
+    model: Array | None
+    seconds: float
+    bytes_sent: int
+
+
+def train(
+    learners: Sequence[Learner],
+    words: Sequence[str],
+    *,
+    steps: int,
+    bits: float,
+    seed: int,
+    speeds: Sequence[float] = (),
+) -> Outcome:
+    """Train with the settings `words`, on uplinks of so many `bits` per parameter and step.
+
+    As in a real run, what arrives during a step reaches the model only after that step.
+    """
+    config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
+    workers = _workers(config, learners, steps, bits, seed)
+
+    def step(worker: Worker) -> None:
+        learner = learners[worker.me]
+        learner.done = worker.run_progress.step
+        parameters = worker.slots.array[0]
+        parameters -= learner.vector
+        learner.step()
+        parameters += learner.vector
+        learner.vector[:] = parameters
+
+    uplink_bps = bits * learners[0].vector.size
+    link = Link(ROUND_TRIP_S / 2)
+    network = Network(config.make_topology(), link, seed, uplink_bps=uplink_bps, header_bytes=0)
+    cluster = Cluster(
+        workers,
+        network,
+        learner=step,
+        paces=[Pace(1 / speed, JITTER) for speed in speeds or [1.0] * len(learners)],
+        seed=seed,
+        shares_progress=config.shares_progress,
+    )
+    cluster.run(until=_all_have_the_model)
+    model = cluster.merges[0].result if len(cluster.alive) == len(learners) else None
+    return Outcome(model, cluster.now_s, network.bytes_carried)
+
+
+def _workers(
+    config: configs.Config, learners: Sequence[Learner], steps: int, bits: float, seed: int
+) -> list[Worker]:
+    topology = config.make_topology()
+    dynamics = config.make_dynamics()
+    values = learners[0].vector.size
+    limits = configured.limits(config, values, 4, remote=True)
+    if config.schedule.name != "continuous":
+        # Chunks are scaled down with the model, so that one takes a second at most.
+        chunk = min(limits.chunk, max(256, round(bits * values / 32)))
+        limits = replace(limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)
+    settings = RunSettings(
+        seed=seed,
+        steps=steps,
+        limits=limits,
+        codec=codecs.get(config.exchange.codec),
+        lr_power=power_for(config.make_schedule(), [learners[0].optimizer]),
+    )
+    workers = []
+    for me, learner in enumerate(learners):
+        state = dynamics.initial(learner.vector)
+        worker = Worker(me, topology, dynamics, config.make_schedule(), state, settings)
+        rates = ScaledRates([learner.optimizer], lambda worker=worker: worker.progress)
+        worker.context.set_lr_factor = rates.set_factor
+        worker.run_progress.training = Training(steps, data=declared_fingerprint(config, me))
+        workers.append(worker)
+    return workers
+
+
+def _all_have_the_model(cluster: Cluster) -> bool:
+    merges = cluster.merges
+    return all(me in merges and merges[me].result is not None for me in cluster.alive)
