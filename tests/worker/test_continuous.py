@@ -376,6 +376,17 @@ def test_a_slow_uplink_does_not_limit_what_the_others_send() -> None:
     assert 0.7 < 8 * sent[2] / 20 / 40_000 < 1.05
 
 
+@pytest.mark.parametrize("queue_s", [1.0, 2.0])
+def test_a_queue_in_one_uplink_does_not_stop_the_others(queue_s: float) -> None:
+    c = make(merge=False, steps=400, paces=[Pace(0.05, 0.1)] * 3).run(2.0)
+    link = c.network.link
+    c.network.link = lambda pair: Link(queue_s) if pair[0] == 2 else link(pair)
+    stats = c.workers[0].context.stats
+    before = stats.means
+    c.run(8.0)
+    assert stats.means - before > 0.8 * 6.0 / 0.05
+
+
 def test_a_limit_of_the_bandwidth_is_kept() -> None:
     limits = replace(LIMITS, chunk=8192, bandwidth=2000.0)
     c = make(merge=False, initial=np.zeros((3, 40_000), np.float32), limits=limits).run(20.0)

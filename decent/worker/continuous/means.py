@@ -152,7 +152,12 @@ class ContinuousMeans:
     def _next_status_s(self) -> float:
         if self._urgent() != self._announced:
             return -math.inf
-        return self._status_s + (self._pause_s if self._has_news else self.context.limits.beat_s)
+        beat_s = self.context.limits.beat_s
+        if not self._has_news:
+            return self._status_s + beat_s
+        # Statuses alone can fill a slow uplink, so they become rarer while it has a queue.
+        queue_s = min((other.link.excess_s for other in self.replica.alive), default=0.0)
+        return self._status_s + max(self._pause_s, min(beat_s, 2 * queue_s))
 
     def _send_status(self) -> None:
         context = self.context
@@ -189,7 +194,8 @@ class ContinuousMeans:
         if status.report.worker != status.src or (before and status.sent_s < before.sent_s):
             return
         other.status = status
-        other.meter.on_message(status.sent_s, self.context.now_s)
+        queued_s = other.meter.on_message(status.sent_s, self.context.now_s)
+        other.status_s = self.context.now_s - queued_s
         if status.receipt is not None:
             other.link.on_receipt(status.receipt, other.round_trip_s)
         if status.dropped > (before.dropped if before else 0):

@@ -26,6 +26,7 @@ class Other:
 
     peer: Peer
     status: m.Status | None = None
+    status_s: float = -math.inf  # when it was sent, by this worker's clock
     meter: DelayMeter = field(default_factory=DelayMeter)
     link: LinkRate = field(default_factory=LinkRate)
 

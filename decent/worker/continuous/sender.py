@@ -171,7 +171,8 @@ class Sender:
                     return False  # this worker's model may be outdated
                 sent_s = self._sent_s.get((status.root, status.counts[me] + 1), math.inf)
                 overdue_s = sent_s + 2 * (self.round_s + other.round_trip_s) + GRACE_S
-                if status.counts[me] < count and self._context.now_s > overdue_s:
+                # A status that has waited in the peer's uplink does not show that the peer is late.
+                if status.counts[me] < count and other.status_s > overdue_s:
                     return False
         return True
 

@@ -51,8 +51,8 @@ class LinkRate:
     """The bytes per second that one peer can be sent; None until it has sent a receipt."""
 
     rate: float | None = None
-    _sent_s: float = -math.inf  # of the update in the latest receipt
-    _excess_s: float = 0.0  # of its delay over the planned one
+    excess_s: float = 0.0  # by so much the update in the latest receipt was later than planned
+    _sent_s: float = -math.inf  # of that update
     _jitter_s: float = 0.0
 
     def on_receipt(self, receipt: m.Receipt, round_trip_s: float) -> None:
@@ -63,8 +63,8 @@ class LinkRate:
         self._sent_s = timing.sent_s
         excess_s = max(0.0, receipt.delay_s - timing.planned_s)
         margin_s = min(MAX_MARGIN_S, MARGIN_S + 2 * self._jitter_s)
-        self._jitter_s += (abs(excess_s - self._excess_s) - self._jitter_s) / 16
-        self._excess_s = excess_s
+        self._jitter_s += (abs(excess_s - self.excess_s) - self._jitter_s) / 16
+        self.excess_s = excess_s
         # Small updates show the effect of a rate only after a while, which has to damp the change.
         lag_s = round_trip_s + LAG_S
         self.rate = timing.rate * (timing.planned_s + margin_s + lag_s) / (receipt.delay_s + lag_s)
