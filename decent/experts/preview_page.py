@@ -90,19 +90,6 @@ def update_page(folder: Path, ensemble: bytes | None = None) -> None:
         write_atomic(home / PAGE, _page(folder, sections, all(trained[:-1])).encode())
 
 
-def newest_previews(folder: Path) -> list[tuple[str, Path]]:
-    """Return a title and the file of the newest preview of the ensemble, and of each network."""
-    home = folder / FOLDER
-    found = []
-    if (home / ENSEMBLE).is_file():
-        found.append(("the ensemble", home / ENSEMBLE))
-        names = [*map(expert_name, range(manifest.read(folder).experts)), DENSE, STUDENT]
-        for name in names:
-            for file in _previews(home, name)[:1]:
-                found.append((f"{name.replace('_', ' ')}, step {int(file.stem):,}", file))
-    return found
-
-
 def _previews(home: Path, name: str) -> list[Path]:
     """Return the previews of a network, the newest first."""
     return sorted((home / name).glob("*.png"), reverse=True)

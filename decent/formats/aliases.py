@@ -5,6 +5,7 @@ names that replaced them, and warn once in each process. To rename something, ad
 
     NAMES       "module:name"               functions, classes and constants, also moved ones
     MODULES     "module"                    modules and packages, with all that they contain
+    PACKAGES    "module"                    a module that became a package → its place in that
     MEMBERS     "module:Class.member"       methods and attributes
     ARGUMENTS   "module:function(argument)" arguments; also of methods, "module:Class.method(…)",
                                             and of constructors, "module:Class(…)"
@@ -27,6 +28,8 @@ MODULES: dict[str, str] = {
     "decent.bench.usage": "decent.runtime.usage",
     "decent.learning.informed": "decent.learning.data_merge",
 }
+
+PACKAGES: dict[str, str] = {}
 
 NAMES: dict[str, str] = {
     "decent.chaos.run:Paced": "decent.chaos.task:PacedTask",

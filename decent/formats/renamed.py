@@ -3,7 +3,9 @@
 `install` runs when `decent` is imported. It puts a finder in front of Python's own finders. When a
 module of decent is imported, the finder looks it up in the tables:
 
-- A module that moved is the new module, also under its old name.
+- A module that moved is the new module, also under its old name, and still an attribute of its old
+  package.
+- A package that was a module has the names of that module.
 - A module with old names gets them right after it has run: old names of the module through its
   `__getattr__`, old members of its classes as attributes that lead to the new ones, and old
   arguments through a function around the one that takes the new arguments.
@@ -85,6 +87,8 @@ class _OldNames:
 
     def __init__(self) -> None:
         self.names: dict[str, str] = {}
+        self.modules: dict[str, str] = {}  # that have left this package: name → old full name
+        self.former: str | None = None  # the module that this package has replaced
         self.members: dict[str, str] = {}
         self.arguments: dict[str, dict[str, str]] = {}
 
@@ -95,7 +99,7 @@ class _OldNames:
             setattr(_find(module, owner), old, _OldMember(member, f"{owner}.{new}"))
         for function, renamed in self.arguments.items():
             _accept(module, function, renamed)
-        if self.names:
+        if self.names or self.modules or self.former:
             self._add_getattr(module)
 
     def _add_getattr(self, module: ModuleType) -> None:
@@ -107,11 +111,22 @@ class _OldNames:
                 home, _, there = new.partition(":")
                 warn(f"{module.__name__}.{name}", f"{home}.{there}")
                 return getattr(import_module(home), there)
+            if name in self.modules:
+                return import_module(self.modules[name])
+            if self.former and not _is_submodule(module, name) and not name.startswith("_"):
+                former = import_module(self.former)
+                if hasattr(former, name):
+                    warn(f"{module.__name__}.{name}", f"{self.former}.{name}")
+                    return getattr(former, name)
             if own is not None:
                 return own(name)
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
         setattr(module, "__getattr__", find)  # noqa: B010
+
+
+def _is_submodule(package: ModuleType, name: str) -> bool:
+    return PathFinder.find_spec(name, package.__path__) is not None
 
 
 class _OldMember:
@@ -188,7 +203,12 @@ def _by_module() -> dict[str, _OldNames]:
 
     for old, new in aliases.NAMES.items():
         module, _, name = old.partition(":")
-        of(module).names[name] = new
+        of(aliases.PACKAGES.get(module, module)).names[name] = new
+    for old in aliases.MODULES:
+        package, _, name = old.rpartition(".")
+        of(package).modules[name] = old
+    for package, former in aliases.PACKAGES.items():
+        of(package).former = former
     for old, new in aliases.MEMBERS.items():
         module, _, member = old.partition(":")
         of(module).members[member] = new

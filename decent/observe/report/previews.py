@@ -33,9 +33,20 @@ def render_previews(configuration: str) -> str:
 
 
 def _figures(folder: Path) -> Iterator[str]:
-    from decent.experts import preview_page  # needs torch
-
-    for title, file in preview_page.newest_previews(folder)[: MOST + 1]:
+    for title, file in _newest_previews(folder / "previews")[: MOST + 1]:
         data = b64encode(file.read_bytes()).decode()
         caption = markup.html_paragraph(title, "dim")
         yield f'<figure><img alt="" src="data:image/png;base64,{data}">{caption}</figure>\n'
+
+
+def _newest_previews(folder: Path) -> list[tuple[str, Path]]:
+    """Return a title and the newest picture of the ensemble, and of each of its networks."""
+    if not (folder / "ensemble.png").is_file():
+        return []
+    found = [("the ensemble", folder / "ensemble.png")]
+    experts = sorted(folder.glob("expert_*"), key=lambda each: (len(each.name), each.name))
+    for network in (*experts, folder / "dense", folder / "student"):
+        newest = max(network.glob("*.png"), default=None)
+        if newest is not None:
+            found.append((f"{network.name.replace('_', ' ')}, step {int(newest.stem):,}", newest))
+    return found
