@@ -30,8 +30,8 @@ import msgspec
 from msgspec import Meta
 
 from decent import averaging as _averaging
-from decent import digests, finder, formats, numbers, toml, validation
 from decent import dynamics as _dynamics
+from decent import finder, formats, numbers, toml, validation
 from decent import merge as _merge
 from decent import overrides as _overrides
 from decent import schedule as _schedule
@@ -39,10 +39,11 @@ from decent import script as _script
 from decent import topology as _topology
 from decent.averaging import AUTO, Keys
 from decent.errors import ConfigError, TopologyError, closest_match
-from decent.folder import write_atomic
+from decent.files import digests
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic
 from decent.formats import configuration
 from decent.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
-from decent.run_folder import RunFolder
 from decent.script import Script
 
 USUAL_RATE = 0.04

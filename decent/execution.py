@@ -25,25 +25,16 @@ from typing import Any
 
 import msgspec
 
-from decent import (
-    averaging,
-    deadline,
-    digests,
-    launcher,
-    observe,
-    overrides,
-    simulation,
-    toml,
-    trust,
-)
+from decent import averaging, deadline, launcher, observe, overrides, simulation, toml, trust
 from decent import config as configs
 from decent.config import Config
 from decent.errors import ConfigError, describe_exception
-from decent.folder import write_stored
+from decent.files import digests
+from decent.files.outputs import OutputFolder, check_folder, new_folder
+from decent.files.records import MethodNames, Outcome, Status, Summary
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_stored
 from decent.launcher import resume as resuming
-from decent.outputs import OutputFolder, check_folder, new_folder
-from decent.records import MethodNames, Outcome, Status, Summary
-from decent.run_folder import RunFolder
 from decent.script import IN_WORKER, NONE, Script
 from decent.topology import Topology
 

@@ -9,8 +9,9 @@ from typing import Any
 
 import tomli_w
 
-from decent import formats, text_files
+from decent import formats
 from decent.errors import ConfigError
+from decent.files import text_files
 from decent.validation import Table, convert
 
 CURLY_QUOTES = "“”„‘’"

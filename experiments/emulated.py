@@ -17,8 +17,8 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from decent.chaos.task import PacedTask
+from decent.files.run_folder import RunFolder
 from decent.observe.traces import find_exchanges, read_events
-from decent.run_folder import RunFolder
 from decent.testbed import Testbed, hosts
 from decent.topology import Topology, save
 

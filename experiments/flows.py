@@ -52,10 +52,10 @@ from decent.experts.sampling import sample
 from decent.experts.settings import FILE, PartitionTable, Settings
 from decent.experts.sources import Data
 from decent.experts.store import Pipeline
-from decent.folder import write_atomic
+from decent.files.records import Status
+from decent.files.writing import write_atomic
 from decent.launcher import expert_training
 from decent.learning import load_state, save_model
-from decent.records import Status
 from decent.reproduce.run import Progress
 from decent.validation import convert
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from decent.folder import replacing_durably
+from decent.files.writing import replacing_durably
 
 SCRIPTS = (
     "LATIN", "GREEK", "CYRILLIC", "ARABIC", "GEORGIAN", "ARMENIAN", "CANADIAN", "BRAILLE", "BOX"

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent import digests
 from decent.errors import DamagedFile
+from decent.files import digests
 
 
 @given(st.binary(min_size=1, max_size=99), st.data())

@@ -20,8 +20,8 @@ from decent import config as configs
 from decent import toml
 from decent.errors import ConfigError, InputError
 from decent.execution import Result, make_plan
-from decent.records import Status
-from decent.run_folder import RunFolder
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
 
 PAGE = Path(__file__).parents[1] / "docs" / "api.md"
 REPORT = """

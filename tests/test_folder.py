@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from decent.folder import (
+from decent.files.writing import (
     remove_incomplete_files,
     replacing,
     replacing_durably,

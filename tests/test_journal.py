@@ -14,10 +14,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent import journal
 from decent.errors import DamagedFile, NewerFormat
+from decent.files import journal
+from decent.files.journal import Journal
 from decent.formats import FORMAT
-from decent.journal import Journal
 
 Lines = list[dict[str, Any]]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from decent import streams
+from decent.files import streams
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no such device on this system")

@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent import config, keys, text_files, topology
+from decent import config, topology
 from decent.errors import ConfigError, InputWarning
+from decent.files import keys, text_files
 from decent.launcher.hosts import Host, parse_hosts
 
 TEXTS = st.text(st.characters(exclude_categories=["Cs", "Cc"], exclude_characters="\ufeff"))

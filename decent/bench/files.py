@@ -74,7 +74,7 @@ def _time_s(action: Callable[[], object]) -> float:
 
 def _read_all_and_write_one(paths: list[Path], copy: Path) -> None:
     """Read all files, and write a copy of the first one."""
-    from decent.folder import replacing_durably
+    from decent.files.writing import replacing_durably
 
     with replacing_durably(copy) as target:
         for k, path in enumerate(paths):

@@ -21,10 +21,10 @@ from decent import __version__
 from decent.bench.forecast import forecast
 from decent.config import Config
 from decent.errors import ConfigError, InputError, TaskError
+from decent.files.outputs import check_folder
 from decent.launcher import capacity
 from decent.learning.devices import find_devices
 from decent.observe.table import format_count
-from decent.outputs import check_folder
 from decent.runtime import usage
 from decent.runtime.rendezvous import own_address, route
 from decent.topology import Topology

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from decent.bench.forecast import Measured
 from decent.config import Config
 from decent.errors import ConfigError
+from decent.files.records import Status
 from decent.launcher import launch
-from decent.records import Status
 
 MEASURING_S = 5.0
 """how long steps are measured, at least"""

@@ -17,7 +17,7 @@ from typing import Any
 
 import decent
 from decent.errors import RuntimeFault
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
 
 STEPS = 3
 FIRST_STEP = "first_step"

@@ -31,9 +31,9 @@ from decent.chaos.faulty_link import FaultyLink
 from decent.chaos.steps import Damage, Step, StepListener
 from decent.config import Config
 from decent.errors import RuntimeFault
-from decent.journal import Journal
+from decent.files.journal import Journal
+from decent.files.records import Status
 from decent.launcher.worker_process import ENDED
-from decent.records import Status
 from decent.runtime.contacts import Contacts
 from decent.topology.edges import Edge
 from decent.transport import configured

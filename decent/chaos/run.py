@@ -24,10 +24,10 @@ from decent.chaos.verdict import LossLimit, judge
 from decent.chaos.watchdog import Hang, Watchdog, describe_unfinished
 from decent.config import Config, NamedChoice
 from decent.errors import ConfigError
-from decent.folder import write_stored
+from decent.files.records import Outcome, Status
+from decent.files.writing import write_stored
 from decent.launcher import check_not_simulated, launch
 from decent.observe import find_warnings
-from decent.records import Outcome, Status
 from decent.simulation import simulate
 from decent.transport import configured
 

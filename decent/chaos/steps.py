@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from decent.errors import RuntimeFault
-from decent.folder import write_stored
+from decent.files.writing import write_stored
 
 FILE = "injector.json"
 LOOPBACK = "127.0.0.1"

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from decent.errors import RuntimeFault
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
 from decent.launcher.worker_process import ENDED, last_line
-from decent.records import Status
-from decent.run_folder import RunFolder
 
 
 class Hang(RuntimeFault):

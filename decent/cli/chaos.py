@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from decent.cli import options
-from decent.records import Status
+from decent.files.records import Status
 
 
 @click.command(short_help="Train under injected faults, then audit the run.")

@@ -17,7 +17,7 @@ from decent.cli.group import Decent
 from decent.cli.options import COUNT, FILE
 from decent.cli.sample import sample
 from decent.cli.serve import serve
-from decent.outputs import explaining_write_errors, new_folder
+from decent.files.outputs import explaining_write_errors, new_folder
 
 if TYPE_CHECKING:
     from decent.experts.records import Record

@@ -13,8 +13,8 @@ from typing import Any, NoReturn
 
 import click
 
-from decent import streams
 from decent.errors import DecentError, InputError, InputWarning, describe_exception, did_you_mean
+from decent.files import streams
 
 INTERRUPTED = 130
 

@@ -33,8 +33,8 @@ def invite(folder: Path | None) -> None:
       decent launch --invite 3 train.py
     """
     from decent.errors import ConfigError
-    from decent.folder import is_locked
-    from decent.run_folder import RunFolder
+    from decent.files.run_folder import RunFolder
+    from decent.files.writing import is_locked
 
     found = [path.parent for pattern in RUN_FOLDERS for path in Path().glob(pattern)]
     folders = [folder] if folder else found
@@ -108,8 +108,8 @@ def _own_code(own: Options) -> Code:
     """Return the code of a run that others join at this machine. A repeated command has the same
     port and token as before, so that others find it again."""
     from decent.errors import ConfigError
+    from decent.files.run_folder import RunFolder
     from decent.launcher.invitation import Code, free_port, outer_addresses
-    from decent.run_folder import RunFolder
 
     token = secrets.token_urlsafe(12)
     port = None

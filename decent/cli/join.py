@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from decent import text_files
 from decent.cli import options
 from decent.cli.options import Options
+from decent.files import text_files
 
 if TYPE_CHECKING:
     from decent.launcher.invitation import Offer

@@ -34,8 +34,8 @@ def keygen(name: str, token: bool) -> None:
     if token:
         click.echo(secrets.token_urlsafe(24))
         return
-    from decent import keys
-    from decent.outputs import check_file
+    from decent.files import keys
+    from decent.files.outputs import check_file
     from decent.transport.curve import new_keys
 
     for suffix in ("key", "pub"):

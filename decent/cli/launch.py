@@ -120,9 +120,9 @@ def launch(
 
     from decent import execution
     from decent.cli import run
+    from decent.files.outputs import new_name
     from decent.launcher import actors, launch, prepare_resume, slurm
     from decent.launcher import hosts as remote
-    from decent.outputs import new_name
 
     if engine and (hosts or resume):
         raise click.UsageError("give only one of --hosts, --engine and --resume")

@@ -68,9 +68,9 @@ def merge(
     """
     from decent import toml
     from decent.errors import ConfigError, ModelError
+    from decent.files.outputs import check_file, check_folder, explaining_write_errors
     from decent.merge import Mean, check_weights, get
     from decent.merge.joint import Joint
-    from decent.outputs import check_file, check_folder, explaining_write_errors
 
     numbers = [1.0] * len(models)
     if weights is not None:

@@ -58,10 +58,10 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from decent import config as configs
     from decent import observe
+    from decent.files.outputs import check_file, explaining_write_errors
+    from decent.files.run_folder import RunFolder
     from decent.launcher import resume
     from decent.observe.traces import check_run_folder
-    from decent.outputs import check_file, explaining_write_errors
-    from decent.run_folder import RunFolder
 
     if out is not None:
         check_file(out)

@@ -86,9 +86,9 @@ def report(
 def _write_page(runs: Sequence[Path], out: Path | None) -> None:
     """Write the page about these runs, and print where it is."""
     from decent.errors import ConfigError
+    from decent.files.outputs import check_file, explaining_write_errors
+    from decent.files.run_folder import RunFolder
     from decent.observe import report as reports
-    from decent.outputs import check_file, explaining_write_errors
-    from decent.run_folder import RunFolder
 
     if out is None and len(runs) > 1:
         raise ConfigError("a page about several runs needs a file name", remedy="give -o FILE")
@@ -102,8 +102,8 @@ def _write_page(runs: Sequence[Path], out: Path | None) -> None:
 
 def _write_curves(runs: Sequence[Path], file: Path) -> None:
     """Write the curves of these runs as a CSV table."""
+    from decent.files.outputs import check_file, explaining_write_errors
     from decent.observe import curves
-    from decent.outputs import check_file, explaining_write_errors
 
     check_file(file, option="--csv")
     with explaining_write_errors(file, "--csv"):
@@ -113,8 +113,8 @@ def _write_curves(runs: Sequence[Path], file: Path) -> None:
 
 def write_trace(run: Path, file: Path, option: str) -> None:
     """Write the events of a run for Perfetto. The user has given the file with this `option`."""
+    from decent.files.outputs import check_file, explaining_write_errors
     from decent.observe import perfetto
-    from decent.outputs import check_file, explaining_write_errors
 
     check_file(file, option=option)
     with explaining_write_errors(file, option):

@@ -254,7 +254,7 @@ def _write_file(
     from decent.experts import pictures
     from decent.experts.ensemble import Ensemble
     from decent.experts.usage import Usage
-    from decent.folder import write_atomic
+    from decent.files.writing import write_atomic
     from decent.observe.console import make_console
     from decent.observe.report import samples
 

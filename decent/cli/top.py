@@ -45,11 +45,11 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
     from decent.cli.run import print_summary
     from decent.errors import RuntimeFault
     from decent.execution import STATUS_EVERY_S
-    from decent.folder import is_locked, read_stored
+    from decent.files.run_folder import RunFolder
+    from decent.files.writing import is_locked, read_stored
     from decent.observe.console import make_console
     from decent.observe.summary import read_summary
     from decent.observe.traces import check_run_folder
-    from decent.run_folder import RunFolder
 
     check_run_folder(folder)
     files = RunFolder(folder)

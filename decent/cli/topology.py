@@ -114,8 +114,8 @@ def optimize(
       decent topology optimize barbell -n 10
       decent topology optimize wan8 -o wan8-fast.toml
     """
+    from decent.files.outputs import check_file
     from decent.observe.topology import comparison_as_dict, render_comparison
-    from decent.outputs import check_file
     from decent.topology import optimize, save
     from decent.topology.files import check_suffix
 
@@ -150,9 +150,9 @@ def measure(hosts: str, seconds: float, out: Path | None, as_json: bool) -> None
       decent topology measure berlin,me@10.0.0.7,oslo -o wan.toml
     """
     from decent.bench.links import measure
+    from decent.files.outputs import check_file
     from decent.launcher.hosts import parse_hosts
     from decent.observe.topology import as_dict, render_topology
-    from decent.outputs import check_file
     from decent.topology import save
     from decent.topology.files import check_suffix
 

@@ -29,7 +29,7 @@ from torch import Tensor
 from decent.config import Strict
 from decent.errors import DecentError, TaskError
 from decent.experts.images import Tell
-from decent.folder import read_stored, write_stored
+from decent.files.writing import read_stored, write_stored
 from decent.numbers import Whole
 
 Rows: TypeAlias = NDArray[np.float32]

@@ -35,7 +35,7 @@ from decent.experts.cache import Indices, work_through
 from decent.experts.captions import Sizes, join_captions
 from decent.experts.images import Tell
 from decent.experts.prompts import Encode, as_text, encode_rows
-from decent.folder import read_stored, write_atomic, write_stored
+from decent.files.writing import read_stored, write_atomic, write_stored
 from decent.numbers import Whole
 
 ROWS, INDEX, RECORD = "captions.npy", "captions.safetensors", "captions.json"

@@ -31,7 +31,7 @@ from decent.experts.quality import SampleQuality
 from decent.experts.quality import frechet_distance as frechet_distance
 from decent.experts.sampling import bits_per_dimension, log_likelihood
 from decent.experts.strategy import Trajectories, strategy
-from decent.folder import write_stored
+from decent.files.writing import write_stored
 from decent.learning.model import evaluation_mode
 from decent.schedule import stream
 

@@ -20,8 +20,8 @@ from torch import Tensor
 
 from decent.errors import ConfigError
 from decent.experts import pictures
-from decent.folder import read_stored, write_atomic, write_stored
-from decent.outputs import check_folder, explaining_write_errors
+from decent.files.outputs import check_folder, explaining_write_errors
+from decent.files.writing import read_stored, write_atomic, write_stored
 
 SETTINGS = "samples.json"
 METADATA = "metadata.jsonl"

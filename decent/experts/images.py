@@ -28,10 +28,11 @@ from numpy.typing import NDArray
 from PIL import Image as pillow
 from PIL import ImageOps, UnidentifiedImageError
 
-from decent import formats, text_files
+from decent import formats
 from decent.errors import TaskError
 from decent.experts import layout
-from decent.folder import replacing
+from decent.files import text_files
+from decent.files.writing import replacing
 
 FILE = "images.npz"
 BATCH = 64

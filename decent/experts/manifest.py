@@ -24,11 +24,12 @@ import xxhash
 from numpy.typing import NDArray
 from safetensors import safe_open
 
-from decent import digests, formats
+from decent import formats
 from decent.config import Strict
 from decent.errors import TaskError
 from decent.experts.clusters import nearest_centroids
-from decent.folder import read_stored, replacing_durably, write_stored
+from decent.files import digests
+from decent.files.writing import read_stored, replacing_durably, write_stored
 from decent.numbers import Count, Whole
 
 if TYPE_CHECKING:

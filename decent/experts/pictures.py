@@ -21,9 +21,9 @@ from torch.nn.functional import pad
 
 from decent import formats
 from decent.errors import ConfigError, did_you_mean
-from decent.folder import replacing, write_atomic, write_stored
+from decent.files.outputs import check_file, explaining_write_errors
+from decent.files.writing import replacing, write_atomic, write_stored
 from decent.learning.model_file import sort_header
-from decent.outputs import check_file, explaining_write_errors
 
 SUFFIXES = (".png", ".safetensors")
 GAP = 1

@@ -22,7 +22,7 @@ from decent.errors import ConfigError
 from decent.experts.diffusers import model_class
 from decent.experts.extras import check_model_path, import_extra
 from decent.experts.records import CONFIG, PRETRAINED, SOURCE, WEIGHTS
-from decent.folder import read_json, write_json
+from decent.files.writing import read_json, write_json
 from decent.learning import save_model
 
 PREFIX = "diffusers:"

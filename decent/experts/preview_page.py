@@ -23,7 +23,7 @@ from PIL import Image
 from decent.experts import manifest
 from decent.experts.pictures import GAP, SEEN
 from decent.experts.records import DENSE, ROUTER, STUDENT, expert_name, is_trained
-from decent.folder import folder_lock, write_atomic
+from decent.files.writing import folder_lock, write_atomic
 
 FOLDER = "previews"
 PAGE = "index.html"

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from decent import digests
 from decent.config import Strict
 from decent.errors import ModelError
-from decent.folder import read_stored
+from decent.files import digests
+from decent.files.writing import read_stored
 
 if TYPE_CHECKING:
     from torch import nn

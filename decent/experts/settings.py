@@ -23,7 +23,7 @@ from decent import finder, formats, toml, trust, validation
 from decent.config import Strict
 from decent.errors import ConfigError
 from decent.experts.records import CONFIG, PRETRAINED, SOURCE
-from decent.folder import read_json, write_atomic
+from decent.files.writing import read_json, write_atomic
 from decent.learning.recipe import FractionBelowOne, NonNegative, Recipe, UnitInterval
 from decent.numbers import LARGEST_REAL, Count, Positive, Whole
 

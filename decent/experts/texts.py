@@ -20,7 +20,6 @@ import torch
 import xxhash
 from torch import Tensor
 
-from decent import digests
 from decent.errors import ConfigError, TaskError
 from decent.experts import caption_file
 from decent.experts.cache import link_or_copy
@@ -35,7 +34,8 @@ from decent.experts.prompts import (
     make_text_pipeline,
 )
 from decent.experts.records import ROUTER, is_trained, read_record
-from decent.folder import write_json
+from decent.files import digests
+from decent.files.writing import write_json
 
 PRETRAINED = "transformers:"
 PIPELINE = "diffusers:"

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from decent import text_files
 from decent.errors import TaskError
 from decent.extras import import_extra
+from decent.files import text_files
 
 Row = dict[str, Any]
 Problems = Counter[str]

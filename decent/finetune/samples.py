@@ -22,8 +22,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from decent import text_files
 from decent.errors import InputWarning, TaskError
+from decent.files import text_files
 from decent.finetune.rows import Problems, Row, describe_problems, find_files, read_rows
 
 CONVERSATIONS = ("messages", "conversations")

@@ -25,14 +25,15 @@ from typing import Any
 
 import msgspec
 
-from decent import __version__, digests, script
+from decent import __version__, script
 from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile, InputWarning
-from decent.folder import read_json, write_json
+from decent.files import digests
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json, write_json
 from decent.formats import FORMAT
 from decent.launcher.project import find_modules
 from decent.launcher.resume import digest_of, flatten_settings
-from decent.run_folder import RunFolder
 from decent.trust import is_reference
 from decent.worker.wire import frames
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from decent import config as configs
 from decent.errors import ConfigError, RuntimeFault
-from decent.folder import is_locked, read_stored
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import is_locked, read_stored
 
 POLL_S = 0.3
 

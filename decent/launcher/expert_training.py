@@ -23,13 +23,13 @@ from decent.errors import InputError
 from decent.experts.preview_page import remove_previews
 from decent.experts.store import is_trained
 from decent.experts.task import training_config
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
 from decent.launcher.resume import Run, read_run_file
 from decent.launcher.supervisor import REFRESH_S, launch
 from decent.launcher.training_settings import check_unchanged, settings_file
 from decent.launcher.worker_process import STARTING
 from decent.learning.devices import find_devices
-from decent.records import Status
-from decent.run_folder import RunFolder
 from decent.runtime.checkpoint import Checkpoints
 
 COPIED = ("state", "pid", "step", "steps", "loss")

@@ -23,9 +23,9 @@ from itertools import count, takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from decent import text_files
 from decent.errors import ConfigError, RuntimeFault
-from decent.run_folder import RunFolder
+from decent.files import text_files
+from decent.files.run_folder import RunFolder
 from decent.runtime.processes import MISUSED
 
 GRACE_S = 60.0

@@ -23,10 +23,10 @@ import msgspec
 from decent import trust
 from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile
-from decent.folder import write_atomic, write_secret, write_stored
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic, write_secret, write_stored
 from decent.launcher.agreement import INHERITED, must_agree
 from decent.launcher.project import find_modules, find_references
-from decent.run_folder import RunFolder
 from decent.runtime.rendezvous import outer_address, own_address
 
 PORT = 29_400

@@ -12,11 +12,11 @@ import msgspec
 
 from decent.config import Config
 from decent.errors import ConfigError, DamagedFile, RuntimeFault
+from decent.files.records import Outcome, Status
+from decent.files.run_folder import WorkerFolder
 from decent.launcher.agreement import Terms
 from decent.launcher.invitation import Code, Offer
 from decent.launcher.share import Share
-from decent.records import Outcome, Status
-from decent.run_folder import WorkerFolder
 from decent.runtime.rendezvous import RendezvousAddress, location_of, read_message
 from decent.transport.rendezvous_server import RendezvousClient, Request
 

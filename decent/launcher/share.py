@@ -14,18 +14,18 @@ from pathlib import Path
 
 import msgspec
 
-from decent import digests
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError
-from decent.folder import folder_lock, read_json, read_stored
+from decent.files import digests
+from decent.files.records import Outcome, Status
+from decent.files.run_folder import RunFolder
+from decent.files.writing import folder_lock, read_json, read_stored
 from decent.launcher import supervisor
 from decent.launcher.agreement import Agreement
 from decent.launcher.invitation import Invitation
 from decent.launcher.resume import Run, prepare_resume, read_unfinished_run
 from decent.launcher.slurm import first_node
 from decent.launcher.worker_process import STARTING
-from decent.records import Outcome, Status
-from decent.run_folder import RunFolder
 from decent.runtime.checkpoint import Checkpoints, resume_points
 from decent.runtime.contacts import Contacts
 from decent.runtime.rendezvous import Rendezvous, RendezvousAddress, own_address, route

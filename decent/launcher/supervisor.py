@@ -18,15 +18,15 @@ from pathlib import Path
 
 import msgspec
 
-from decent import digests
 from decent.config import Config
-from decent.folder import folder_lock, remove_incomplete_files, write_stored
+from decent.files import digests
+from decent.files.records import Fault, Outcome, Status, WorkerResult
+from decent.files.run_folder import MERGED, RunFolder
+from decent.files.writing import folder_lock, remove_incomplete_files, write_stored
 from decent.launcher.capacity import check_capacity, starting_s
 from decent.launcher.resume import Run, check_not_simulated
 from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess
 from decent.merge import sets
-from decent.records import Fault, Outcome, Status, WorkerResult
-from decent.run_folder import MERGED, RunFolder
 from decent.runtime import entry
 from decent.runtime.assignment import Assignment
 from decent.runtime.contacts import Contact, Contacts

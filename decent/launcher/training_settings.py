@@ -17,7 +17,7 @@ from decent.errors import ConfigError
 from decent.experts import settings as reading
 from decent.experts.settings import RouterTable, SamplingTable, Settings, TrainingTable
 from decent.experts.store import ROUTER
-from decent.folder import read_stored, write_stored
+from decent.files.writing import read_stored, write_stored
 from decent.launcher.resume import flatten_settings
 
 SHOWN = 3

@@ -10,8 +10,8 @@ from typing import NamedTuple, cast
 
 from decent import errors
 from decent.errors import ConfigError, InputError
-from decent.records import Status
-from decent.run_folder import WorkerFolder
+from decent.files.records import Status
+from decent.files.run_folder import WorkerFolder
 from decent.runtime.processes import INTERRUPTED, UNKNOWN, Child
 
 STARTING = ("starting", "ready")

@@ -20,8 +20,8 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 import msgspec
 
 from decent.errors import ConfigError, ModelError
-from decent.folder import write_json
-from decent.run_folder import ADAPTER_CONFIG
+from decent.files.run_folder import ADAPTER_CONFIG
+from decent.files.writing import write_json
 
 ADAPTER = "adapter_model"
 """the beginning of the names of an adapter's files"""

@@ -30,9 +30,10 @@ from numpy.typing import NDArray
 from safetensors.torch import _TYPES
 from torch import Tensor
 
-from decent import digests, formats
+from decent import formats
 from decent.errors import ConfigError, ModelError
-from decent.folder import replacing
+from decent.files import digests
+from decent.files.writing import replacing
 from decent.learning.adapter_config import (
     check_config_fits,
     find_other_bases,

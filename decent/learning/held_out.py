@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from decent.records import HeldOut, ModelLoss
+from decent.files.records import HeldOut, ModelLoss
 
 INITIAL = "initial"
 MERGED = "merged"

@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from decent import digests
+from decent.files import digests
 
 
 def local_part(tensor: Tensor) -> Tensor:

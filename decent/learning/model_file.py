@@ -24,9 +24,10 @@ from safetensors.torch import _TYPES, save_file
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from decent import digests, formats
+from decent import formats
 from decent.errors import ModelError
-from decent.folder import replacing
+from decent.files import digests
+from decent.files.writing import replacing
 from decent.learning.memory import local_part, memory_view, overlapping_pairs, overlaps_itself
 from decent.learning.model import plain_name
 from decent.learning.vector import learnable

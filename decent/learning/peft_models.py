@@ -15,10 +15,10 @@ from typing import Any
 from torch import nn
 
 from decent.errors import describe_exception
-from decent.folder import write_atomic
+from decent.files.run_folder import ADAPTER, ADAPTER_CONFIG
+from decent.files.writing import write_atomic
 from decent.learning.model_file import sort_header
 from decent.learning.vector import learnable
-from decent.run_folder import ADAPTER, ADAPTER_CONFIG
 
 
 def find_peft_model(model: nn.Module) -> Any | None:

@@ -21,10 +21,12 @@ from typing import Any, cast
 
 from torch import nn
 
-from decent import digests
 from decent.config import MergeTable
 from decent.errors import DeclaredDead, ModelError, describe_exception
-from decent.folder import folder_lock, is_disk_full, write_stored
+from decent.files import digests
+from decent.files.records import WorkerResult
+from decent.files.run_folder import MERGED, RunFolder
+from decent.files.writing import folder_lock, is_disk_full, write_stored
 from decent.learning import peft_models
 from decent.learning.buffers import Mean, Replica, merge_buffers
 from decent.learning.frozen import FrozenParameters
@@ -32,8 +34,6 @@ from decent.learning.model_file import load_metadata, parameter_order, save_run_
 from decent.learning.run_adapters import NEGLIGIBLE
 from decent.learning.vector import check_finite, learnable
 from decent.merge import average, sets
-from decent.records import WorkerResult
-from decent.run_folder import MERGED, RunFolder
 
 AMONG = "decent.among"
 """metadata of a merged model: the ids of its workers"""

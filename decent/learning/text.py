@@ -26,8 +26,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
-from decent import text_files
 from decent.errors import InputWarning, TaskError
+from decent.files import text_files
 from decent.learning.gpt import GPT
 from decent.learning.model import evaluation_mode
 from decent.learning.task import Options, check_worker

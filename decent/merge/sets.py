@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 
-from decent.run_folder import MERGED
+from decent.files.run_folder import MERGED
 
 MAX_IDS = 12
 """number of ids that a file name may have"""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from decent.errors import DamagedFile
-from decent.folder import read_json
-from decent.run_folder import ADAPTER_CONFIG
+from decent.files.run_folder import ADAPTER_CONFIG
+from decent.files.writing import read_json
 
 
 def code_to_load(folder: Path) -> str:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from decent.files.records import WorkerResult
 from decent.observe.table import format_workers
-from decent.records import WorkerResult
 
 CHECK = "Check its learning rate and its data"
 OFTEN = 3

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from decent.files.records import Status, WorkerResult
 from decent.observe.table import format_workers
-from decent.records import Status, WorkerResult
 
 LOW = 0.5
 """A lower contribution is worth a warning."""

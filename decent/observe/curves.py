@@ -17,10 +17,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from decent import journal
-from decent.folder import replacing
+from decent.files import journal
+from decent.files.run_folder import RunFolder
+from decent.files.writing import replacing
 from decent.observe.traces import check_run_folder
-from decent.run_folder import RunFolder
 
 COLUMNS = ("run", "worker", "step", "measure", "value")
 

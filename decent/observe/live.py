@@ -27,11 +27,11 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.text import Text
 
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
 from decent.observe import contribution
 from decent.observe.console import DisplayGuard
 from decent.observe.table import format_count, format_share, format_value, make_table
-from decent.records import Status
-from decent.run_folder import RunFolder
 from decent.waiting import describe_wait, format_duration
 
 STATES = (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decent.config import Config
-from decent.records import MethodNames
+from decent.files.records import MethodNames
 from decent.runtime.method import choose_method
 from decent.simulation import round_names
 

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, cast
 from urllib.request import urlopen
 
 from decent.errors import ConfigError
+from decent.files.records import Status
 from decent.observe import contribution
 from decent.observe.live import FAILED, STATES
-from decent.records import Status
 
 RUNNING = "training"
 """the state in which a worker exchanges"""

@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from decent.errors import ConfigError
-from decent.folder import replacing
+from decent.files.records import Fault
+from decent.files.run_folder import RunFolder
+from decent.files.writing import replacing
 from decent.observe.summary import read_summary
 from decent.observe.traces import (
     RESTARTED,
@@ -23,8 +25,6 @@ from decent.observe.traces import (
     find_exchanges,
     read_events,
 )
-from decent.records import Fault
-from decent.run_folder import RunFolder
 
 Dict = dict[str, Any]
 

@@ -33,13 +33,7 @@ import msgspec
 
 from decent.config import Config
 from decent.errors import DamagedFile
-from decent.folder import read_stored
-from decent.merge import sets
-from decent.observe import changes, contribution
-from decent.observe.method import planned_method
-from decent.observe.table import format_count, format_workers
-from decent.observe.unmerged import how_to_merge
-from decent.records import (
+from decent.files.records import (
     Exchanges,
     Fault,
     Figures,
@@ -50,6 +44,12 @@ from decent.records import (
     WorkerResult,
     WorkerSummary,
 )
+from decent.files.writing import read_stored
+from decent.merge import sets
+from decent.observe import changes, contribution
+from decent.observe.method import planned_method
+from decent.observe.table import format_count, format_workers
+from decent.observe.unmerged import how_to_merge
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology
 from decent.version import VERSION

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
-from decent import journal
 from decent.errors import ConfigError
+from decent.files import journal
+from decent.files.run_folder import RunFolder
 from decent.observe.table import format_count
-from decent.run_folder import RunFolder
 
 ROUTINE = "gradient", "request", "reply", "apply", "decline", "skip", "rotated"
 """the events of steps and exchanges, which every run has"""

@@ -10,9 +10,9 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
+from decent.files.records import Outcome
+from decent.files.run_folder import RunFolder
 from decent.observe.table import format_workers
-from decent.records import Outcome
-from decent.run_folder import RunFolder
 
 
 def how_to_merge(outcome: Outcome, apart: bool = False) -> str | None:

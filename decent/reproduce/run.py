@@ -15,10 +15,10 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from decent import __version__
-from decent.folder import write_atomic, write_stored
+from decent.files.outputs import check_folder
+from decent.files.writing import write_atomic, write_stored
 from decent.observe import style
 from decent.observe.summary import without_non_finite
-from decent.outputs import check_folder
 from decent.reproduce.experiment import CheckResult, Experiment, check_figures
 from decent.reproduce.table import replace_table
 

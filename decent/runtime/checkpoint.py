@@ -21,11 +21,12 @@ from typing import Literal
 
 import numpy as np
 
-from decent import digests, formats
+from decent import formats
 from decent.errors import DamagedFile
-from decent.folder import read_stored, replacing_durably, write_stored
+from decent.files import digests
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_stored, replacing_durably, write_stored
 from decent.formats import gossip, training
-from decent.run_folder import RunFolder
 from decent.worker import Span, Tree, consistent_cut
 from decent.worker import checkpoint as trees
 

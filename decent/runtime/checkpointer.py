@@ -23,14 +23,15 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decent import digests, formats
+from decent import formats
 from decent.errors import ConfigError, DamagedFile, ModelError
-from decent.folder import replacing_durably
-from decent.journal import Journal
+from decent.files import digests
+from decent.files.journal import Journal
+from decent.files.run_folder import RunFolder
+from decent.files.writing import replacing_durably
 from decent.learning.frozen import FrozenParameters
 from decent.learning.memory import digest_tensors
 from decent.learning.model import plain_name
-from decent.run_folder import RunFolder
 from decent.runtime.checkpoint import ALL_BYTES, UNREADABLE, BackgroundWriter, Checkpoints
 from decent.runtime.session import Session
 from decent.runtime.storable import (

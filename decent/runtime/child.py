@@ -19,13 +19,13 @@ from pathlib import Path
 
 import torch
 
-from decent import streams
 from decent.config import Config
 from decent.errors import ConfigError, DecentError, InputError, RuntimeFault, describe_exception
+from decent.files import streams
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
-from decent.records import Status
-from decent.run_folder import RunFolder
 from decent.runtime import (
     communicator_main,
     communicator_process,

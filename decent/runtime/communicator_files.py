@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 
 from decent.errors import RuntimeFault
-from decent.journal import Journal
-from decent.run_folder import RunFolder
+from decent.files.journal import Journal
+from decent.files.run_folder import RunFolder
 from decent.runtime.checkpoint import ALL_BYTES, BackgroundWriter, Checkpoints, write
 from decent.runtime.communicator_process import Spec
 from decent.runtime.shared_state import SharedState

@@ -13,8 +13,8 @@ from typing import Annotated
 
 import msgspec
 
-from decent.folder import write_stored
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_stored
 from decent.topology import Topology
 from decent.transport.shared import ArenaLocation
 

@@ -23,12 +23,12 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.folder import read_json, write_stored
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json, write_stored
 from decent.learning import buffers
 from decent.learning.frozen import FrozenParameters
 from decent.learning.memory import digest_tensors, local_part
 from decent.learning.model import plain_name
-from decent.run_folder import RunFolder
 from decent.runtime.contacts import Contacts
 from decent.runtime.shared_state import SharedState
 from decent.runtime.world import World

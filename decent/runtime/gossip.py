@@ -26,6 +26,7 @@ from decent import merge as merge_package
 from decent.averaging import Averaging
 from decent.dynamics import Dynamics
 from decent.errors import ConfigError, ModelError, RuntimeFault
+from decent.files.records import Status
 from decent.learning import (
     Layout,
     check_no_shared_memory,
@@ -40,7 +41,6 @@ from decent.learning.frozen import FrozenParameters
 from decent.learning.optimizer import unwrap_optimizers
 from decent.learning.result import ResultWriter
 from decent.merge import Merge
-from decent.records import Status
 from decent.runtime import initial, phases, tracker
 from decent.runtime.checkpointer import Checkpointer, Stateful
 from decent.runtime.first_batch import FirstBatch

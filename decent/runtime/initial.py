@@ -21,9 +21,9 @@ import torch
 from torch import nn
 
 from decent.config import Config
+from decent.files.run_folder import RunFolder
 from decent.learning.frozen import FrozenParameters
 from decent.learning.model_file import save_run_model
-from decent.run_folder import RunFolder
 from decent.runtime.world import World
 from decent.schedule import stream
 

@@ -16,7 +16,7 @@ from decent.averaging import Averaging, Keys
 from decent.config import Config, NamedChoice
 from decent.dynamics import Diloco, Dynamics
 from decent.errors import ConfigError
-from decent.records import MethodNames
+from decent.files.records import MethodNames
 from decent.schedule import (
     SCHEDULES,
     Continuous,

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decent.errors import InputError
-from decent.journal import Journal
+from decent.files.journal import Journal
 from decent.runtime.tracker import Tracker
 
 EVERY = 10

@@ -15,9 +15,9 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
-from decent import digests
-from decent.folder import folder_lock
-from decent.run_folder import RunFolder
+from decent.files import digests
+from decent.files.run_folder import RunFolder
+from decent.files.writing import folder_lock
 from decent.runtime.checkpoint import Checkpoints
 from decent.runtime.contacts import Contact, Contacts
 from decent.runtime.world import World

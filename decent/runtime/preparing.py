@@ -26,8 +26,8 @@ from types import ModuleType
 from typing import Any
 
 from decent.errors import DamagedFile
-from decent.folder import read_json, write_stored
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json, write_stored
 from decent.runtime.contacts import Contacts
 from decent.runtime.world import World, here
 from decent.script import IN_WORKER

@@ -26,10 +26,11 @@ from typing import Any
 
 import msgspec
 
-from decent import digests, formats
+from decent import formats
 from decent.errors import ConfigError, DamagedFile
+from decent.files import digests
+from decent.files.journal import Journal
 from decent.formats.tape import earlier_protocol, is_header
-from decent.journal import Journal
 from decent.runtime.communicator import Communicator
 from decent.runtime.communicator_process import Spec
 from decent.runtime.locks import ChunkLock

@@ -33,8 +33,8 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import msgspec
 
 from decent.errors import ConfigError, RuntimeFault
-from decent.folder import write_atomic, write_secret
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic, write_secret
 from decent.runtime.contacts import Relays
 from decent.transport.rendezvous_server import (
     ALIVE_S,

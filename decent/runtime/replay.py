@@ -26,12 +26,12 @@ import torch
 from decent.config import Config
 from decent.dynamics import system_on
 from decent.errors import ConfigError, DecentError, RuntimeFault
-from decent.folder import read_stored
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_stored
 from decent.learning.arithmetic import arithmetic_environment
 from decent.learning.model_file import load_state
 from decent.learning.result import read_merged_among
 from decent.learning.step_size import power_for
-from decent.run_folder import RunFolder
 from decent.runtime.communicator import Communicator
 from decent.runtime.locks import ChunkLock
 from decent.runtime.mailbox import Mailbox, ReplayEnded

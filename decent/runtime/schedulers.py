@@ -22,8 +22,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
 from decent.errors import DamagedFile
-from decent.folder import read_json, write_stored
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json, write_stored
 
 MISSED = 0.05
 """the share of the steps in which a scheduler may not have advanced, as after an overflow"""

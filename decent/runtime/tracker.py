@@ -8,7 +8,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from decent.errors import ConfigError, MissingExtra
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
 from decent.runtime.world import World
 
 

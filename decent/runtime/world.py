@@ -16,9 +16,9 @@ from pathlib import Path
 
 from decent.config import Config
 from decent.errors import ConfigError
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
 from decent.merge import Merge, are_workers_independent
-from decent.records import Status
-from decent.run_folder import RunFolder
 from decent.runtime.processes import Stop
 from decent.runtime.readers import Readers
 from decent.schedule import Schedule

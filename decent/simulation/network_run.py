@@ -13,7 +13,9 @@ import numpy as np
 
 from decent.config import Config
 from decent.errors import RuntimeFault
-from decent.journal import Journal
+from decent.files.journal import Journal
+from decent.files.records import Fault, HeldOut, Outcome, Status, WorkerResult
+from decent.files.run_folder import RunFolder, WorkerFolder
 from decent.learning import Layout, Trainer, add_residual, bind, load_vector, to_vector
 from decent.learning.buffers import Replica
 from decent.learning.fingerprint import declared_fingerprint
@@ -25,8 +27,6 @@ from decent.learning.run_adapters import merge_adapters
 from decent.learning.step_size import ScaledRates, power_for
 from decent.learning.vector import Vector, learnable
 from decent.merge import average, check_live, sets
-from decent.records import Fault, HeldOut, Outcome, Status, WorkerResult
-from decent.run_folder import RunFolder, WorkerFolder
 from decent.simulation.cluster import Cluster, paces
 from decent.simulation.network import Network
 from decent.simulation.stacked_run import Watch

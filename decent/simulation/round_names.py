@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from decent.config import Config
-from decent.records import MethodNames
+from decent.files.records import MethodNames
 
 ROUNDS = "rounds"
 """the name of the schedule of these methods"""

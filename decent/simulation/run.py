@@ -15,10 +15,10 @@ import numpy as np
 from decent import finder
 from decent.config import Config, DynamicsTable, ScheduleTable
 from decent.errors import ConfigError, RuntimeFault
+from decent.files.records import Outcome
 from decent.learning import Trainer
 from decent.learning.devices import torch_threads
 from decent.learning.task import complete_config
-from decent.records import Outcome
 from decent.schedule import averages_all, takes_means
 from decent.simulation.ideal.run import IdealRun
 from decent.simulation.network_run import NetworkRun

@@ -21,7 +21,9 @@ from torch import Tensor, nn
 
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.journal import Journal
+from decent.files.journal import Journal
+from decent.files.records import IdealSummary, Outcome, Status, WorkerResult
+from decent.files.run_folder import RunFolder
 from decent.learning.buffers import Replica
 from decent.learning.local_optimizer import LocalOptimizer, make_local_optimizer
 from decent.learning.objective import BatchedTask, Objective, consensus_distance, starting_points
@@ -34,8 +36,6 @@ from decent.learning.trainer import torch_seed
 from decent.learning.vector import Layout
 from decent.merge import average
 from decent.merge.joint import Joint, merge_vectors
-from decent.records import IdealSummary, Outcome, Status, WorkerResult
-from decent.run_folder import RunFolder
 
 Watch = Callable[[list[Status]], object]
 MEASURED_AT_END = 64

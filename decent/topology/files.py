@@ -40,9 +40,10 @@ from xml.etree import ElementTree
 
 import msgspec
 
-from decent import finder, formats, text_files, toml, validation
+from decent import finder, formats, toml, validation
 from decent.errors import InputError, NewerFormat, TopologyError
-from decent.folder import write_atomic
+from decent.files import text_files
+from decent.files.writing import write_atomic
 from decent.topology.edges import Edge
 from decent.topology.families import FAMILIES, build, family
 from decent.topology.graph import Link, Topology

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 from decent.errors import TopologyError
-from decent.keys import is_key
+from decent.files.keys import is_key
 from decent.topology import spectrum
 from decent.topology.edges import Edge, Pairs, as_edges, as_pairs, check_edges, components
 from decent.topology.spectrum import Matrix

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decent.records import TopologySummary
+from decent.files.records import TopologySummary
 from decent.topology.graph import Topology
 
 MOST_FOR_CHI_2 = 2000

@@ -22,9 +22,9 @@ import zmq
 from zmq.utils import z85
 from zmq.utils.monitor import parse_monitor_message
 
-from decent import keys as files
 from decent.errors import ConfigError
-from decent.keys import Keys
+from decent.files import keys as files
+from decent.files.keys import Keys
 
 ZAP, VERSION, DOMAIN = "inproc://zeromq.zap.01", b"1.0", b"decent"
 ACCEPTED, TRY_AGAIN, REFUSED_KEY = b"200", b"300", b"400"

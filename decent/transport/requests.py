@@ -16,7 +16,7 @@ from zmq.asyncio import Context
 from zmq.utils.monitor import recv_monitor_message
 
 from decent.errors import ConfigError
-from decent.keys import Keys
+from decent.files.keys import Keys
 from decent.transport.curve import (
     BROKEN,
     OVERHEAD,

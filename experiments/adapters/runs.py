@@ -12,10 +12,10 @@ from safetensors.torch import load_file
 
 from decent import config as configs
 from decent.config import Config
+from decent.files.run_folder import RunFolder
 from decent.learning import task as tasks
 from decent.learning.held_out import INITIAL
 from decent.merge import average
-from decent.run_folder import RunFolder
 from decent.simulation import simulate
 
 Figures = dict[str, Any]

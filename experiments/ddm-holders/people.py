@@ -23,9 +23,9 @@ from decent.experts.ensemble import Ensemble
 from decent.experts.evaluation import frechet_distance
 from decent.experts.flow import Model
 from decent.experts.sampling import sample
+from decent.files.run_folder import RunFolder
 from decent.learning import load_state
 from decent.learning.devices import torch_threads
-from decent.run_folder import RunFolder
 from decent.simulation import simulate
 
 Figures = dict[str, Any]

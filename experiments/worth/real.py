@@ -13,8 +13,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from decent.folder import read_json
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from decent.testbed import Testbed, hosts
 from decent.topology import Link, family
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cli.conftest import decent, process
-from decent import digests
+from decent.files import digests
 
 SMALL = ["-n", "4", "--set", "steps=60", "--set", "topology.rate=0.5", "-o", "run"]
 

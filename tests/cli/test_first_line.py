@@ -12,7 +12,7 @@ from rich.console import Console
 
 from decent import execution, observe
 from decent.cli.run import Title
-from decent.records import MethodNames
+from decent.files.records import MethodNames
 from decent.script import Script
 
 SCRIPT = """

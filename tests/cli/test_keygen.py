@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cli.conftest import Engine, decent, process
-from decent import keys
+from decent.files import keys
 from decent.topology import load
 
 

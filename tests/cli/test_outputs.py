@@ -16,7 +16,7 @@ from safetensors.torch import save_file
 from cli.conftest import decent
 from decent.cli import main
 from decent.errors import ConfigError
-from decent.outputs import check_file, check_folder
+from decent.files.outputs import check_file, check_folder
 
 PLACES = {
     "/proc": "/proc/{}",

@@ -12,7 +12,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent import digests
 from decent.errors import (
     ConfigError,
     DamagedFile,
@@ -25,6 +24,7 @@ from decent.experts import latent, manifest, partition, settings, sources
 from decent.experts.evaluation import held_out_samples
 from decent.experts.manifest import Manifest
 from decent.experts.task import Expert
+from decent.files import digests
 
 SMALL = ["data.latent=pca:8", "partition.features=latent", "partition.fine=24"]
 

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 import torch
 
-from decent import digests
 from decent.errors import DamagedFile, ModelError, TaskError
 from decent.experts import manifest, partition, settings, store
 from decent.experts.flow import AsVelocity, Prediction
 from decent.experts.store import Record
+from decent.files import digests
 
 OPTIONS = {"width": 8, "depth": 1}
 EXPERT = Record(network="mlp", shape=(6,), options=OPTIONS, steps=10, seed=3, loss=0.5)

@@ -10,10 +10,10 @@ import pytest
 from launcher.averaging import check_run_folder
 
 import decent
+from decent.files.records import HeldOut
+from decent.files.run_folder import RunFolder
 from decent.learning.task import load, option_names
 from decent.observe import code_to_load
-from decent.records import HeldOut
-from decent.run_folder import RunFolder
 
 TASK = option_names("finetune")
 

@@ -10,8 +10,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from decent import keys
 from decent.errors import ConfigError, ModelError, NewerFormat
+from decent.files import keys
 from decent.formats import FORMAT, TEXT
 from decent.learning import load_state, save_model
 from decent.learning.model_file import load_metadata

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 from cli.conftest import decent
 
-from decent import digests, formats
+from decent import formats
+from decent.files import digests
 from decent.formats import tape
 from decent.learning.arithmetic import arithmetic_environment
 from decent.runtime.replay import recorded_on

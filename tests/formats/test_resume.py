@@ -18,9 +18,10 @@ from safetensors.torch import load_file, save_file
 from worker.ledgers import as_written
 from worker.test_checkpoints import busy, stride
 
-from decent import digests, formats
+from decent import formats
 from decent.dynamics import Acid
 from decent.experts.store import WEIGHTS
+from decent.files import digests
 from decent.learning.model_file import load_metadata
 from decent.observe.audit.balance import audit
 from decent.runtime import checkpoint

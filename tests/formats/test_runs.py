@@ -14,7 +14,7 @@ from cli.conftest import decent
 from click.testing import Result
 
 from decent.errors import DamagedFile, NewerFormat
-from decent.folder import read_stored
+from decent.files.writing import read_stored
 from decent.formats import FORMAT
 from decent.observe import curves
 from decent.observe.audit.render import audit_run

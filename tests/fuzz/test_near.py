@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from decent.errors import ConfigError, ProtocolError
-from decent.folder import write_json
+from decent.files.writing import write_json
 from decent.runtime.contacts import Contact, Contacts
 from decent.transport.shared import ArenaLocation, PeerArena, SharedPayloads, machine_id
 from decent.transport.zeromq import ZeroMQ

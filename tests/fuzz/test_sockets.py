@@ -17,10 +17,10 @@ import numpy as np
 import pytest
 from runtime.nodes import QUICK, Node, ready, settle, until
 
-from decent.folder import read_json
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from decent.observe.audit.balance import audit
 from decent.observe.audit.ledgers import read_entries
-from decent.run_folder import RunFolder
 from decent.topology import family
 from decent.worker.context import MAX_TRACED_REFUSALS
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from decent.config import Config
-from decent.folder import read_json
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from launcher.jobs import PATIENCE_S, config
 
 SETTINGS: dict[str, dict[str, Any]] = {

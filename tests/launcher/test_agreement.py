@@ -14,8 +14,8 @@ from decent import config as configs
 from decent.cli import declarations
 from decent.config import Config
 from decent.errors import ConfigError, InputWarning
+from decent.files.run_folder import RunFolder
 from decent.launcher.agreement import MAY_DIFFER, Agreement, Terms
-from decent.run_folder import RunFolder
 
 SHARED = {
     "seed": (0, 1),

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from decent import keys
 from decent.errors import ConfigError
-from decent.folder import read_json
+from decent.files import keys
+from decent.files.writing import read_json
 from decent.topology import family, save
 from decent.transport.curve import new_keys
 from launcher.jobs import Job, config

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from decent.folder import read_json
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from launcher.averaging import (
     Probe,
     both_ways,

@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from decent.errors import ConfigError
-from decent.folder import read_json
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from decent.launcher import prepare_resume
 from decent.learning import load_state
-from decent.run_folder import RunFolder
 from launcher.jobs import SCRIPT, Job, KillAt, Statuses, config
 
 TRAINING = """

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from decent import topology
-from decent.folder import read_json
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from decent.runtime.rendezvous import RendezvousAddress
 from launcher.averaging import check_one_model, options_for, until
 from launcher.jobs import PATIENCE_S

@@ -15,9 +15,9 @@ from cli.conftest import decent
 from click.testing import Result
 
 from decent import config as configs
-from decent import digests
+from decent.files import digests
+from decent.files.run_folder import MERGED, RunFolder
 from decent.learning import Trainer, load_state
-from decent.run_folder import MERGED, RunFolder
 from decent.runtime import replay as again
 from decent.script import Script
 from launcher.jobs import Job, KillAt, config

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from cli.conftest import decent
 
-from decent import digests
-from decent.folder import write_json
+from decent.files import digests
+from decent.files.writing import write_json
 from decent.formats import add_format_number
 from decent.launcher import prepare_resume
 from decent.runtime import checkpoint

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from decent.files.run_folder import RunFolder
 from decent.launcher import launch, prepare_resume
 from decent.observe.live import describe_statuses
 from decent.observe.summary import summarise
-from decent.run_folder import RunFolder
 from launcher.jobs import Job, KillAt, Statuses, config
 
 BEGINNING = """

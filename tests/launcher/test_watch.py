@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from decent.folder import folder_lock, read_json
+from decent.files.writing import folder_lock, read_json
 from decent.launcher.resume import Run
 from decent.launcher.supervisor import KEEP_S, Supervisor
 from decent.runtime.processes import UNKNOWN
@@ -115,7 +115,7 @@ def test_a_worker_that_ends_before_it_connects_is_not_awaited(job: Job) -> None:
 
 def test_a_folder_belongs_to_one_run(tmp_path: Path) -> None:
     from decent.errors import ConfigError
-    from decent.outputs import new_folder
+    from decent.files.outputs import new_folder
 
     new = pytest.raises(ConfigError, match="still running")
     with locked_elsewhere(tmp_path), new, new_folder(tmp_path, "x"):

@@ -12,8 +12,8 @@ import torch
 from cli.conftest import decent
 from safetensors.torch import save_file
 
-from decent import digests
 from decent.errors import ModelError
+from decent.files import digests
 from decent.learning import file_merge, load_state
 from decent.learning.model_file import load_metadata
 from decent.merge import get

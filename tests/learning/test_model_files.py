@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from decent import digests
 from decent.errors import DamagedFile, ModelError
+from decent.files import digests
 from decent.learning import Layout, bind, check_savable, load_state, save_model
 from decent.learning.file_merge import merge_files
 from decent.learning.merge_inputs import file_name, model_in_folder

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from torch import nn
 
+from decent.files.run_folder import ADAPTER, RunFolder
 from decent.learning.result import save_merged_model
-from decent.run_folder import ADAPTER, RunFolder
 
 
 class Unsavable(nn.Linear):

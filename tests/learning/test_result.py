@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from decent.config import MergeTable
 from decent.errors import DeclaredDead
-from decent.folder import read_json
+from decent.files.run_folder import MERGED
+from decent.files.writing import read_json
 from decent.learning import load_state, result
 from decent.learning.buffers import Replica
 from decent.learning.model_file import save_run_model
 from decent.learning.result import ResultWriter, save_merged_model
-from decent.run_folder import MERGED
 
 
 def model() -> torch.nn.Module:

@@ -21,8 +21,8 @@ import pytest
 from cli.conftest import decent
 from safetensors.numpy import load_file, save_file
 
-from decent import digests
 from decent.errors import DamagedFile
+from decent.files import digests
 from decent.observe.audit.render import audit_as_dict, audit_run
 
 Tamper = Callable[[Path], None]

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from decent.files.run_folder import RunFolder
 from decent.observe.unmerged import how_to_merge
-from decent.run_folder import RunFolder
 
 
 def outcome(folder: Path, *ended: str, **changes: Any) -> dict[str, Any]:

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.config import from_dict
+from decent.files.run_folder import MERGED
 from decent.merge import sets
 from decent.observe import describe_faults, find_faults, find_warnings, summarise
-from decent.run_folder import MERGED
 from decent.simulation import simulate
 
 Dict = dict[str, Any]

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 
 from decent.dynamics import Dynamics, Gossip
-from decent.folder import read_json
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from decent.runtime.communicator_process import Spec, decode, encode, start
 from decent.schedule import Poisson, Schedule
 from decent.topology import Topology

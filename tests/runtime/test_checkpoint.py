@@ -16,9 +16,10 @@ import numpy as np
 import pytest
 import torch
 
-from decent import digests, dynamics, formats
+from decent import dynamics, formats
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, DamagedFile, ModelError
+from decent.files import digests
 from decent.learning import Trainer
 from decent.runtime import checkpoint
 from decent.runtime.checkpoint import BackgroundWriter, Checkpoints, resume_points

@@ -17,9 +17,9 @@ from torch.optim import Optimizer
 from torch.optim import lr_scheduler as S
 from torch.optim.swa_utils import SWALR, AveragedModel
 
-from decent import digests
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, DamagedFile, ModelError
+from decent.files import digests
 from decent.runtime.checkpoint import resume_points
 from decent.runtime.gossip import Gossip
 from decent.runtime.storable import CONTAINERS, FACTORIES, storable

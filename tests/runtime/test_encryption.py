@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decent import keys
-from decent.folder import read_json
-from decent.keys import Keys
-from decent.run_folder import RunFolder
+from decent.files import keys
+from decent.files.keys import Keys
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from decent.runtime.contacts import Contact, Contacts
 from decent.topology import Topology, family
 from decent.transport.configured import is_local

@@ -12,9 +12,9 @@ from torch import nn
 
 import decent
 from decent.errors import ModelError
-from decent.folder import read_json
+from decent.files.run_folder import MERGED, RunFolder
+from decent.files.writing import read_json
 from decent.learning.model_file import load_metadata, load_state
-from decent.run_folder import MERGED, RunFolder
 from decent.runtime.world import World
 from decent.topology import family
 

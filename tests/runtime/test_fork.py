@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from decent import streams
+from decent.files import streams
 from decent.runtime import communicator_main, communicator_process
 from decent.runtime.fork import Fork
 from decent.topology import family

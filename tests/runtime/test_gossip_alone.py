@@ -15,9 +15,9 @@ import torch
 from torch import distributed, nn
 
 import decent
-from decent import journal
 from decent.errors import ConfigError, ModelError
-from decent.folder import read_json
+from decent.files import journal
+from decent.files.writing import read_json
 from decent.learning.model_file import load_state
 from decent.runtime.world import World
 from decent.topology import family

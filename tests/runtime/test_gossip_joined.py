@@ -19,7 +19,7 @@ from torch import nn
 
 from decent.config import Config, RuntimeTable
 from decent.errors import CommunicatorError, ConfigError, ModelError, PeerRefused
-from decent.folder import read_json
+from decent.files.writing import read_json
 from decent.runtime.gossip import Gossip
 from decent.runtime.world import World
 from decent.topology import family

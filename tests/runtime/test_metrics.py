@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 import decent
 from decent.config import from_dict
 from decent.errors import InputError, MissingExtra
-from decent.folder import read_json
-from decent.journal import Journal
+from decent.files.journal import Journal
+from decent.files.writing import read_json
 from decent.runtime import tracker
 from decent.runtime.metrics import Metrics, numbers
 from decent.runtime.world import World

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from decent.config import load
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
 from decent.runtime import phases
 from decent.runtime.contacts import Contact, Contacts
 from decent.runtime.world import Phase, World

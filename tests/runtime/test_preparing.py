@@ -9,8 +9,8 @@ import pytest
 
 import decent
 from decent.errors import RuntimeFault
-from decent.folder import read_json
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from decent.runtime import preparing
 from decent.runtime.contacts import Contact, Contacts
 from decent.runtime.world import Phase, World, set_current

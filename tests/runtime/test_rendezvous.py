@@ -13,7 +13,7 @@ import pytest
 import zmq
 
 from decent.errors import ConfigError, RuntimeFault
-from decent.run_folder import RunFolder
+from decent.files.run_folder import RunFolder
 from decent.runtime import rendezvous
 from decent.runtime.rendezvous import Rendezvous, RendezvousAddress, own_address, route
 from decent.transport import rendezvous_server

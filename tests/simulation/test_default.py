@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import decent
-from decent.records import Summary
+from decent.files.records import Summary
 
 
 def simulate(folder: Path, words: str, compare: bool = False) -> Summary:

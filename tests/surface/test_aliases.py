@@ -44,12 +44,12 @@ renamed.install()
 def test_a_module_that_moved_is_the_new_one() -> None:
     program = """
 from decent.old.place import is_key
-import decent.old.place, decent.old.place as again, decent.keys
-print(decent.old.place is again is decent.keys, is_key is decent.keys.is_key)
+import decent.old.place, decent.old.place as again, decent.files.keys
+print(decent.old.place is again is decent.files.keys, is_key is decent.files.keys.is_key)
 """
-    printed, warnings = run(program, MODULES={"decent.old.place": "decent.keys"})
+    printed, warnings = run(program, MODULES={"decent.old.place": "decent.files.keys"})
     assert printed == ["True True"]
-    assert warnings == ["decent.old.place is now decent.keys"]
+    assert warnings == ["decent.old.place is now decent.files.keys"]
 
 
 def test_the_modules_of_a_package_move_with_it() -> None:
@@ -64,7 +64,7 @@ print(View is decent.schedule.base.View, decent.plans is decent.schedule)
 
 
 @pytest.mark.parametrize(
-    "home", ["decent", "decent.keys", "decent.topology", "decent.gone.for_good"]
+    "home", ["decent", "decent.files.keys", "decent.topology", "decent.gone.for_good"]
 )
 def test_a_name_that_moved_is_the_new_one(home: str) -> None:
     """From decent itself, a module, a package, and a module that no longer exists."""

@@ -16,10 +16,10 @@ from launcher.averaging import Probe, check_one_model, default_in_ci, hears, opt
 from launcher.jobs import PATIENCE_S
 
 from decent.errors import InputError
-from decent.folder import read_json
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
 from decent.observe.audit.balance import audit
 from decent.observe.audit.ledgers import read_entries
-from decent.run_folder import RunFolder
 from decent.testbed import Testbed
 from decent.topology import Link, family
 

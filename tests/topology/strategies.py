@@ -6,7 +6,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from decent.keys import Z85
+from decent.files.keys import Z85
 from decent.testing import graphs
 from decent.topology import Link, Topology
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import pytest
 
-from decent.keys import Keys
+from decent.files.keys import Keys
 from decent.transport.curve import Curve, new_keys
 from decent.transport.zeromq import Arrival, Refusal, ZeroMQ
 

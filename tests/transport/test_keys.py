@@ -9,9 +9,9 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent import keys
 from decent.errors import ConfigError
-from decent.keys import Z85, Keys, is_key
+from decent.files import keys
+from decent.files.keys import Z85, Keys, is_key
 from decent.transport.curve import new_keys, read_key_pair
 
 

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from decent.folder import write_json
+from decent.files.writing import write_json
 from decent.runtime.contacts import Contacts
 from decent.transport.shared import (
     Arena,

@@ -35,7 +35,7 @@ from decent.experts.networks import BUILT_IN
 from decent.experts.records import Prediction
 from decent.experts.single import check_trained
 from decent.experts.store import CONFIG, LATENT, ROUTER, WEIGHTS, Pipeline, Record
-from decent.folder import write_atomic, write_json
+from decent.files.writing import write_atomic, write_json
 from decent.learning import save_model
 
 MIXTURE = "mixture"

@@ -17,7 +17,7 @@ from decent.experts.export.ordinary_card import ordinary_card
 from decent.experts.extras import import_extra
 from decent.experts.records import Record
 from decent.experts.store import Pipeline
-from decent.folder import write_atomic
+from decent.files.writing import write_atomic
 
 
 def write_ordinary_model(

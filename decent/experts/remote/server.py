@@ -47,7 +47,7 @@ from decent.experts.remote.protocol import (
     Velocity,
     Welcome,
 )
-from decent.keys import is_key
+from decent.files.keys import is_key
 from decent.transport.configured import is_local
 from decent.transport.curve import Curve, new_keys, read_key_pair
 from decent.transport.zeromq import ZeroMQ

@@ -13,12 +13,13 @@ from pathlib import Path
 
 import msgspec
 
-from decent import digests, toml
+from decent import toml
 from decent.errors import DamagedFile
-from decent.folder import read_stored
+from decent.files import digests
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_stored
 from decent.observe.audit import models
 from decent.observe.audit.ledgers import Finding, Ledgers, Unchecked, WorkerEpoch
-from decent.run_folder import RunFolder
 from decent.worker.ledger.entries import Count, Merge
 
 

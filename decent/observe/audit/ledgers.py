@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decent import journal
 from decent.errors import DamagedFile, InputError
+from decent.files import journal
+from decent.files.run_folder import RunFolder
 from decent.observe.traces import check_run_folder
-from decent.run_folder import RunFolder
 from decent.worker.ledger import entries as schema
 from decent.worker.ledger.entries import Entry, Sums
 from decent.worker.ledger.probes import PROBES

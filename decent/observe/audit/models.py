@@ -18,6 +18,7 @@ from safetensors import safe_open
 
 from decent import toml
 from decent.errors import DamagedFile
+from decent.files.run_folder import RunFolder
 from decent.observe.audit.ledgers import (
     SLACK,
     Finding,
@@ -26,7 +27,6 @@ from decent.observe.audit.ledgers import (
     WorkerEpoch,
     largest_magnitude,
 )
-from decent.run_folder import RunFolder
 from decent.worker.ledger.entries import Merge, Opened, Sums
 from decent.worker.ledger.probes import PROBES, Probes
 from decent.worker.slots import Array

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from decent.folder import write_atomic
+from decent.files.writing import write_atomic
 from decent.observe.report.page import render_report
 from decent.observe.report.runs import read_run
 

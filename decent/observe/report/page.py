@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from html import escape
 
 from decent.errors import InputError
+from decent.files.records import Summary
+from decent.files.run_folder import RunFolder
 from decent.observe.audit.render import audit_run, summarise
 from decent.observe.live import describe_statuses
 from decent.observe.report import markup, measures, times
@@ -24,8 +26,6 @@ from decent.observe.tables import (
     held_out_table,
     metrics_table,
 )
-from decent.records import Summary
-from decent.run_folder import RunFolder
 
 FEW = 12
 """A table with more rows is closed at first; a sentence names no more workers."""

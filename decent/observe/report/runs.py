@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from decent.folder import is_locked, read_stored
+from decent.files.records import Figures, Status, Summary, WorkerSummary
+from decent.files.run_folder import RunFolder
+from decent.files.writing import is_locked, read_stored
 from decent.observe.curves import Curve, read_curves
 from decent.observe.summary import read_summary
 from decent.observe.traces import ROUTINE, Exchange, check_run_folder, find_exchanges, read_events
-from decent.records import Figures, Status, Summary, WorkerSummary
-from decent.run_folder import RunFolder
 
 READ = 32 << 20
 """the most bytes of traces that are read, for all workers together: the end of each"""

@@ -26,11 +26,11 @@ from decent import formats
 from decent.config import Config, from_dict
 from decent.dynamics import System, system_on, with_schedule
 from decent.errors import ConfigError, InputError, InputWarning, ModelError
-from decent.folder import write_atomic
+from decent.files.records import WorkerResult
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic
 from decent.learning.devices import find_device
 from decent.learning.model_file import load_metadata, load_state
-from decent.records import WorkerResult
-from decent.run_folder import RunFolder
 from decent.schedule.base import Clock
 from decent.schedule.intensity import AdaptiveClock
 from decent.simulation.cluster import paces

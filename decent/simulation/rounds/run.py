@@ -9,8 +9,8 @@ from torch import Tensor
 
 from decent.config import Config
 from decent.errors import ConfigError
+from decent.files.records import Outcome, TopologySummary, WorkerResult
 from decent.learning.local_optimizer import LocalOptimizer
-from decent.records import Outcome, TopologySummary, WorkerResult
 from decent.simulation import round_names, rounds
 from decent.simulation.rounds.problem import Problem, Round, rounds_to_record
 from decent.simulation.stacked_run import Costs, StackedRun, Watch

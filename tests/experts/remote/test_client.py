@@ -14,12 +14,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent import keys
 from decent.errors import ConfigError, ExpertLost, RuntimeFault
 from decent.experts.ensemble import EulerSteps
 from decent.experts.remote import connect, protocol
 from decent.experts.remote.protocol import Answer, Hello, Refuse, Velocity, Welcome
 from decent.experts.remote.server import Server
+from decent.files import keys
 from decent.transport.curve import Curve, new_keys
 from decent.transport.zeromq import ZeroMQ
 from experts.remote.serving import (

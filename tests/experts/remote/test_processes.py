@@ -12,7 +12,6 @@ import torch
 from cli.conftest import decent
 from torch import Tensor
 
-from decent import keys
 from decent.errors import RuntimeFault
 from decent.experts import networks, store
 from decent.experts.ensemble import Ensemble
@@ -21,6 +20,7 @@ from decent.experts.remote import connect
 from decent.experts.remote.caller import Experts
 from decent.experts.sampling import sample
 from decent.experts.store import Record
+from decent.files import keys
 from decent.transport.curve import new_keys
 from experts.remote.serving import Process, hosts
 

@@ -9,7 +9,7 @@ import pytest
 
 import decent
 from decent.errors import ConfigError
-from decent.records import Summary
+from decent.files.records import Summary
 from decent.simulation import round_names
 from decent.simulation.rounds import METHODS
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, mkstemp
 
 from decent.errors import ConfigError, InputError
-from decent.folder import folder_lock
+from decent.files.writing import folder_lock
 
 
 def check_file(path: Path, *, replace: bool = False, option: str = "-o") -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 import xxhash
 
 from decent.errors import DamagedFile
-from decent.folder import is_disk_full, write_atomic
+from decent.files.writing import is_disk_full, write_atomic
 
 SUFFIX = ".xxh3"
 PIECE = 1 << 20

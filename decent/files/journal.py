@@ -27,8 +27,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from decent import digests, formats
+from decent import formats
 from decent.errors import DamagedFile
+from decent.files import digests
 
 PENDING = 1 << 16
 """bytes that are buffered before they are written"""

@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from operator import mul
 from pathlib import Path
 
-from decent import formats, text_files
+from decent import formats
 from decent.errors import ConfigError
+from decent.files import text_files
 
 LENGTH = 40
 Z85 = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"

@@ -1,0 +1,1 @@
+"""The files that decent reads and writes: their names, records, digests and encodings."""
