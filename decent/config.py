@@ -31,7 +31,7 @@ from msgspec import Meta
 
 from decent import averaging as _averaging
 from decent import dynamics as _dynamics
-from decent import finder, formats, numbers, toml, validation
+from decent import formats
 from decent import merge as _merge
 from decent import overrides as _overrides
 from decent import schedule as _schedule
@@ -43,7 +43,8 @@ from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
 from decent.formats import configuration
-from decent.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
+from decent.inputs import finder, numbers, toml, validation
+from decent.inputs.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
 from decent.script import Script
 
 USUAL_RATE = 0.04

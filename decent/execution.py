@@ -25,7 +25,7 @@ from typing import Any
 
 import msgspec
 
-from decent import averaging, deadline, launcher, observe, overrides, simulation, toml, trust
+from decent import averaging, deadline, launcher, observe, overrides, simulation
 from decent import config as configs
 from decent.config import Config
 from decent.errors import ConfigError, describe_exception
@@ -34,6 +34,7 @@ from decent.files.outputs import OutputFolder, check_folder, new_folder
 from decent.files.records import MethodNames, Outcome, Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_stored
+from decent.inputs import toml, trust
 from decent.launcher import resume as resuming
 from decent.script import IN_WORKER, NONE, Script
 from decent.topology import Topology

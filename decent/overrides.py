@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from decent import toml
+from decent.inputs import toml
 
 INDEPENDENT_OF_NAME = {
     "task": (),

@@ -54,10 +54,10 @@ from decent.experts.sources import Data
 from decent.experts.store import Pipeline
 from decent.files.records import Status
 from decent.files.writing import write_atomic
+from decent.inputs.validation import convert
 from decent.launcher import expert_training
 from decent.learning import load_state, save_model
 from decent.reproduce.run import Progress
-from decent.validation import convert
 
 T = TypeVar("T")
 Row = dict[str, Any]

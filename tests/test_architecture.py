@@ -19,10 +19,9 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 LAYERS = [
     {"errors", "version"},
     {"averaging", "deadline", "extras", "formats", "waiting"},
-    {"files"},
-    {"numbers", "script", "validation"},
-    {"toml", "trust"},
-    {"finder", "overrides"},
+    {"files", "script"},
+    {"inputs"},
+    {"overrides"},
     {"topology"},
     {"schedule"},
     {"dynamics", "merge"},

@@ -17,11 +17,11 @@ from safetensors.torch import load_file
 
 import decent
 from decent import config as configs
-from decent import toml
 from decent.errors import ConfigError, InputError
 from decent.execution import Result, make_plan
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
+from decent.inputs import toml
 
 PAGE = Path(__file__).parents[1] / "docs" / "api.md"
 REPORT = """

@@ -6,7 +6,7 @@ import pytest
 
 from decent.config import from_dict, load
 from decent.errors import ConfigError
-from decent.numbers import parse_rate
+from decent.inputs.numbers import parse_rate
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent import config as configs
-from decent import toml
+from decent.inputs import toml
 
 KEYS = st.text(max_size=5) | st.sampled_from(["a.b", "rate[/s]", "two words", '"', "="])
 SCALARS = st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=8)

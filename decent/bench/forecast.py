@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 
-from decent import numbers
 from decent.config import Config
 from decent.dynamics import system_on
+from decent.inputs import numbers
 from decent.learning.trainer import Trainer
 from decent.learning.vector import Layout
 from decent.runtime.usage import peak_mb

@@ -52,9 +52,10 @@ def join(
       decent join CODE
       decent join CODE -- --data photos/
     """
-    from decent import execution, trust
+    from decent import execution
     from decent.cli import run
     from decent.config import NAMED
+    from decent.inputs import trust
     from decent.launcher.invitation import Code, received_tables
     from decent.launcher.join import find_run
 

@@ -66,9 +66,9 @@ def merge(
 
     LoRA adapters are merged so that the result changes the base model by the mean of their changes.
     """
-    from decent import toml
     from decent.errors import ConfigError, ModelError
     from decent.files.outputs import check_file, check_folder, explaining_write_errors
+    from decent.inputs import toml
     from decent.merge import Mean, check_weights, get
     from decent.merge.joint import Joint
 

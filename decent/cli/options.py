@@ -16,9 +16,10 @@ from typing import Any, TypeVar
 
 import click
 
-from decent import deadline, trust
+from decent import deadline
 from decent.cli import declarations
 from decent.errors import ConfigError
+from decent.inputs import trust
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 Target = str | tuple[str, str] | None
@@ -58,7 +59,7 @@ def flag_for(
 
 def _read_bandwidth(_: click.Context, option: click.Parameter, text: str | None) -> float | None:
     """Return the bits per second that an option gives, if it is given."""
-    from decent.numbers import parse_rate
+    from decent.inputs.numbers import parse_rate
 
     return None if text is None else 8 * parse_rate(option.opts[0], text)
 
@@ -167,7 +168,7 @@ def place_option(**changes: Any) -> Callable[[Command], Command]:
 
 def target_of(words: Sequence[str]) -> Target:
     """Return the configuration that these arguments of a command name."""
-    from decent.finder import included_files
+    from decent.inputs.finder import included_files
 
     if len(words) == 2 and words[0] in included_files("launch") and Path(words[1]).is_file():
         return words[0], words[1]

@@ -20,7 +20,7 @@ from decent.cli.launch import (
     config_and_script,
 )
 from decent.cli.options import Options
-from decent.finder import included_folder
+from decent.inputs.finder import included_folder
 
 PLAIN = re.compile(r"[\w@%+=:,./$-]+")
 """words that need no quotes in a systemd unit"""

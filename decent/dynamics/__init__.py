@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from decent import finder
 from decent.dynamics.acid import Acid
 from decent.dynamics.dadao import Dadao
 from decent.dynamics.diloco import Diloco, with_schedule
@@ -29,6 +28,7 @@ from decent.dynamics.system import (
     system_on,
 )
 from decent.errors import DynamicsError
+from decent.inputs import finder
 
 __all__ = ["Acid", "Array", "Dadao", "Diloco", "Dynamics", "Gasloc", "Gossip", "Noloco", "Scaffnew"]
 __all__ += [

@@ -30,7 +30,7 @@ from decent.config import Strict
 from decent.errors import DecentError, TaskError
 from decent.experts.images import Tell
 from decent.files.writing import read_stored, write_stored
-from decent.numbers import Whole
+from decent.inputs.numbers import Whole
 
 Rows: TypeAlias = NDArray[np.float32]
 Indices: TypeAlias = NDArray[np.int64]

@@ -36,7 +36,7 @@ from decent.experts.captions import Sizes, join_captions
 from decent.experts.images import Tell
 from decent.experts.prompts import Encode, as_text, encode_rows
 from decent.files.writing import read_stored, write_atomic, write_stored
-from decent.numbers import Whole
+from decent.inputs.numbers import Whole
 
 ROWS, INDEX, RECORD = "captions.npy", "captions.safetensors", "captions.json"
 REMEDY = "copy captions.* from where the data were partitioned"

@@ -37,10 +37,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from decent import finder, trust
 from decent.errors import ConfigError, ModelError, TaskError
 from decent.experts.extras import import_extra
 from decent.experts.sources import Data, convert_to_data
+from decent.inputs import finder, trust
 from decent.schedule import stream
 
 EXACT = 1024

@@ -30,7 +30,7 @@ from decent.errors import TaskError
 from decent.experts.clusters import nearest_centroids
 from decent.files import digests
 from decent.files.writing import read_stored, replacing_durably, write_stored
-from decent.numbers import Count, Whole
+from decent.inputs.numbers import Count, Whole
 
 if TYPE_CHECKING:
     from decent.experts.sources import Data

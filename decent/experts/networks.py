@@ -31,9 +31,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from decent import finder
 from decent.errors import ModelError
 from decent.experts.captions import Text, caption_shape, vector_size
+from decent.inputs import finder
 
 BUILT_IN = {
     "mlp": f"{__name__}:MLP",

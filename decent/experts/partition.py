@@ -27,7 +27,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from decent import finder
 from decent.errors import ConfigError, DecentError, TaskError
 from decent.experts import (
     archives,
@@ -62,6 +61,7 @@ from decent.experts.latent_spaces import check_start, is_fitted, open_space
 from decent.experts.manifest import Indices, Manifest
 from decent.experts.settings import Settings
 from decent.experts.sources import Data
+from decent.inputs import finder
 from decent.schedule import stream
 
 FEATURES = "features"

@@ -19,13 +19,14 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from decent import finder, formats, toml, trust, validation
+from decent import formats
 from decent.config import Strict
 from decent.errors import ConfigError
 from decent.experts.records import CONFIG, PRETRAINED, SOURCE
 from decent.files.writing import read_json, write_atomic
+from decent.inputs import finder, toml, trust, validation
+from decent.inputs.numbers import LARGEST_REAL, Count, Positive, Whole
 from decent.learning.recipe import FractionBelowOne, NonNegative, Recipe, UnitInterval
-from decent.numbers import LARGEST_REAL, Count, Positive, Whole
 
 FILE = "settings.toml"
 FILES = (".npy", ".npz", ".safetensors", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz", ".zip")

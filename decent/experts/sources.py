@@ -35,8 +35,9 @@ from numpy.typing import NDArray
 from safetensors import safe_open
 from torch import Tensor
 
-from decent import finder, formats, trust
+from decent import formats
 from decent.errors import TaskError
+from decent.inputs import finder, trust
 from decent.learning.classification import DEBIAN, Digits, find_data_file, read_idx
 from decent.schedule import stream
 

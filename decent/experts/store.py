@@ -24,7 +24,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from decent import formats, trust
+from decent import formats
 from decent.errors import ModelError
 from decent.experts import manifest, settings
 from decent.experts.ensemble import Ensemble
@@ -51,6 +51,7 @@ from decent.experts.settings import Settings
 from decent.experts.strategy import Strategy
 from decent.files import digests
 from decent.files.writing import write_stored
+from decent.inputs import trust
 from decent.learning import load_state, save_model
 from decent.learning.devices import find_device
 from decent.learning.model_file import load_metadata

@@ -32,9 +32,9 @@ from decent.finetune.packing import pack
 from decent.finetune.rows import Problems, describe_problems
 from decent.finetune.samples import Sample, is_held_out, read_samples
 from decent.finetune.tokens import Tokens, tokenize
+from decent.inputs.numbers import Count, Fraction, Positive, Spread
 from decent.learning.model import evaluation_mode
 from decent.learning.task import Options, check_worker
-from decent.numbers import Count, Fraction, Positive, Spread
 from decent.runtime import world
 
 T = TypeVar("T")

@@ -32,9 +32,9 @@ from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
 from decent.formats import FORMAT
+from decent.inputs.trust import is_reference
 from decent.launcher.project import find_modules
 from decent.launcher.resume import digest_of, flatten_settings
-from decent.trust import is_reference
 from decent.worker.wire import frames
 
 MAY_DIFFER = (

@@ -20,11 +20,11 @@ from typing import Any
 
 import msgspec
 
-from decent import trust
 from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic, write_secret, write_stored
+from decent.inputs import trust
 from decent.launcher.agreement import INHERITED, must_agree
 from decent.launcher.project import find_modules, find_references
 from decent.runtime.rendezvous import outer_address, own_address

@@ -11,7 +11,7 @@ from pathlib import Path
 from threading import Lock
 
 from decent.config import NAMED, Config
-from decent.trust import is_reference
+from decent.inputs.trust import is_reference
 
 PARSING = Lock()
 """ast.parse may fail in Python 3.11 if two threads use it at the same time"""

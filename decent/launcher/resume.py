@@ -21,13 +21,14 @@ from typing import Annotated, Any
 import msgspec
 
 from decent import config as configs
-from decent import formats, toml, trust
+from decent import formats
 from decent.config import NAMED, Config, Strict
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
 from decent.formats.run import with_script
+from decent.inputs import toml, trust
 from decent.runtime import checkpoint
 from decent.runtime.checkpoint import Checkpoints
 from decent.script import NONE, Script

@@ -30,10 +30,10 @@ from torch.nn.functional import avg_pool2d, cross_entropy
 from torch.utils.data import TensorDataset
 
 from decent.errors import TaskError
+from decent.inputs.numbers import Amount, Count, Positive
 from decent.learning.model import evaluation_mode
 from decent.learning.shards import Indices, divide_by_class, divide_evenly, divide_skewed
 from decent.learning.task import Options, check_worker
-from decent.numbers import Amount, Count, Positive
 from decent.schedule import stream
 
 CLASSES = 10

@@ -24,10 +24,10 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from decent.errors import TaskError
+from decent.inputs.numbers import Count
 from decent.learning.objective import Objective
 from decent.learning.task import Options, check_worker
 from decent.learning.vector import to_vector
-from decent.numbers import Count
 
 DTYPE = torch.float64
 

@@ -28,8 +28,8 @@ from torch import Tensor
 from torch.nn.functional import logsigmoid
 
 from decent.errors import TaskError
+from decent.inputs.numbers import Amount, Count, Positive
 from decent.learning.convex import DTYPE, Convex, ConvexTask, Local, check_local_data
-from decent.numbers import Amount, Count, Positive
 from decent.schedule import stream
 
 CHUNK = 1 << 22

@@ -21,11 +21,11 @@ from msgspec import Meta
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from decent import validation
 from decent.config import NamedChoice, Strict
 from decent.errors import ConfigError
+from decent.inputs import validation
+from decent.inputs.numbers import Count, Whole
 from decent.learning.vector import Layout, bind, learnable
-from decent.numbers import Count, Whole
 
 FractionBelowOne = Annotated[float, Meta(ge=0, lt=1)]
 UnitInterval = Annotated[float, Meta(ge=0, le=1)]

@@ -25,8 +25,8 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from decent.errors import TaskError
+from decent.inputs.numbers import Amount, Count
 from decent.learning.convex import DTYPE, Convex, ConvexTask, Local, check_finite, check_local_data
-from decent.numbers import Amount, Count
 from decent.schedule import stream
 
 WEIGHT = 100.0

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Protocol, get_type_hints
 import msgspec
 import numpy as np
 
-from decent import finder, trust, validation
 from decent.config import OWN_OPTIMIZER, Config, Optimizer, write_config
 from decent.errors import TaskError
+from decent.inputs import finder, trust, validation
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -28,10 +28,10 @@ from torch.utils.data import TensorDataset
 
 from decent.errors import InputWarning, TaskError
 from decent.files import text_files
+from decent.inputs.numbers import Count, Positive
 from decent.learning.gpt import GPT
 from decent.learning.model import evaluation_mode
 from decent.learning.task import Options, check_worker
-from decent.numbers import Count, Positive
 
 BYTES = 256
 HELD = 20

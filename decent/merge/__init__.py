@@ -18,8 +18,8 @@ from typing import Any, ClassVar, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 
-from decent import finder
 from decent.errors import ConfigError, ModelError
+from decent.inputs import finder
 from decent.merge.joint import Joint
 from decent.merge.robust import Clipped, GeometricMedian, Krum, Median, Trimmed
 from decent.merge.spherical import Slerp

@@ -22,10 +22,10 @@ from typing import Any
 
 import msgspec
 
-from decent import finder, toml
 from decent.config import Strict
 from decent.errors import ConfigError, InputError
 from decent.formats.aliases import EXPERIMENTS
+from decent.inputs import finder, toml
 
 Settings = dict[str, Any]
 

@@ -24,8 +24,8 @@ from typing import Any, Protocol, cast, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from decent import finder
 from decent.errors import ScheduleError
+from decent.inputs import finder
 from decent.topology import Topology
 
 Contact = tuple[float, "int | None"]

@@ -22,8 +22,9 @@ from typing import Any, cast
 
 import numpy as np
 
-from decent import finder
 from decent.errors import ScheduleError, did_you_mean
+from decent.inputs import finder
+from decent.inputs.trust import is_reference
 from decent.schedule.base import (
     Clock,
     Contact,
@@ -35,7 +36,6 @@ from decent.schedule.base import (
     in_blocks,
     takes_means,
 )
-from decent.trust import is_reference
 
 CELLS = 256
 """number of constant pieces that approximate a shape"""

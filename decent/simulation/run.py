@@ -12,10 +12,11 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from decent import finder
 from decent.config import Config, DynamicsTable, ScheduleTable
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.records import Outcome
+from decent.inputs import finder
+from decent.inputs.trust import is_reference
 from decent.learning import Trainer
 from decent.learning.devices import torch_threads
 from decent.learning.task import complete_config
@@ -25,7 +26,6 @@ from decent.simulation.network_run import NetworkRun
 from decent.simulation.rounds import METHODS
 from decent.simulation.rounds.run import RoundsRun
 from decent.simulation.stacked_run import StackedRun, Watch
-from decent.trust import is_reference
 
 
 def simulate(

@@ -13,8 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from decent import numbers
 from decent.errors import ConfigError, TopologyError, did_you_mean
+from decent.inputs import numbers
 from decent.topology import Edge, Link, Topology
 
 DEFAULT_LINK = Link(0.01)

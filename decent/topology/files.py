@@ -40,10 +40,11 @@ from xml.etree import ElementTree
 
 import msgspec
 
-from decent import finder, formats, toml, validation
+from decent import formats
 from decent.errors import InputError, NewerFormat, TopologyError
 from decent.files import text_files
 from decent.files.writing import write_atomic
+from decent.inputs import finder, toml, validation
 from decent.topology.edges import Edge
 from decent.topology.families import FAMILIES, build, family
 from decent.topology.graph import Link, Topology

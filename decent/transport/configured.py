@@ -13,10 +13,10 @@ from functools import cache
 from ipaddress import ip_address
 from pathlib import Path
 
-from decent import numbers
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.files import keys
+from decent.inputs import numbers
 from decent.topology import Topology
 from decent.topology.capacity import CHUNK
 from decent.worker import Limits

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from decent.cli import main
-from decent.finder import included_folder
+from decent.inputs.finder import included_folder
 
 yaml = pytest.importorskip("yaml")
 WORDS = ["digits", "--set", "steps=40"]

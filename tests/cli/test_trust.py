@@ -19,13 +19,13 @@ from torch import nn
 
 from cli.conftest import decent
 from decent import config as configs
-from decent import toml, trust
 from decent.config import Config
 from decent.errors import InputError, UntrustedCode
 from decent.experts import networks, store
 from decent.experts.store import Record
 from decent.files import digests
 from decent.files.writing import write_json
+from decent.inputs import toml, trust
 from decent.launcher.resume import Run, folder_identity
 from decent.runtime import checkpoint
 

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from decent import config, finder
+from decent import config
 from decent.errors import ConfigError
 from decent.experts.settings import Settings, load
+from decent.inputs import finder
 
 
 def test_settings_are_stored_unchanged(tmp_path: Path) -> None:

@@ -23,13 +23,13 @@ from experts.remote.serving import hosts, running_server
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 
-from decent import toml
 from decent.errors import InputError, NewerFormat
 from decent.experts import manifest, pictures, settings, sources, store
 from decent.experts.partition import open_partition
 from decent.experts.remote import connect, server
 from decent.files import digests
 from decent.formats import FORMAT, KEY, TEXT
+from decent.inputs import toml
 from formats import RELEASES
 
 FILES = Path(__file__).parent

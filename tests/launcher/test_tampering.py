@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 from cli.conftest import decent
 
-from decent import trust
 from decent.errors import InputError
 from decent.files import digests
+from decent.inputs import trust
 from decent.launcher import prepare_resume
 from decent.runtime.checkpoint import Checkpoints, resume_points
 from launcher.jobs import Job, Statuses, config, locked_elsewhere

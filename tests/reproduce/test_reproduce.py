@@ -61,7 +61,7 @@ def tiny(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     files = {"run.toml": RUN, "expect.toml": EXPECT, "experiment.py": PROGRAM, "README.md": README}
     for name, text in files.items():
         (folder / name).write_text(text)
-    monkeypatch.setattr("decent.finder.included_folder", lambda name: tmp_path / name)
+    monkeypatch.setattr("decent.inputs.finder.included_folder", lambda name: tmp_path / name)
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
     return folder

@@ -10,8 +10,8 @@ import networkx as nx
 import pytest
 from hypothesis import given
 
-from decent import finder
 from decent.errors import InputError, TopologyError
+from decent.inputs import finder
 from decent.topology import Link, Topology, family, from_networkx, load, save, to_networkx
 from decent.topology.files import (
     from_graphml,

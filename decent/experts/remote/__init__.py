@@ -26,7 +26,6 @@ from typing import Annotated
 
 import msgspec
 
-from decent import toml
 from decent.config import Strict
 from decent.errors import ConfigError
 from decent.experts import store
@@ -35,6 +34,7 @@ from decent.experts.remote import protocol
 from decent.experts.remote.caller import ExpertHost, Experts, RemoteExpert
 from decent.experts.remote.migrate import sample_migrating as sample_migrating
 from decent.files import keys
+from decent.inputs import toml
 from decent.transport.configured import is_local
 from decent.transport.curve import new_keys, read_key_pair
 from decent.transport.requests import Connection

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import msgspec
 
-from decent import toml
 from decent.errors import DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
+from decent.inputs import toml
 from decent.observe.audit import models
 from decent.observe.audit.ledgers import Finding, Ledgers, Unchecked, WorkerEpoch
 from decent.worker.ledger.entries import Count, Merge

@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 from safetensors import safe_open
 
-from decent import toml
 from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
+from decent.inputs import toml
 from decent.observe.audit.ledgers import (
     SLACK,
     Finding,

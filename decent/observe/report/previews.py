@@ -6,8 +6,8 @@ from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 
-from decent import toml
 from decent.errors import ConfigError
+from decent.inputs import toml
 from decent.observe.report import markup
 
 TASK = "decent.experts.task:Expert"

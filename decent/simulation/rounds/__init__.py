@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from decent import finder
 from decent.errors import ConfigError
+from decent.inputs import finder
 from decent.simulation.rounds.convex import ADOM, MSDA, Continuized, GradientTracking
 from decent.simulation.rounds.problem import Curve, Method, Problem, Round, follow
 from decent.simulation.rounds.steps import (

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from decent import toml
 from decent.errors import ConfigError
 from decent.experts.remote import Hosts, connect
+from decent.inputs import toml
 from decent.transport.curve import new_keys
 from experts.remote.serving import hosts
 

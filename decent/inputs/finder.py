@@ -20,10 +20,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from decent import trust
 from decent.errors import InputError, did_you_mean
 from decent.formats import renamed
-from decent.trust import is_reference
+from decent.inputs import trust
+from decent.inputs.trust import is_reference
 
 FORMS = "package.module:attribute or path/to/file.py:attribute"
 
@@ -182,7 +182,7 @@ def included_files(folder: str) -> dict[str, Path]:
 
 def included_folder(folder: str) -> Path:
     """Return the path of a `folder` that comes with decent."""
-    package = Path(__file__).resolve().parent
+    package = Path(__file__).resolve().parents[1]
     homes = [package / "_share" / folder, package.parent / folder]
     for path in homes:
         if path.is_dir():

@@ -12,7 +12,7 @@ import tomli_w
 from decent import formats
 from decent.errors import ConfigError
 from decent.files import text_files
-from decent.validation import Table, convert
+from decent.inputs.validation import Table, convert
 
 CURLY_QUOTES = "“”„‘’"
 
