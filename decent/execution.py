@@ -25,9 +25,10 @@ from typing import Any
 
 import msgspec
 
-from decent import averaging, deadline, launcher, observe, overrides, simulation
 from decent import config as configs
-from decent.config import Config
+from decent import launcher, observe, simulation
+from decent.config import Config, averaging, deadline, overrides
+from decent.config.script import IN_WORKER, NONE, Script
 from decent.errors import ConfigError, describe_exception
 from decent.files import digests
 from decent.files.outputs import OutputFolder, check_folder, new_folder
@@ -36,7 +37,6 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import write_stored
 from decent.inputs import toml, trust
 from decent.launcher import resume as resuming
-from decent.script import IN_WORKER, NONE, Script
 from decent.topology import Topology
 
 DEFAULT = "digits"

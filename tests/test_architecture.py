@@ -18,10 +18,9 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
     {"errors", "version"},
-    {"averaging", "deadline", "extras", "formats", "waiting"},
-    {"files", "script"},
+    {"extras", "formats", "waiting"},
+    {"files"},
     {"inputs"},
-    {"overrides"},
     {"topology"},
     {"schedule"},
     {"dynamics", "merge"},

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cli.conftest import decent
 
-from decent import deadline
+from decent.config import deadline
 from decent.errors import ConfigError
 
 NOW = datetime(2027, 1, 30, 22, 0)

@@ -27,10 +27,10 @@ from torch import nn
 
 import decent
 from decent.config import from_dict
+from decent.config.script import Script
 from decent.errors import RuntimeFault
 from decent.launcher import launch
 from decent.learning.devices import find_devices
-from decent.script import Script
 
 LAYERS = 5
 FILE = "bench.json"

@@ -19,12 +19,12 @@ from torch import nn
 
 import decent
 from decent.config import from_dict
+from decent.config.script import Script
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.launcher import launch
 from decent.runtime.usage import children, open_files, proportional_mb, resident_mb
-from decent.script import Script
 
 Figures = dict[str, Any]
 EARLY_S = 120.0

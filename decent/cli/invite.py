@@ -15,8 +15,8 @@ from decent.cli import options
 from decent.cli.options import Options, Target
 
 if TYPE_CHECKING:
+    from decent.config.script import Script
     from decent.launcher.invitation import Code
-    from decent.script import Script
 
 RUN_FOLDERS = "runs/*/run.json", "*/run.json", "run.json"
 """where `decent invite` looks for a run"""

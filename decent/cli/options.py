@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 import click
 
-from decent import deadline
 from decent.cli import declarations
+from decent.config import deadline
 from decent.errors import ConfigError
 from decent.inputs import trust
 

@@ -36,6 +36,7 @@ MODULES: dict[str, str] = {
     "decent.outputs": "decent.files.outputs",
     "decent.records": "decent.files.records",
     "decent.run_folder": "decent.files.run_folder",
+    "decent.script": "decent.config.script",
     "decent.streams": "decent.files.streams",
     "decent.text_files": "decent.files.text_files",
     "decent.toml": "decent.inputs.toml",

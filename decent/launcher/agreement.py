@@ -25,8 +25,8 @@ from typing import Any
 
 import msgspec
 
-from decent import __version__, script
-from decent.config import NAMED, Config
+from decent import __version__
+from decent.config import NAMED, Config, script
 from decent.errors import ConfigError, DamagedFile, InputWarning
 from decent.files import digests
 from decent.files.run_folder import RunFolder

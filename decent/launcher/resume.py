@@ -23,6 +23,7 @@ import msgspec
 from decent import config as configs
 from decent import formats
 from decent.config import NAMED, Config, Strict
+from decent.config.script import NONE, Script
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
@@ -31,7 +32,6 @@ from decent.formats.run import with_script
 from decent.inputs import toml, trust
 from decent.runtime import checkpoint
 from decent.runtime.checkpoint import Checkpoints
-from decent.script import NONE, Script
 from decent.topology import Topology
 from decent.worker import Span
 

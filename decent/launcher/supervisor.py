@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from decent.config import Config
+from decent.config.script import Script
 from decent.files import digests
 from decent.files.records import Fault, Outcome, Status, WorkerResult
 from decent.files.run_folder import MERGED, RunFolder
@@ -31,7 +32,6 @@ from decent.runtime import entry
 from decent.runtime.assignment import Assignment
 from decent.runtime.contacts import Contact, Contacts
 from decent.runtime.processes import THREADS, UNKNOWN, Child, as_interrupts, prepare
-from decent.script import Script
 from decent.transport.configured import find_key_file
 from decent.worker import Span
 from decent.worker.peers.departure import LEFT

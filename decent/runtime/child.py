@@ -20,6 +20,7 @@ from pathlib import Path
 import torch
 
 from decent.config import Config
+from decent.config.script import IN_WORKER
 from decent.errors import ConfigError, DecentError, InputError, RuntimeFault, describe_exception
 from decent.files import streams
 from decent.files.records import Status
@@ -44,7 +45,6 @@ from decent.runtime.program import be_main_process, end_program, run_main, show_
 from decent.runtime.ranks import other_ranks
 from decent.runtime.tuning import set_blas_threads
 from decent.runtime.world import World
-from decent.script import IN_WORKER
 
 SUPERVISOR_ENDED = "the launcher has ended, so this worker stops too"
 LOG_LOCK_S = 30.0

@@ -19,8 +19,8 @@ from typing import Any
 
 import torch
 
+from decent.config.script import IN_WORKER
 from decent.runtime.world import World
-from decent.script import IN_WORKER
 
 LIBRARIES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
 VISIBLE = "CUDA_VISIBLE_DEVICES"

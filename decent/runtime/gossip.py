@@ -23,7 +23,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decent import merge as merge_package
-from decent.averaging import Averaging
+from decent.config.averaging import Averaging
 from decent.dynamics import Dynamics
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.files.records import Status

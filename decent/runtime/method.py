@@ -1,5 +1,5 @@
 """The method by which a worker trains: that of the configuration, as the arguments of a script's
-`Gossip` change it. `decent.averaging` has the rules."""
+`Gossip` change it. `decent.config.averaging` has the rules."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 
 import msgspec
 
-from decent import averaging as rules
 from decent import dynamics as dynamics_package
 from decent import schedule as schedule_package
-from decent.averaging import Averaging, Keys
 from decent.config import Config, NamedChoice
+from decent.config import averaging as rules
+from decent.config.averaging import Averaging, Keys
 from decent.dynamics import Diloco, Dynamics
 from decent.errors import ConfigError
 from decent.files.records import MethodNames

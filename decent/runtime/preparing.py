@@ -25,12 +25,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from decent.config.script import IN_WORKER
 from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
 from decent.runtime.contacts import Contacts
 from decent.runtime.world import World, here
-from decent.script import IN_WORKER
 
 POLL_S = 0.1
 LOG_S = 30.0

@@ -18,8 +18,8 @@ from multiprocessing import process
 from pathlib import Path
 from types import ModuleType
 
+from decent.config.script import Script
 from decent.runtime.processes import Stop
-from decent.script import Script
 
 
 def run_main(script: Script) -> None:

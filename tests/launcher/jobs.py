@@ -17,8 +17,8 @@ from typing import Any
 
 from decent import config as configs
 from decent.config import Config
+from decent.config.script import Script
 from decent.launcher import launch
-from decent.script import Script
 
 Statuses = list[dict[str, Any]]
 PATIENCE_S = 150.0

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent import config as configs
+from decent.config.script import Script
 from decent.errors import ConfigError, DamagedFile, RuntimeFault
 from decent.launcher.agreement import Terms
 from decent.launcher.invitation import (
@@ -27,7 +28,6 @@ from decent.launcher.invitation import (
 from decent.launcher.join import FoundRun, find_run
 from decent.launcher.share import Share
 from decent.runtime.rendezvous import RendezvousAddress
-from decent.script import Script
 from decent.transport.rendezvous_server import RendezvousServer
 
 from .jobs import Statuses, config

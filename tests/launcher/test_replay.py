@@ -15,11 +15,11 @@ from cli.conftest import decent
 from click.testing import Result
 
 from decent import config as configs
+from decent.config.script import Script
 from decent.files import digests
 from decent.files.run_folder import MERGED, RunFolder
 from decent.learning import Trainer, load_state
 from decent.runtime import replay as again
-from decent.script import Script
 from launcher.jobs import Job, KillAt, config
 
 MANY = {"topology__rate": 0.5, "runtime__chunk_kib": 16, "runtime__record": "true"}

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from decent.config.script import Script
 from decent.errors import ConfigError
 from decent.files.run_folder import MERGED, RunFolder
 from decent.launcher.share import Share, default_rendezvous
@@ -21,7 +22,6 @@ from decent.launcher.supervisor import combine_results
 from decent.observe.audit.balance import audit
 from decent.observe.audit.ledgers import read_entries
 from decent.runtime.rendezvous import RendezvousAddress
-from decent.script import Script
 from launcher.averaging import both_ways, check_outcome, config_with, default_in_ci
 from launcher.jobs import KillAt, Statuses
 

@@ -10,8 +10,8 @@ import pytest
 
 from decent import __version__
 from decent.config import Config, from_dict
+from decent.config.script import Script
 from decent.observe import summarise
-from decent.script import Script
 from observe.outcomes import comparison, outcome, result
 
 

@@ -10,11 +10,11 @@ import pytest
 
 from decent import config as configs
 from decent.config import Config
+from decent.config.script import Script
 from decent.dynamics import Acid, Diloco
 from decent.errors import ConfigError
 from decent.runtime.method import choose_method
 from decent.schedule import Contact, Everyone, Modulated, Poisson, View
-from decent.script import Script
 from decent.topology import family
 
 STAR = family("star", 8)

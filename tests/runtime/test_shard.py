@@ -17,10 +17,10 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, Weighte
 
 import decent
 from decent.config import load
+from decent.config.script import Script
 from decent.errors import ConfigError, TaskError
 from decent.runtime import environment, world
 from decent.runtime.world import World
-from decent.script import Script
 
 
 class Stream(IterableDataset[int]):

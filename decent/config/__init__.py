@@ -12,7 +12,7 @@ Each key is declared here once: as a field with its type, its default and, in th
 its description. The flags of the command line and the tables in docs/configuration.md are made from
 these declarations (see `decent.cli.declarations`).
 
-A `Config` is complete: `decent.averaging` fills in the method when it is created. It is checked
+A `Config` is complete: `decent.config.averaging` fills in the method when it is created. It is checked
 before anything starts.
 """
 
@@ -29,15 +29,16 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from decent import averaging as _averaging
 from decent import dynamics as _dynamics
 from decent import formats
 from decent import merge as _merge
-from decent import overrides as _overrides
 from decent import schedule as _schedule
-from decent import script as _script
 from decent import topology as _topology
-from decent.averaging import AUTO, Keys
+from decent.config import averaging as _averaging
+from decent.config import overrides as _overrides
+from decent.config import script as _script
+from decent.config.averaging import AUTO, Keys
+from decent.config.script import Script
 from decent.errors import ConfigError, TopologyError, closest_match
 from decent.files import digests
 from decent.files.run_folder import RunFolder
@@ -45,7 +46,6 @@ from decent.files.writing import write_atomic
 from decent.formats import configuration
 from decent.inputs import finder, numbers, toml, validation
 from decent.inputs.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
-from decent.script import Script
 
 USUAL_RATE = 0.04
 """models that a worker sends per local step, unless the user or a short run asks for more"""
