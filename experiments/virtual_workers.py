@@ -19,8 +19,7 @@ from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
-from decent.worker import RunSettings, Worker
-from decent.worker.exchange import codecs
+from decent.worker import RunSettings, Worker, codecs
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Training
 

@@ -39,8 +39,7 @@ from decent.runtime.usage import cpu_s, peak_mb
 from decent.schedule import Never
 from decent.topology import family
 from decent.transport import configured
-from decent.worker import Limits
-from decent.worker.exchange import codecs
+from decent.worker import Limits, codecs
 
 ALL_REDUCE = "gloo_all_reduce"
 SEND_RECEIVE = "gloo_send_receive"

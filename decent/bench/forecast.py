@@ -27,11 +27,10 @@ from decent.schedule.preview import preview
 from decent.topology import Link, Topology, recommended_rate
 from decent.topology.capacity import VALUE_BITS, exchange_times, merge_s
 from decent.topology.edges import Edge
-from decent.worker import spanning_trees
+from decent.worker import codecs, spanning_trees
+from decent.worker.codecs import Codec
 from decent.worker.continuous import sender, sparse
-from decent.worker.exchange import codecs
-from decent.worker.exchange.codecs import Codec
-from decent.worker.merge.means import PARTS
+from decent.worker.means.intervals import PARTS
 
 MEASURING_S = 2.0
 """how long steps are measured"""

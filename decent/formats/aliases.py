@@ -42,6 +42,12 @@ MODULES: dict[str, str] = {
     "decent.toml": "decent.inputs.toml",
     "decent.trust": "decent.inputs.trust",
     "decent.validation": "decent.inputs.validation",
+    "decent.worker.checkpointed": "decent.worker.stored_fields",
+    "decent.worker.exchange": "decent.worker.pairs",
+    "decent.worker.exchange.codecs": "decent.worker.codecs",
+    "decent.worker.exchange.quantizer": "decent.worker.quantizer",
+    "decent.worker.merge": "decent.worker.means",
+    "decent.worker.merge.means": "decent.worker.means.intervals",
 }
 
 PACKAGES: dict[str, str] = {}
@@ -176,22 +182,22 @@ NAMES: dict[str, str] = {
     "decent.trust:trusted": "decent.inputs.trust:trusted_names",
     "decent.worker.checkpoint:packed": "decent.worker.checkpoint:pack",
     "decent.worker.checkpoint:unpacked": "decent.worker.checkpoint:unpack",
-    "decent.worker.exchange.codecs:Brain": "decent.worker.exchange.codecs:BFloat16",
-    "decent.worker.exchange.codecs:Half": "decent.worker.exchange.codecs:HalfPrecision",
-    "decent.worker.exchange.codecs:Single": "decent.worker.exchange.codecs:SinglePrecision",
+    "decent.worker.exchange.codecs:Brain": "decent.worker.codecs:BFloat16",
+    "decent.worker.exchange.codecs:Half": "decent.worker.codecs:HalfPrecision",
+    "decent.worker.exchange.codecs:Single": "decent.worker.codecs:SinglePrecision",
     "decent.worker.wire.frames:header": "decent.worker.wire.frames:decode_header",
     "decent.worker.wire.frames:seal": "decent.worker.wire.frames:encode_header",
     "decent.worker.wire.messages:kinds": "decent.worker.wire.messages:message_classes",
 }
 
 MEMBERS: dict[str, str] = {
-    "decent.worker.exchange.codecs:TopK.answer": "encode_reply",
+    "decent.worker.codecs:TopK.answer": "encode_reply",
 }
 
 ARGUMENTS: dict[str, str] = {
     "decent.errors:InputError(given)": "message",
     "decent.testbed:Testbed(plain)": "default",
-    "decent.worker.exchange.codecs:TopK.encode_reply(asked)": "request",
+    "decent.worker.codecs:TopK.encode_reply(asked)": "request",
 }
 
 COMMANDS: dict[str, str] = {

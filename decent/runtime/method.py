@@ -27,8 +27,8 @@ from decent.schedule import (
     takes_means,
 )
 from decent.topology import Topology
-from decent.worker.exchange import codecs
-from decent.worker.exchange.codecs import Codec
+from decent.worker import codecs
+from decent.worker.codecs import Codec
 
 
 @dataclass(frozen=True)

@@ -32,8 +32,7 @@ from decent.simulation.network import Network
 from decent.simulation.stacked_run import Watch
 from decent.topology import Link
 from decent.transport import configured
-from decent.worker import Driver, Ledger, RunSettings, Worker
-from decent.worker.exchange import codecs
+from decent.worker import Driver, Ledger, RunSettings, Worker, codecs
 from decent.worker.wire.messages import Training
 
 REFRESH_S = 0.2

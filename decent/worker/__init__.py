@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from decent.worker.checkpoint import Span, Tree, consistent_cut
+from decent.worker.codecs import Codec
 from decent.worker.context import Limits, LocalPeers
-from decent.worker.exchange.codecs import Codec
 from decent.worker.instrument import Instrument
 from decent.worker.ledger.ledger import Ledger
-from decent.worker.merge.reduction import Reduction, spanning_tree, spanning_trees
+from decent.worker.means.reduction import Reduction, spanning_tree, spanning_trees
 from decent.worker.pace import RateMeter, StepClock, UniformClock
 from decent.worker.setup import Driver, RunSettings
 from decent.worker.slots import Slots

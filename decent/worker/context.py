@@ -12,11 +12,11 @@ import numpy as np
 
 from decent.errors import RuntimeFault
 from decent.worker.bandwidth import TokenBucket
-from decent.worker.checkpointed import Checkpointed
 from decent.worker.deferred import DeferredWork
 from decent.worker.instrument import Instrument
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
+from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire import messages as m
 
 Record = Callable[[dict[str, Any]], None]

@@ -32,8 +32,8 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from decent.worker.codecs import EncodedChunk
 from decent.worker.context import Context, Limits
-from decent.worker.exchange.codecs import EncodedChunk
 
 COLD = 10
 """round trips that TCP may need after idle time to send a chunk and its reply: the amount that it

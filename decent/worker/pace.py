@@ -24,8 +24,8 @@ from decent.dynamics import Dynamics, System, system_on
 from decent.errors import DynamicsError
 from decent.schedule import Moment
 from decent.topology import Topology
-from decent.worker.checkpointed import Checkpointed
 from decent.worker.slots import Slots
+from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire.messages import SLOTS
 
 MIN_CHANGE = 0.05

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 
+from decent.worker.codecs import Codec
 from decent.worker.context import Limits, LocalPeers, Record
-from decent.worker.exchange.codecs import Codec
 from decent.worker.ledger.ledger import Ledger
 from decent.worker.pace import StepClock
 

@@ -25,14 +25,14 @@ from decent.worker.checkpoint import CheckpointCoordinator, Part, Tree
 from decent.worker.context import Context
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.deferred import DeferredWork
-from decent.worker.exchange.exchanges import Exchanges
-from decent.worker.exchange.mixing import Mixing
-from decent.worker.merge.means import Means
-from decent.worker.merge.merges import Merges
-from decent.worker.merge.reduction import Reduction
-from decent.worker.merge.reductions import FIRST_MEAN
-from decent.worker.merge.uncalled_means import UncalledMeans
+from decent.worker.means.intervals import Means
+from decent.worker.means.merges import Merges
+from decent.worker.means.reduction import Reduction
+from decent.worker.means.reductions import FIRST_MEAN
+from decent.worker.means.uncalled_means import UncalledMeans
 from decent.worker.pace import Momentum, RateMeter, check_system
+from decent.worker.pairs.exchanges import Exchanges
+from decent.worker.pairs.mixing import Mixing
 from decent.worker.peers.departure import LEFT, Departure
 from decent.worker.peers.download import Download, send_parameters
 from decent.worker.peers.membership import Membership

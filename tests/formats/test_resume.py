@@ -28,7 +28,7 @@ from decent.runtime import checkpoint
 from decent.runtime.checkpoint import Checkpoints
 from decent.schedule import stream
 from decent.worker import checkpoint as trees
-from decent.worker.exchange import codecs
+from decent.worker import codecs
 from formats import RELEASES
 
 HERE = Path(__file__).parent

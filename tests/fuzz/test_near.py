@@ -20,7 +20,7 @@ from decent.files.writing import write_json
 from decent.runtime.contacts import Contact, Contacts
 from decent.transport.shared import ArenaLocation, PeerArena, SharedPayloads, machine_id
 from decent.transport.zeromq import ZeroMQ
-from decent.worker.exchange import codecs
+from decent.worker import codecs
 
 from . import mutations
 from .mutations import Tally

@@ -7,7 +7,7 @@ from cli.conftest import decent
 
 from decent import config as configs
 from decent.learning import load_state
-from decent.worker.merge.means import MERGE_ERROR
+from decent.worker.means.intervals import MERGE_ERROR
 from launcher.jobs import Job
 
 SCRIPT = """

@@ -15,9 +15,8 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Agenda, Everyone, Poisson, View, Window, stream
 from decent.testing import Cluster, Limits, Network, Pace, cluster, contacts, fault_scripts, graphs
 from decent.topology import Link, family
-from decent.worker import Span, StepClock, UniformClock, Worker, consistent_cut
+from decent.worker import Span, StepClock, UniformClock, Worker, codecs, consistent_cut
 from decent.worker import checkpoint as trees
-from decent.worker.exchange import codecs
 
 from .common import Scattered, at_rest, examples, talking, with_invariant
 from .ledgers import Ledgers, as_written

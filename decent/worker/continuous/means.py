@@ -32,8 +32,8 @@ from decent.worker.continuous.history import Entry, History
 from decent.worker.continuous.recovery import Recovery
 from decent.worker.continuous.replica import Other, Replica
 from decent.worker.continuous.sender import Sender
-from decent.worker.merge.encoding import Encoding
-from decent.worker.merge.reduction import Reduction
+from decent.worker.means.encoding import Encoding
+from decent.worker.means.reduction import Reduction
 from decent.worker.peers.peer import Peer
 from decent.worker.progress import Progress
 from decent.worker.slots import Array, Slots

@@ -22,7 +22,7 @@ from decent.errors import RuntimeFault
 from decent.worker.continuous.history import BATCH, History, Origin
 from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.transfer import Reading, Snapshot, runs_of
-from decent.worker.merge.screening import BEHIND
+from decent.worker.means.screening import BEHIND
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_payload

@@ -18,8 +18,8 @@ from enum import Enum, auto
 import numpy as np
 from msgspec.structs import replace
 
-from decent.worker.merge.changes import FEW_STEPS, SLIGHT
-from decent.worker.merge.screening import FAR, LAG, has_replaced_values, judge_mean
+from decent.worker.means.changes import FEW_STEPS, SLIGHT
+from decent.worker.means.screening import FAR, LAG, has_replaced_values, judge_mean
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Degree, Report, Stage, Status
 

@@ -19,7 +19,7 @@ from decent.worker.continuous.replica import Other, Replica
 from decent.worker.continuous.screen import ROUNDING, Decision
 from decent.worker.continuous.shares import Member, Share, share_of
 from decent.worker.continuous.step_size import warmth
-from decent.worker.merge.screening import BEHIND
+from decent.worker.means.screening import BEHIND
 from decent.worker.progress import Progress
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m

@@ -29,13 +29,13 @@ import msgspec
 import numpy as np
 
 from decent.dynamics import System, conserved_projection
-from decent.worker.checkpointed import Checkpointed
 from decent.worker.context import Context
 from decent.worker.instrument import Instrument
 from decent.worker.ledger import entries
 from decent.worker.ledger.entries import Number, Sums
 from decent.worker.ledger.probes import PROBES, Probes, StepMeter, kept_chunks
 from decent.worker.slots import Array, Slots
+from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire.messages import Content
 
 EVERY = 100

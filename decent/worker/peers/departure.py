@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decent.worker.context import Context
-from decent.worker.exchange.exchanges import Exchanges
+from decent.worker.pairs.exchanges import Exchanges
 
 RETRY_S = 0.2
 """between two attempts to start an exchange"""

@@ -20,8 +20,8 @@ from typing import Any
 
 from decent.errors import NoOtherWorker, PeerRefused
 from decent.worker.context import Context
-from decent.worker.exchange.exchanges import Exchanges
-from decent.worker.merge.merges import Merges
+from decent.worker.means.merges import Merges
+from decent.worker.pairs.exchanges import Exchanges
 from decent.worker.peers.peer import Answers, Peer
 from decent.worker.progress import Progress
 from decent.worker.wire import messages as m

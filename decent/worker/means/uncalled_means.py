@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from decent.worker.merge.encoding import Encoding
-from decent.worker.merge.means import Means
-from decent.worker.merge.reduction import Reduction
+from decent.worker.means.encoding import Encoding
+from decent.worker.means.intervals import Means
+from decent.worker.means.reduction import Reduction
 from decent.worker.slots import Array
 
 

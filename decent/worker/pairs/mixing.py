@@ -12,11 +12,11 @@ from functools import partial
 import numpy as np
 
 from decent.errors import ProtocolError, RuntimeFault
-from decent.worker.checkpointed import Checkpointed
+from decent.worker.codecs import Codec, EncodedChunk, as_values
 from decent.worker.context import Context
-from decent.worker.exchange.codecs import Codec, EncodedChunk, as_values
 from decent.worker.pace import RateMeter
 from decent.worker.slots import SLICE, Array, Slots
+from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire import messages as m
 
 Mix = Sequence[float]

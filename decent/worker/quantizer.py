@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from decent.worker.exchange.halves import as_tensor
+from decent.worker.pairs.halves import as_tensor
 
 Array = np.ndarray[Any, Any]
 SMALLEST_SCALE = float(np.finfo(np.float32).tiny)

@@ -34,11 +34,11 @@ import msgspec
 import numpy as np
 
 from decent.dynamics.outer import ANCHOR, MOMENTUM
-from decent.worker.exchange.codecs import Codec
-from decent.worker.merge.changes import Changes
-from decent.worker.merge.encoding import Encoding
-from decent.worker.merge.reduction import Reduction
-from decent.worker.merge.reductions import FIRST_MEAN, Reductions
+from decent.worker.codecs import Codec
+from decent.worker.means.changes import Changes
+from decent.worker.means.encoding import Encoding
+from decent.worker.means.reduction import Reduction
+from decent.worker.means.reductions import FIRST_MEAN, Reductions
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array, Slots, copy_in_slices
 from decent.worker.wire import messages as m

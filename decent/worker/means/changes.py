@@ -19,7 +19,7 @@ import numpy as np
 
 from decent.dynamics.outer import ANCHOR
 from decent.worker.context import Context
-from decent.worker.merge.screening import FAR, has_replaced_values
+from decent.worker.means.screening import FAR, has_replaced_values
 from decent.worker.slots import Array, Slots
 from decent.worker.wire.messages import Degree, Report, Verdict
 

@@ -15,8 +15,8 @@ from decent.errors import DeclaredDead, ModelError, NoOtherWorker
 from decent.topology import Topology
 from decent.worker.context import Context
 from decent.worker.flow import Stream
-from decent.worker.merge.encoding import Encoding
-from decent.worker.merge.reduction import Reduction
+from decent.worker.means.encoding import Encoding
+from decent.worker.means.reduction import Reduction
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m

@@ -24,8 +24,8 @@ from typing import Any, ClassVar
 import numpy as np
 
 from decent.errors import ConfigError, ProtocolError
-from decent.worker.exchange import halves
-from decent.worker.exchange.quantizer import Quantizer
+from decent.worker.pairs import halves
+from decent.worker.quantizer import Quantizer
 
 Array = np.ndarray[Any, Any]
 DType = np.dtype[Any]

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from decent.worker.merge.reduction import Reduction
-from decent.worker.merge.reductions import Reductions
+from decent.worker.means.reduction import Reduction
+from decent.worker.means.reductions import Reductions
 
 
 class RunningMeans(Protocol):

@@ -37,8 +37,8 @@ from msgspec import UNSET, UnsetType
 from decent.topology import Topology
 from decent.worker.context import Context, Limits
 from decent.worker.flow import Stream
-from decent.worker.merge import screening
-from decent.worker.merge.encoding import Encoding
+from decent.worker.means import screening
+from decent.worker.means.encoding import Encoding
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 

@@ -21,10 +21,10 @@ from typing import Any
 import numpy as np
 
 from decent.errors import ProtocolError, RuntimeFault
+from decent.worker.codecs import EncodedChunk
 from decent.worker.context import Context
-from decent.worker.exchange.codecs import EncodedChunk
-from decent.worker.exchange.mixing import NOT_FINITE, Mixing, Overwritten
 from decent.worker.flow import Window
+from decent.worker.pairs.mixing import NOT_FINITE, Mixing, Overwritten
 from decent.worker.peers.peer import EXCHANGE_FIELDS, Answers, Exchange, Peer
 from decent.worker.wire import messages as m
 
