@@ -56,7 +56,7 @@ from decent.files.records import Status
 from decent.files.writing import write_atomic
 from decent.inputs.validation import convert
 from decent.launcher import expert_training
-from decent.learning import load_state, save_model
+from decent.model.model_file import load_state, save_model
 from decent.reproduce.run import Progress
 
 T = TypeVar("T")

@@ -35,7 +35,7 @@ from decent.experts.partition import open_partition
 from decent.experts.settings import Settings, TrainingTable
 from decent.experts.store import ROUTER, Record
 from decent.learning.recipe import WeightAverage, learning_rate_factor
-from decent.learning.vector import Layout, load_vector, to_vector
+from decent.model.vector import Layout, load_vector, to_vector
 from decent.reproduce import Progress
 
 NetworkPath = tuple[Path, str]

@@ -16,7 +16,7 @@ from decent.files.writing import (
     write_atomic,
     write_json,
 )
-from decent.learning import save_model
+from decent.model.model_file import save_model
 
 
 def test_incomplete_files_are_removed(tmp_path: Path) -> None:

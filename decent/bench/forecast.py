@@ -20,7 +20,7 @@ from decent.config import Config
 from decent.dynamics import system_on
 from decent.inputs import numbers
 from decent.learning.trainer import Trainer
-from decent.learning.vector import Layout
+from decent.model.vector import Layout
 from decent.runtime.usage import peak_mb
 from decent.schedule import Continuous, Everyone
 from decent.schedule.preview import preview

@@ -30,7 +30,7 @@ from decent.config import from_dict
 from decent.config.script import Script
 from decent.errors import RuntimeFault
 from decent.launcher import launch
-from decent.learning.devices import find_devices
+from decent.model.devices import find_devices
 
 LAYERS = 5
 FILE = "bench.json"

@@ -23,7 +23,7 @@ from decent.config import Config
 from decent.errors import ConfigError, InputError, TaskError
 from decent.files.outputs import check_folder
 from decent.launcher import capacity
-from decent.learning.devices import find_devices
+from decent.model.devices import find_devices
 from decent.observe.table import format_count
 from decent.runtime import usage
 from decent.runtime.rendezvous import own_address, route

@@ -212,7 +212,7 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
     from decent import observe
     from decent.experts import store
     from decent.experts.evaluation import router_report
-    from decent.learning.devices import find_device
+    from decent.model.devices import find_device
 
     checked = str(find_device(device))
     _train(folder, [store.ROUTER], again=again, device=checked, from_experts=from_experts or 0)
@@ -248,7 +248,7 @@ def _train(folder: Path, names: Sequence[str], parallel: int | None = 1, **given
     from decent.experts.settings import read_settings
     from decent.formats import unfinished
     from decent.launcher import expert_training
-    from decent.learning.devices import find_devices
+    from decent.model.devices import find_devices
     from decent.observe.console import make_console
 
     count = manifest.read(folder).experts

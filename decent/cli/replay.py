@@ -68,7 +68,7 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     check_run_folder(run)
     config = configs.load(RunFolder(run).config)
     resume.check_trusted(run, config)
-    from decent.learning import save_model  # late: the checks above work without torch
+    from decent.model.model_file import save_model  # late: the checks above work without torch
     from decent.runtime import replay as replaying
 
     steps, at_s = (float(each or "inf") for each in match.groups())

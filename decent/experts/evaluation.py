@@ -32,7 +32,7 @@ from decent.experts.quality import frechet_distance as frechet_distance
 from decent.experts.sampling import bits_per_dimension, log_likelihood
 from decent.experts.strategy import Trajectories, strategy
 from decent.files.writing import write_stored
-from decent.learning.model import evaluation_mode
+from decent.model.modules import evaluation_mode
 from decent.schedule import stream
 
 STRATEGIES = ("full", "nucleus:0.9", "threshold:0.1", "top_k:2", "top_k:1")

@@ -23,7 +23,7 @@ from decent import formats
 from decent.errors import ConfigError, did_you_mean
 from decent.files.outputs import check_file, explaining_write_errors
 from decent.files.writing import replacing, write_atomic, write_stored
-from decent.learning.model_file import sort_header
+from decent.model.model_file import sort_header
 
 SUFFIXES = (".png", ".safetensors")
 GAP = 1

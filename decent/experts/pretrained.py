@@ -23,7 +23,7 @@ from decent.experts.diffusers import model_class
 from decent.experts.extras import check_model_path, import_extra
 from decent.experts.records import CONFIG, PRETRAINED, SOURCE, WEIGHTS
 from decent.files.writing import read_json, write_json
-from decent.learning import save_model
+from decent.model.model_file import save_model
 
 PREFIX = "diffusers:"
 SCHEDULER = "scheduler_config.json"

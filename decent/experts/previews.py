@@ -29,7 +29,7 @@ from decent.experts.sampling import sample
 from decent.experts.settings import SamplingTable, Settings
 from decent.experts.single import as_velocity
 from decent.learning import Trainer
-from decent.learning.model import evaluation_mode
+from decent.model.modules import evaluation_mode
 from decent.runtime import usage
 from decent.schedule import stream
 

@@ -23,7 +23,7 @@ from decent.experts.latent import Latent
 from decent.experts.pretrained import Pretrained, is_pretrained
 from decent.experts.records import CONFIG, LATENT, PRETRAINED, WEIGHTS, Record
 from decent.experts.settings import TrainingTable
-from decent.learning import load_state
+from decent.model.model_file import load_state
 
 NETWORK = "diffusers"
 LABELS = re.compile(r"(embedding_table|class_embedding|^token|^pooled)\.weight$")

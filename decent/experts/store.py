@@ -52,10 +52,9 @@ from decent.experts.strategy import Strategy
 from decent.files import digests
 from decent.files.writing import write_stored
 from decent.inputs import trust
-from decent.learning import load_state, save_model
-from decent.learning.devices import find_device
-from decent.learning.model_file import load_metadata
-from decent.learning.vector import learnable
+from decent.model.devices import find_device
+from decent.model.model_file import load_metadata, load_state, save_model
+from decent.model.vector import learnable
 
 TEXT = "text"
 __all__ = ["CONFIG", "DENSE", "LATENT", "ROUTER", "STUDENT", "Record", "expert_name", "is_trained"]

@@ -53,9 +53,9 @@ from decent.experts.sampling import draw_from_experts
 from decent.experts.settings import RouterTable, Settings, TrainingTable
 from decent.experts.store import DENSE, ROUTER, STUDENT, Record
 from decent.learning import Trainer
-from decent.learning.model import evaluation_mode
 from decent.learning.recipe import FlatAdamW
 from decent.learning.shards import divide_evenly
+from decent.model.modules import evaluation_mode
 
 CHECKPOINT_EVERY = 500
 """steps between checkpoints"""

@@ -33,8 +33,8 @@ from decent.finetune.rows import Problems, describe_problems
 from decent.finetune.samples import Sample, is_held_out, read_samples
 from decent.finetune.tokens import Tokens, tokenize
 from decent.inputs.numbers import Count, Fraction, Positive, Spread
-from decent.learning.model import evaluation_mode
 from decent.learning.task import Options, check_worker
+from decent.model.modules import evaluation_mode
 from decent.runtime import world
 
 T = TypeVar("T")

@@ -29,7 +29,7 @@ from decent.launcher.resume import Run, read_run_file
 from decent.launcher.supervisor import REFRESH_S, launch
 from decent.launcher.training_settings import check_unchanged, settings_file
 from decent.launcher.worker_process import STARTING
-from decent.learning.devices import find_devices
+from decent.model.devices import find_devices
 from decent.runtime.checkpoint import Checkpoints
 
 COPIED = ("state", "pid", "step", "steps", "loss")

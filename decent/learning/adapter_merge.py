@@ -1,6 +1,6 @@
 """Merge the low-rank layers of several models, such as LoRA adapters.
 
-A layer changes a weight by s·B·A, see `decent.learning.low_rank`. The merged layer has the mean of
+A layer changes a weight by s·B·A, see `decent.model.low_rank`. The merged layer has the mean of
 these changes, cut to the rank of the first adapter or to another one. A layer that an adapter lacks
 is not changed by it.
 
@@ -30,8 +30,9 @@ from decent.learning.adapter_config import (
     AdapterConfig,
     with_targets_of_all,
 )
-from decent.learning.devices import torch_threads
-from decent.learning.low_rank import (
+from decent.learning.merge_inputs import MergeInput
+from decent.model.devices import torch_threads
+from decent.model.low_rank import (
     Change,
     cut_to_rank,
     distance,
@@ -42,7 +43,6 @@ from decent.learning.low_rank import (
     norm,
     widen,
 )
-from decent.learning.merge_inputs import MergeInput
 
 Rank = int | Literal["all"] | None
 """of a merged adapter: "all" keeps the exact mean, None is the rank of the first adapter"""

@@ -31,9 +31,9 @@ from torch.utils.data import TensorDataset
 
 from decent.errors import TaskError
 from decent.inputs.numbers import Amount, Count, Positive
-from decent.learning.model import evaluation_mode
 from decent.learning.shards import Indices, divide_by_class, divide_evenly, divide_skewed
 from decent.learning.task import Options, check_worker
+from decent.model.modules import evaluation_mode
 from decent.schedule import stream
 
 CLASSES = 10

@@ -27,7 +27,7 @@ from decent.errors import TaskError
 from decent.inputs.numbers import Count
 from decent.learning.objective import Objective
 from decent.learning.task import Options, check_worker
-from decent.learning.vector import to_vector
+from decent.model.vector import to_vector
 
 DTYPE = torch.float64
 

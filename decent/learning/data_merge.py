@@ -28,8 +28,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import unfold
 
-from decent.learning.model import evaluation_mode
-from decent.learning.vector import learnable
+from decent.model.modules import evaluation_mode
+from decent.model.vector import learnable
 
 Tensors = Mapping[str, Tensor]
 SMALLEST = 1e-6

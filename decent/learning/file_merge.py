@@ -41,12 +41,12 @@ from decent.learning.adapter_config import (
     write_config,
 )
 from decent.learning.adapter_merge import MergedLayers, Rank, find_layers, merge_layers
-from decent.learning.buffers import Vector, flatten_tensors, restore_tensors, running_mean_of
 from decent.learning.merge_inputs import MergeInput, align_names, open_tensors, weight_files
-from decent.learning.model_file import ALIASES, FOR_TRANSFORMERS
-from decent.learning.norms import infer_dimension, leading_vectors, spectral_norms
 from decent.merge import Mean, Merge, average, check_weights
 from decent.merge.joint import Joint, Relations
+from decent.model.buffers import Vector, flatten_tensors, restore_tensors, running_mean_of
+from decent.model.model_file import ALIASES, FOR_TRANSFORMERS
+from decent.model.norms import infer_dimension, leading_vectors, spectral_norms
 
 DTYPE_NAMES = {dtype: name for name, dtype in _TYPES.items()}
 """dtype → its name in a safetensors file"""

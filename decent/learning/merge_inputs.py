@@ -20,8 +20,8 @@ from torch import Tensor
 
 from decent.errors import ModelError
 from decent.files.run_folder import ADAPTER, ADAPTER_CONFIG, RunFolder
-from decent.learning.model import without_wrappers
-from decent.learning.model_file import open_model, read_aliases
+from decent.model.model_file import open_model, read_aliases
+from decent.model.modules import without_wrappers
 
 MODELS = "model", "diffusion_pytorch_model", "adapter_model", "pytorch_lora_weights"
 """beginnings of the names that transformers, diffusers and peft give to files with weights"""

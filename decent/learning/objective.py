@@ -27,7 +27,7 @@ from decent.errors import TaskError
 from decent.learning.shards import Indices, batch_indices, worker_dataset
 from decent.learning.task import Task
 from decent.learning.trainer import torch_seed
-from decent.learning.vector import Layout, load_vector, to_vector
+from decent.model.vector import Layout, load_vector, to_vector
 from decent.schedule import stream
 
 PART = 256

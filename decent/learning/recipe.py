@@ -25,7 +25,7 @@ from decent.config import NamedChoice, Strict
 from decent.errors import ConfigError
 from decent.inputs import validation
 from decent.inputs.numbers import Count, Whole
-from decent.learning.vector import Layout, bind, learnable
+from decent.model.vector import Layout, bind, learnable
 
 FractionBelowOne = Annotated[float, Meta(ge=0, lt=1)]
 UnitInterval = Annotated[float, Meta(ge=0, le=1)]

@@ -27,13 +27,13 @@ from decent.files import digests
 from decent.files.records import WorkerResult
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import folder_lock, is_disk_full, write_stored
-from decent.learning import peft_models
-from decent.learning.buffers import Mean, Replica, merge_buffers
-from decent.learning.frozen import FrozenParameters
-from decent.learning.model_file import load_metadata, parameter_order, save_run_model
-from decent.learning.run_adapters import NEGLIGIBLE
-from decent.learning.vector import check_finite, learnable
 from decent.merge import average, sets
+from decent.model import peft_models
+from decent.model.buffers import Mean, Replica, merge_buffers
+from decent.model.frozen import FrozenParameters
+from decent.model.model_file import load_metadata, parameter_order, save_run_model
+from decent.model.run_adapters import NEGLIGIBLE
+from decent.model.vector import check_finite, learnable
 
 AMONG = "decent.among"
 """metadata of a merged model: the ids of its workers"""

@@ -30,8 +30,8 @@ from decent.errors import InputWarning, TaskError
 from decent.files import text_files
 from decent.inputs.numbers import Count, Positive
 from decent.learning.gpt import GPT
-from decent.learning.model import evaluation_mode
 from decent.learning.task import Options, check_worker
+from decent.model.modules import evaluation_mode
 
 BYTES = 256
 HELD = 20

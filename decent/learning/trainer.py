@@ -26,7 +26,6 @@ from torch import Tensor, nn
 
 from decent.config import Config
 from decent.errors import RuntimeFault
-from decent.learning.devices import find_devices
 from decent.learning.optimizer import default_optimizer, make_optimizer
 from decent.learning.recipe import (
     BFloat16Module,
@@ -38,6 +37,7 @@ from decent.learning.recipe import (
 )
 from decent.learning.shards import endless_batches, worker_dataset
 from decent.learning.task import Task, load
+from decent.model.devices import find_devices
 from decent.schedule import stream
 
 SMOOTHING = 0.99

@@ -55,7 +55,7 @@ def reproduce(
     They are written to the folder `out`. By default this is the experiment's own folder results/,
     and for a fast run a folder in runs/.
     """
-    from decent.learning.devices import torch_threads  # late: listing experiments needs no torch
+    from decent.model.devices import torch_threads  # late: listing experiments needs no torch
 
     settings = experiment.settings(fast)
     checks = experiment.checks()

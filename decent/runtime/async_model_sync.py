@@ -30,7 +30,7 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 
-from decent.learning.vector import learnable
+from decent.model.vector import learnable
 from decent.runtime.earlier_values import LISTED, MIXED
 from decent.runtime.first_batch import is_capturing
 from decent.runtime.model_sync import ADD, READ, SET, ModelSync, ParameterAccess, PartLock

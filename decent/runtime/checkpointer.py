@@ -29,9 +29,9 @@ from decent.files import digests
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.files.writing import replacing_durably
-from decent.learning.frozen import FrozenParameters
-from decent.learning.memory import digest_tensors
-from decent.learning.model import plain_name
+from decent.model.frozen import FrozenParameters
+from decent.model.memory import digest_tensors
+from decent.model.modules import plain_name
 from decent.runtime.checkpoint import ALL_BYTES, UNREADABLE, BackgroundWriter, Checkpoints
 from decent.runtime.session import Session
 from decent.runtime.storable import (

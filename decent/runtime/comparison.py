@@ -12,8 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from decent.learning import Trainer, load_vector, to_vector
+from decent.learning import Trainer
 from decent.learning.held_out import held_out_table, merged_loss
+from decent.model.vector import load_vector, to_vector
 from decent.runtime.gossip import Gossip
 
 Vector = np.ndarray[Any, Any]

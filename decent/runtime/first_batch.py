@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import dataloader
 
-from decent.learning.memory import local_part
+from decent.model.memory import local_part
 
 BATCH_VALUES = 1 << 16
 """values of each tensor that the digest of a batch depends on"""

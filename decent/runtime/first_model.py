@@ -25,10 +25,10 @@ from torch import Tensor, nn
 from decent.errors import ModelError
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
-from decent.learning import buffers
-from decent.learning.frozen import FrozenParameters
-from decent.learning.memory import digest_tensors, local_part
-from decent.learning.model import plain_name
+from decent.model import buffers
+from decent.model.frozen import FrozenParameters
+from decent.model.memory import digest_tensors, local_part
+from decent.model.modules import plain_name
 from decent.runtime.contacts import Contacts
 from decent.runtime.shared_state import SharedState
 from decent.runtime.world import World

@@ -27,20 +27,16 @@ from decent.config.averaging import Averaging
 from decent.dynamics import Dynamics
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.files.records import Status
-from decent.learning import (
-    Layout,
-    check_no_shared_memory,
-    check_savable,
-    learnable,
-    step_size,
-    unfrozen,
-)
-from decent.learning.arithmetic import arithmetic_environment
-from decent.learning.buffers import Replica
-from decent.learning.frozen import FrozenParameters
+from decent.learning import step_size
 from decent.learning.optimizer import unwrap_optimizers
 from decent.learning.result import ResultWriter
 from decent.merge import Merge
+from decent.model.arithmetic import arithmetic_environment
+from decent.model.buffers import Replica
+from decent.model.frozen import FrozenParameters
+from decent.model.model_file import check_savable
+from decent.model.modules import unfrozen
+from decent.model.vector import Layout, check_no_shared_memory, learnable
 from decent.runtime import initial, phases, tracker
 from decent.runtime.checkpointer import Checkpointer, Stateful
 from decent.runtime.first_batch import FirstBatch

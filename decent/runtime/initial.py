@@ -22,8 +22,8 @@ from torch import nn
 
 from decent.config import Config
 from decent.files.run_folder import RunFolder
-from decent.learning.frozen import FrozenParameters
-from decent.learning.model_file import save_run_model
+from decent.model.frozen import FrozenParameters
+from decent.model.model_file import save_run_model
 from decent.runtime.world import World
 from decent.schedule import stream
 

@@ -40,7 +40,7 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.learning.vector import Layout, check_finite, learnable
+from decent.model.vector import Layout, check_finite, learnable
 from decent.runtime.earlier_values import LISTED, MIXED, NOTHING
 from decent.runtime.script_writes import ScriptWrites
 from decent.runtime.shared_state import SharedState

@@ -23,7 +23,7 @@ from torch.optim.optimizer import (
 from torch.utils.hooks import RemovableHandle
 
 from decent.errors import ModelError
-from decent.learning.vector import add_residual
+from decent.model.vector import add_residual
 from decent.runtime.model_sync import ModelSync
 from decent.runtime.shared_state import SharedState
 

@@ -4,7 +4,7 @@ Each worker is the run's own communicator with its training, in a thread. Only o
 time, until it needs a packet that no other has sent yet. Whatever a worker sends has to equal what
 it sent in the run. As all its input is the same, the first difference is caused by that worker.
 
-Another kind of processor rounds sums differently (see `learning.arithmetic`). If the run was
+Another kind of processor rounds sums differently (see `model.arithmetic`). If the run was
 recorded on one, or does not say on which, messages have to be the same in kind, order, time,
 exchange and chunk, but their values may differ. The models at the end may then differ by TOLERANCE,
 or in a long run by as much as other rounding alone causes here (see `_check_models`).
@@ -28,10 +28,10 @@ from decent.dynamics import system_on
 from decent.errors import ConfigError, DecentError, RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
-from decent.learning.arithmetic import arithmetic_environment
-from decent.learning.model_file import load_state
 from decent.learning.result import read_merged_among
 from decent.learning.step_size import power_for
+from decent.model.arithmetic import arithmetic_environment
+from decent.model.model_file import load_state
 from decent.runtime.communicator import Communicator
 from decent.runtime.locks import ChunkLock
 from decent.runtime.mailbox import Mailbox, ReplayEnded

@@ -10,8 +10,9 @@ from typing import Any
 import torch
 
 from decent.config import Config
-from decent.learning import Layout, Trainer, add_residual
+from decent.learning import Trainer
 from decent.learning.step_size import ScaledRates
+from decent.model.vector import Layout, add_residual
 from decent.runtime.model_sync import ModelSync
 from decent.runtime.shared_state import SharedState
 

@@ -25,9 +25,9 @@ from decent.dynamics import system_on, with_schedule
 from decent.dynamics.outer import ANCHOR
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.files.records import Status
-from decent.learning import Layout, load_vector, to_vector
 from decent.learning.optimizer import check_step_size
-from decent.learning.run_adapters import has_adapters, merge_adapters
+from decent.model.run_adapters import has_adapters, merge_adapters
+from decent.model.vector import Layout, load_vector, to_vector
 from decent.runtime import async_model_sync, first_model
 from decent.runtime.async_model_sync import AsyncModelSync
 from decent.runtime.communicator_process import CommunicatorProcess, Spec

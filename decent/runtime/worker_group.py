@@ -19,8 +19,8 @@ from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 
 from decent.errors import ConfigError
-from decent.learning.memory import local_part
-from decent.learning.vector import Layout, learnable
+from decent.model.memory import local_part
+from decent.model.vector import Layout, learnable
 from decent.runtime.model_sync import READ, SET, ParameterAccess, access_tensors
 from decent.runtime.world import World
 

@@ -16,17 +16,25 @@ from decent.errors import RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Fault, HeldOut, Outcome, Status, WorkerResult
 from decent.files.run_folder import RunFolder, WorkerFolder
-from decent.learning import Layout, Trainer, add_residual, bind, load_vector, to_vector
-from decent.learning.buffers import Replica
+from decent.learning import Trainer
 from decent.learning.fingerprint import declared_fingerprint
-from decent.learning.frozen import FrozenParameters
 from decent.learning.held_out import compares_models, held_out_table
 from decent.learning.optimizer import check_step_size
 from decent.learning.result import ResultWriter
-from decent.learning.run_adapters import merge_adapters
 from decent.learning.step_size import ScaledRates, power_for
-from decent.learning.vector import Vector, learnable
 from decent.merge import average, check_live, sets
+from decent.model.buffers import Replica
+from decent.model.frozen import FrozenParameters
+from decent.model.run_adapters import merge_adapters
+from decent.model.vector import (
+    Layout,
+    Vector,
+    add_residual,
+    bind,
+    learnable,
+    load_vector,
+    to_vector,
+)
 from decent.simulation.cluster import Cluster, paces
 from decent.simulation.network import Network
 from decent.simulation.stacked_run import Watch

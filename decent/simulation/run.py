@@ -18,8 +18,8 @@ from decent.files.records import Outcome
 from decent.inputs import finder
 from decent.inputs.trust import is_reference
 from decent.learning import Trainer
-from decent.learning.devices import torch_threads
 from decent.learning.task import complete_config
+from decent.model.devices import torch_threads
 from decent.schedule import averages_all, takes_means
 from decent.simulation.ideal.run import IdealRun
 from decent.simulation.network_run import NetworkRun

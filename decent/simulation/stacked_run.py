@@ -24,18 +24,18 @@ from decent.errors import ConfigError
 from decent.files.journal import Journal
 from decent.files.records import IdealSummary, Outcome, Status, WorkerResult
 from decent.files.run_folder import RunFolder
-from decent.learning.buffers import Replica
 from decent.learning.local_optimizer import LocalOptimizer, make_local_optimizer
 from decent.learning.objective import BatchedTask, Objective, consensus_distance, starting_points
 from decent.learning.optimizer import check_step_size, default_optimizer, make_optimizer
 from decent.learning.recipe import split_options
 from decent.learning.result import ResultWriter
-from decent.learning.run_adapters import has_adapters, merge_adapters
 from decent.learning.task import load
 from decent.learning.trainer import torch_seed
-from decent.learning.vector import Layout
 from decent.merge import average
 from decent.merge.joint import Joint, merge_vectors
+from decent.model.buffers import Replica
+from decent.model.run_adapters import has_adapters, merge_adapters
+from decent.model.vector import Layout
 
 Watch = Callable[[list[Status]], object]
 MEASURED_AT_END = 64

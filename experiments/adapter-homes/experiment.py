@@ -22,7 +22,7 @@ from small_language_model import make_base
 
 from decent.config import load
 from decent.learning import task as tasks
-from decent.learning.devices import torch_threads
+from decent.model.devices import torch_threads
 from decent.reproduce import Progress, style
 from decent.testbed import Testbed
 from decent.topology import Link, family

@@ -12,7 +12,7 @@ import runs
 import texts
 from small_language_model import make_base
 
-from decent.learning.devices import torch_threads
+from decent.model.devices import torch_threads
 from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]

@@ -24,8 +24,8 @@ from decent.experts.evaluation import frechet_distance
 from decent.experts.flow import Model
 from decent.experts.sampling import sample
 from decent.files.run_folder import RunFolder
-from decent.learning import load_state
-from decent.learning.devices import torch_threads
+from decent.model.devices import torch_threads
+from decent.model.model_file import load_state
 from decent.simulation import simulate
 
 Figures = dict[str, Any]

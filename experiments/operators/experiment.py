@@ -23,8 +23,8 @@ import torch
 from decent import config as configs
 from decent import merge
 from decent.learning import data_merge
-from decent.learning.vector import learnable
 from decent.merge.joint import Joint, merge_vectors
+from decent.model.vector import learnable
 from decent.reproduce import Progress, style
 from decent.simulation.ideal.run import IdealRun
 from decent.topology import one_peer_exponential

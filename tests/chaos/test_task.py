@@ -11,7 +11,8 @@ import pytest
 
 from decent.chaos.steps import Damage, Step, StepListener, announce_step
 from decent.chaos.task import PacedTask
-from decent.learning import Trainer, to_vector
+from decent.learning import Trainer
+from decent.model.vector import to_vector
 from decent.runtime import world
 
 

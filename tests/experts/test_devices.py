@@ -23,9 +23,10 @@ from decent.experts.flow import expert_loss, router_loss, student_loss
 from decent.experts.networks import build_network
 from decent.experts.settings import Settings, TrainingTable
 from decent.launcher import expert_training
-from decent.learning import Trainer, devices
-from decent.learning.devices import find_device, find_devices
+from decent.learning import Trainer
 from decent.learning.recipe import FlatAdamW
+from decent.model import devices
+from decent.model.devices import find_device, find_devices
 
 TABLE = TrainingTable(batch_size=8, steps=3)
 X, CLUSTERS, LABELS = torch.randn(50, 4), torch.arange(50) % 2, torch.arange(50) % 3

@@ -21,7 +21,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder of a language model of 40,000 parameters."""
     from small_language_model import make_base
 
-    from decent.learning.devices import torch_threads
+    from decent.model.devices import torch_threads
 
     folder = tmp_path_factory.mktemp("base")
     with torch_threads(1):

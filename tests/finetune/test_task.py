@@ -15,9 +15,10 @@ from decent import config
 from decent.errors import MissingExtra, TaskError
 from decent.finetune import task as module
 from decent.finetune.task import Finetune
-from decent.learning import Trainer, learnable
-from decent.learning.devices import find_devices
+from decent.learning import Trainer
 from decent.learning.task import built_in_tasks, load
+from decent.model.devices import find_devices
+from decent.model.vector import learnable
 from decent.runtime import world
 from decent.runtime.world import World
 

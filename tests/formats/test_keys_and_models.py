@@ -13,8 +13,7 @@ from torch import nn
 from decent.errors import ConfigError, ModelError, NewerFormat
 from decent.files import keys
 from decent.formats import FORMAT, TEXT
-from decent.learning import load_state, save_model
-from decent.learning.model_file import load_metadata
+from decent.model.model_file import load_metadata, load_state, save_model
 from formats import RELEASES
 
 FILES = Path(__file__).parent

@@ -16,7 +16,7 @@ from cli.conftest import decent
 from decent import formats
 from decent.files import digests
 from decent.formats import tape
-from decent.learning.arithmetic import arithmetic_environment
+from decent.model.arithmetic import arithmetic_environment
 from decent.runtime.replay import recorded_on
 
 FILES = Path(__file__).parent

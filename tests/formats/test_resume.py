@@ -22,7 +22,7 @@ from decent import formats
 from decent.dynamics import Acid
 from decent.experts.store import WEIGHTS
 from decent.files import digests
-from decent.learning.model_file import load_metadata
+from decent.model.model_file import load_metadata
 from decent.observe.audit.balance import audit
 from decent.runtime import checkpoint
 from decent.runtime.checkpoint import Checkpoints

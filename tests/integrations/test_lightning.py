@@ -8,7 +8,7 @@ from launcher.averaging import both_ways
 from launcher.conftest import job as job
 from launcher.jobs import Job, config
 
-from decent.learning import load_state
+from decent.model.model_file import load_state
 from integrations.common import dies_and_comes_back, require_whole_epochs
 
 FAILS = """

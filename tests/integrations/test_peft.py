@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 import decent
 from decent.errors import ModelError
-from decent.learning.low_rank import Change, cut_to_rank, factor_pairs, mean_change, norm
+from decent.model.low_rank import Change, cut_to_rank, factor_pairs, mean_change, norm
 
 peft = pytest.importorskip("peft")
 transformers = pytest.importorskip("transformers")

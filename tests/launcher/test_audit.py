@@ -8,7 +8,7 @@ import pytest
 import torch
 from cli.conftest import decent
 
-from decent.learning import load_state
+from decent.model.model_file import load_state
 from launcher.averaging import both_ways, check_outcome, config_with
 from launcher.jobs import SCRIPT, Job, KillAt, Statuses, config
 

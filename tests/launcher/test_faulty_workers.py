@@ -10,7 +10,7 @@ import pytest
 from cli.conftest import decent
 
 from decent import config as configs
-from decent.learning import load_state
+from decent.model.model_file import load_state
 from decent.observe.summary import summarise
 from launcher.jobs import Job
 

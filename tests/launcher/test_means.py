@@ -6,7 +6,7 @@ import numpy as np
 from cli.conftest import decent
 
 from decent import config as configs
-from decent.learning import load_state
+from decent.model.model_file import load_state
 from decent.worker.means.intervals import MERGE_ERROR
 from launcher.jobs import Job
 

@@ -15,7 +15,7 @@ from decent.errors import ConfigError
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.launcher import prepare_resume
-from decent.learning import load_state
+from decent.model.model_file import load_state
 from launcher.jobs import SCRIPT, Job, KillAt, Statuses, config
 
 TRAINING = """

@@ -18,7 +18,8 @@ from decent import config as configs
 from decent.config.script import Script
 from decent.files import digests
 from decent.files.run_folder import MERGED, RunFolder
-from decent.learning import Trainer, load_state
+from decent.learning import Trainer
+from decent.model.model_file import load_state
 from decent.runtime import replay as again
 from launcher.jobs import Job, KillAt, config
 

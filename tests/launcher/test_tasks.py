@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from decent.learning.model_file import load_state
+from decent.model.model_file import load_state
 from decent.observe.metrics import METRICS
 from launcher.jobs import Job, KillAt, Statuses, config
 

@@ -7,7 +7,7 @@ import pytest
 from cli.conftest import decent
 
 from decent.errors import ConfigError
-from decent.learning import load_state
+from decent.model.model_file import load_state
 from launcher.averaging import both_ways, check_outcome, config_with
 from launcher.jobs import Job, config
 

@@ -21,9 +21,11 @@ from torch.nn.utils import parametrizations, spectral_norm
 
 from decent.config import MergeTable
 from decent.errors import ModelError
-from decent.learning import buffers, load_state, load_vector, save_model, to_vector
 from decent.learning.file_merge import merge_files
 from decent.merge import average
+from decent.model import buffers
+from decent.model.model_file import load_state, save_model
+from decent.model.vector import load_vector, to_vector
 
 AVERAGE = MergeTable(norm_statistics="average")
 

@@ -13,12 +13,13 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from decent.errors import TaskError
-from decent.learning import Layout, Trainer, to_vector
+from decent.learning import Trainer
 from decent.learning.convex import Consensus, Convex, ConvexTask, Point
 from decent.learning.logistic import Logistic, LogisticObjective, newton
 from decent.learning.objective import starting_points
 from decent.learning.ridge import Quadratic, Ridge, RidgeObjective
 from decent.learning.task import load
+from decent.model.vector import Layout, to_vector
 
 DATA = Path(__file__).parents[1] / "data"
 TASKS = [Ridge(), Ridge(l2=0.5), Logistic(), Logistic(l2=0.01, spread=3.0)]

@@ -15,8 +15,8 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.learning import load_state, save_model
 from decent.learning.file_merge import merge_files
+from decent.model.model_file import load_state, save_model
 
 State = dict[str, Tensor]
 W = {"w": torch.ones(3)}

@@ -6,14 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.learning.low_rank import (
-    Change,
-    cut_to_rank,
-    distance,
-    factor_pairs,
-    mean_change,
-    norm,
-)
+from decent.model.low_rank import Change, cut_to_rank, distance, factor_pairs, mean_change, norm
 
 SIZES = st.integers(1, 12)
 

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.learning import Layout, bind, check_no_shared_memory
-from decent.learning.memory import overlapping_pairs, overlaps_itself
+from decent.model.memory import overlapping_pairs, overlaps_itself
+from decent.model.vector import Layout, bind, check_no_shared_memory
 
 BASE = torch.arange(48.0)
 

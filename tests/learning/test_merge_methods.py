@@ -14,10 +14,10 @@ from safetensors.torch import save_file
 
 from decent.errors import ModelError
 from decent.files import digests
-from decent.learning import file_merge, load_state
-from decent.learning.model_file import load_metadata
+from decent.learning import file_merge
 from decent.merge import get
 from decent.merge.joint import merge_vectors
+from decent.model.model_file import load_metadata, load_state
 
 
 @pytest.fixture

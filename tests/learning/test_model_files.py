@@ -16,10 +16,17 @@ from torch import Tensor, nn
 
 from decent.errors import DamagedFile, ModelError
 from decent.files import digests
-from decent.learning import Layout, bind, check_savable, load_state, save_model
 from decent.learning.file_merge import merge_files
 from decent.learning.merge_inputs import file_name, model_in_folder
-from decent.learning.model_file import DTYPES, load_metadata, save_run_model
+from decent.model.model_file import (
+    DTYPES,
+    check_savable,
+    load_metadata,
+    load_state,
+    save_model,
+    save_run_model,
+)
+from decent.model.vector import Layout, bind
 from decent.runtime.gossip import Gossip
 
 

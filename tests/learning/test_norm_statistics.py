@@ -13,9 +13,9 @@ from torch import nn
 
 from decent.config import MergeTable
 from decent.errors import ModelError
-from decent.learning import buffers
-from decent.learning.norms import layers_with_statistics, recalibrate
 from decent.merge import average
+from decent.model import buffers
+from decent.model.norms import layers_with_statistics, recalibrate
 
 
 def net() -> nn.Sequential:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from decent.errors import ModelError
-from decent.learning import Layout, bind, load_vector, to_vector
+from decent.model.vector import Layout, bind, load_vector, to_vector
 
 
 def mlp(widths: list[int], dtype: torch.dtype) -> nn.Module:

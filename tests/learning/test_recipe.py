@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 
 from decent import config
 from decent.errors import ConfigError, ModelError, RuntimeFault
-from decent.learning import Trainer, learnable, to_vector
+from decent.learning import Trainer
 from decent.learning.classification import Digits
 from decent.learning.recipe import (
     BFloat16Module,
@@ -25,6 +25,7 @@ from decent.learning.recipe import (
     WeightAverage,
     learning_rate_factor,
 )
+from decent.model.vector import learnable, to_vector
 
 RECIPE = Recipe(steps=30, warmup=5, decay=0.2, clip=1.0, ema=0.9)
 

@@ -15,10 +15,10 @@ from decent.config import MergeTable
 from decent.errors import DeclaredDead
 from decent.files.run_folder import MERGED
 from decent.files.writing import read_json
-from decent.learning import load_state, result
-from decent.learning.buffers import Replica
-from decent.learning.model_file import save_run_model
+from decent.learning import result
 from decent.learning.result import ResultWriter, save_merged_model
+from decent.model.buffers import Replica
+from decent.model.model_file import load_state, save_run_model
 
 
 def model() -> torch.nn.Module:

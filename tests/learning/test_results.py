@@ -12,10 +12,9 @@ from hypothesis import strategies as st
 from torch import nn
 
 from decent.files.run_folder import MERGED
-from decent.learning import load_state
-from decent.learning.model_file import load_metadata
 from decent.learning.result import read_merged_among, save_merged_model
 from decent.merge import sets
+from decent.model.model_file import load_metadata, load_state
 
 subsets = st.lists(st.integers(0, 30), min_size=1, unique=True).map(sorted)
 

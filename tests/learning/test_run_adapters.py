@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from decent.learning.run_adapters import merge_adapters
-from decent.learning.vector import Layout, load_vector, to_vector
 from decent.merge import average
+from decent.model.run_adapters import merge_adapters
+from decent.model.vector import Layout, load_vector, to_vector
 
 RANK = 3
 

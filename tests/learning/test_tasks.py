@@ -11,10 +11,11 @@ import torch
 from torch import nn
 
 from decent.errors import TaskError
-from decent.learning import Trainer, to_vector
+from decent.learning import Trainer
 from decent.learning import task as tasks
 from decent.learning.classification import Digits
 from decent.learning.objective import starting_points
+from decent.model.vector import to_vector
 from decent.simulation.run import all_reduce
 
 FILE = '''

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from decent.learning.model_file import ORDER, load_metadata, load_state
+from decent.model.model_file import ORDER, load_metadata, load_state
 from decent.runtime.earlier_values import MIXED
 from decent.runtime.gossip import Gossip
 from decent.runtime.shared_state import SharedState

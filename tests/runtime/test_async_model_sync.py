@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.learning import to_vector
+from decent.model.vector import to_vector
 from decent.runtime import async_model_sync
 from decent.runtime.async_model_sync import AsyncModelSync, Copies, Copy, NoCopies
 from decent.runtime.earlier_values import MIXED

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from decent.learning import to_vector
+from decent.model.vector import to_vector
 from decent.runtime import async_model_sync
 from decent.runtime.async_model_sync import AsyncModelSync, CudaCopies
 from decent.runtime.earlier_values import MIXED

@@ -18,7 +18,7 @@ import decent
 from decent.errors import ConfigError, ModelError
 from decent.files import journal
 from decent.files.writing import read_json
-from decent.learning.model_file import load_state
+from decent.model.model_file import load_state
 from decent.runtime.world import World
 from decent.topology import family
 

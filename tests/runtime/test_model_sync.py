@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from decent.learning import to_vector
+from decent.model.vector import to_vector
 from decent.runtime import model_sync
 from decent.runtime.earlier_values import MIXED
 from decent.runtime.model_sync import ModelSync

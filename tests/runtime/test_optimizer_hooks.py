@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from decent.errors import ModelError
-from decent.learning import to_vector
+from decent.model.vector import to_vector
 from decent.runtime.locks import TrainingLock
 from decent.runtime.model_sync import ModelSync
 from decent.runtime.optimizer_hooks import OptimizerHooks

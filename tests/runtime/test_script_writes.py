@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from decent.learning import to_vector
+from decent.model.vector import to_vector
 from decent.runtime import async_model_sync
 from decent.runtime.async_model_sync import AsyncModelSync, NoCopies
 from decent.runtime.earlier_values import MIXED

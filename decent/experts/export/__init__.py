@@ -36,7 +36,7 @@ from decent.experts.records import Prediction
 from decent.experts.single import check_trained
 from decent.experts.store import CONFIG, LATENT, ROUTER, WEIGHTS, Pipeline, Record
 from decent.files.writing import write_atomic, write_json
-from decent.learning import save_model
+from decent.model.model_file import save_model
 
 MIXTURE = "mixture"
 ADAPTERS = "lora"

@@ -29,8 +29,8 @@ from decent.errors import ConfigError, InputError, InputWarning, ModelError
 from decent.files.records import WorkerResult
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
-from decent.learning.devices import find_device
-from decent.learning.model_file import load_metadata, load_state
+from decent.model.devices import find_device
+from decent.model.model_file import load_metadata, load_state
 from decent.schedule.base import Clock
 from decent.schedule.intensity import AdaptiveClock
 from decent.simulation.cluster import paces

@@ -8,7 +8,8 @@ import torch
 
 from decent import config as configs
 from decent.config import Config
-from decent.learning import Trainer, bind, to_vector
+from decent.learning import Trainer
+from decent.model.vector import bind, to_vector
 from decent.simulation import simulate
 from decent.simulation.cluster import paces
 from decent.simulation.ideal.run import IdealRun

@@ -17,8 +17,8 @@ from safetensors.torch import load_file, save_file
 from decent import config as configs
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.learning.model_file import load_metadata
 from decent.learning.ridge import Quadratic
+from decent.model.model_file import load_metadata
 from decent.simulation import simulate
 from decent.simulation.ideal import engine as engines
 

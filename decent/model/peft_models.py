@@ -17,8 +17,8 @@ from torch import nn
 from decent.errors import describe_exception
 from decent.files.run_folder import ADAPTER, ADAPTER_CONFIG
 from decent.files.writing import write_atomic
-from decent.learning.model_file import sort_header
-from decent.learning.vector import learnable
+from decent.model.model_file import sort_header
+from decent.model.vector import learnable
 
 
 def find_peft_model(model: nn.Module) -> Any | None:

@@ -27,16 +27,16 @@ from torch import Tensor, nn
 
 from decent.config import MergeTable
 from decent.errors import ModelError
-from decent.learning.memory import digest_tensors
-from decent.learning.model import plain_name
-from decent.learning.norms import (
+from decent.model.memory import digest_tensors
+from decent.model.modules import plain_name
+from decent.model.norms import (
     dimension_in_model,
     layers_with_statistics,
     leading_vectors,
     recalibrate,
     spectral_norms,
 )
-from decent.learning.vector import learnable
+from decent.model.vector import learnable
 
 Vector = NDArray[np.float64]
 Tensors = dict[str, Tensor]

@@ -25,8 +25,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from decent.errors import ModelError
-from decent.learning.memory import local_part, overlapping_pairs, overlaps_itself
-from decent.learning.model import plain_name
+from decent.model.memory import local_part, overlapping_pairs, overlaps_itself
+from decent.model.modules import plain_name
 
 Vector = NDArray[np.floating]
 DTYPES = ("float32", "float64", "bfloat16", "float16")

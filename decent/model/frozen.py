@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-from decent.learning.memory import local_part
-from decent.learning.model import plain_name
+from decent.model.memory import local_part
+from decent.model.modules import plain_name
 
 SMALL = 1 << 16
 """bytes of frozen parameters that may be stored everywhere"""

@@ -28,9 +28,9 @@ from decent import formats
 from decent.errors import ModelError
 from decent.files import digests
 from decent.files.writing import replacing
-from decent.learning.memory import local_part, memory_view, overlapping_pairs, overlaps_itself
-from decent.learning.model import plain_name
-from decent.learning.vector import learnable
+from decent.model.memory import local_part, memory_view, overlapping_pairs, overlaps_itself
+from decent.model.modules import plain_name
+from decent.model.vector import learnable
 
 ALIASES = "decent.aliases"
 """metadata: the other names of tied tensors"""

@@ -21,8 +21,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from decent.learning.low_rank import Change, cut_to_rank, factor_pairs
-from decent.learning.vector import Layout, Vector
+from decent.model.low_rank import Change, cut_to_rank, factor_pairs
+from decent.model.vector import Layout, Vector
 from decent.schedule import stream
 
 Mean = Callable[[Sequence[NDArray[np.float64]]], NDArray[np.float64]]

@@ -40,7 +40,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 from decent.errors import ModelError
-from decent.learning.model import evaluation_mode
+from decent.model.modules import evaluation_mode
 
 
 def layers_with_statistics(model: nn.Module) -> list[_NormBase]:

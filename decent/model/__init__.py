@@ -1,0 +1,1 @@
+"""A model of torch as decent sees it: the flat parameter vector, buffers, adapters and files."""
