@@ -26,7 +26,7 @@ LAYERS = [
     {"dynamics", "merge"},
     {"config", "worker"},
     {"model", "transport"},
-    {"learning"},
+    {"learning", "merging"},
     {"runtime", "simulation"},
     {"experts", "finetune", "integrations"},
     {"launcher", "observe"},

@@ -12,7 +12,7 @@ from decent.cli import options
 from decent.cli.options import FILE
 
 if TYPE_CHECKING:
-    from decent.learning.adapter_merge import MergedLayers, Rank
+    from decent.merging.adapter_merge import MergedLayers, Rank
 
 
 @click.command(short_help="Merge model files into one.")
@@ -96,8 +96,8 @@ def merge(
         check_folder(out)
     else:
         check_file(out)
-    from decent.learning import merge_inputs  # late: the checks above work without torch
-    from decent.learning.file_merge import merge_models
+    from decent.merging import merge_inputs  # late: the checks above work without torch
+    from decent.merging.file_merge import merge_models
 
     def file(path: Path) -> Path:
         return merge_inputs.model_in_folder(path) if path.is_dir() else path

@@ -22,8 +22,8 @@ import torch
 
 from decent import config as configs
 from decent import merge
-from decent.learning import data_merge
 from decent.merge.joint import Joint, merge_vectors
+from decent.merging import data_merge
 from decent.model.vector import learnable
 from decent.reproduce import Progress, style
 from decent.simulation.ideal.run import IdealRun

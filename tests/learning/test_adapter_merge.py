@@ -19,8 +19,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from decent.errors import ConfigError, InputError, ModelError
-from decent.learning.file_merge import MergedFile, merge_models
 from decent.merge import get
+from decent.merging.file_merge import MergedFile, merge_models
 from decent.model.model_file import load_state, save_model
 
 State = dict[str, Tensor]

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from decent.errors import ModelError
-from decent.learning.alignment import expand_order, find_permutations, hidden_layers, reorder_tensor
-from decent.learning.data_merge import (
+from decent.merging.alignment import expand_order, find_permutations, hidden_layers, reorder_tensor
+from decent.merging.data_merge import (
     fisher_information,
     fisher_mean,
     gram_matrices,

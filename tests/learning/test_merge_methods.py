@@ -14,9 +14,9 @@ from safetensors.torch import save_file
 
 from decent.errors import ModelError
 from decent.files import digests
-from decent.learning import file_merge
 from decent.merge import get
 from decent.merge.joint import merge_vectors
+from decent.merging import file_merge
 from decent.model.model_file import load_metadata, load_state
 
 

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from decent.errors import DamagedFile, ModelError
 from decent.files import digests
-from decent.learning.file_merge import merge_files
-from decent.learning.merge_inputs import file_name, model_in_folder
+from decent.merging.file_merge import merge_files
+from decent.merging.merge_inputs import file_name, model_in_folder
 from decent.model.model_file import (
     DTYPES,
     check_savable,

@@ -5,7 +5,7 @@
 or the result of another operator of `decent.merge`, for floating-point and complex tensors. Two
 kinds of tensors are treated as in the merge of a run: variances of norm layers are pooled together
 with their means, and the vectors of spectral norm are computed again. Integers and flags are those
-of the first model. The factors of low-rank layers are merged by `decent.learning.adapter_merge`.
+of the first model. The factors of low-rank layers are merged by `decent.merging.adapter_merge`.
 A model of weight 0 is left out, and its file is not read.
 
 The result is written as it is computed. So memory holds a few copies of the largest tensor, or one
@@ -34,16 +34,16 @@ from decent import formats
 from decent.errors import ConfigError, ModelError
 from decent.files import digests
 from decent.files.writing import replacing
-from decent.learning.adapter_config import (
+from decent.merge import Mean, Merge, average, check_weights
+from decent.merge.joint import Joint, Relations
+from decent.merging.adapter_config import (
     check_config_fits,
     find_other_bases,
     read_configs,
     write_config,
 )
-from decent.learning.adapter_merge import MergedLayers, Rank, find_layers, merge_layers
-from decent.learning.merge_inputs import MergeInput, align_names, open_tensors, weight_files
-from decent.merge import Mean, Merge, average, check_weights
-from decent.merge.joint import Joint, Relations
+from decent.merging.adapter_merge import MergedLayers, Rank, find_layers, merge_layers
+from decent.merging.merge_inputs import MergeInput, align_names, open_tensors, weight_files
 from decent.model.buffers import Vector, flatten_tensors, restore_tensors, running_mean_of
 from decent.model.model_file import ALIASES, FOR_TRANSFORMERS
 from decent.model.norms import infer_dimension, leading_vectors, spectral_norms

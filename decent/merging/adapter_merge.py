@@ -24,13 +24,13 @@ import torch
 from torch import Tensor
 
 from decent.errors import ConfigError, ModelError
-from decent.learning.adapter_config import (
+from decent.merging.adapter_config import (
     MERGE_INTO_BASE,
     SCALING,
     AdapterConfig,
     with_targets_of_all,
 )
-from decent.learning.merge_inputs import MergeInput
+from decent.merging.merge_inputs import MergeInput
 from decent.model.devices import torch_threads
 from decent.model.low_rank import (
     Change,
