@@ -21,10 +21,10 @@ import torch
 from numpy.typing import NDArray
 
 from decent.dynamics.dadao import Dadao
-from decent.learning.convex import Convex
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Superposed
 from decent.simulation.rounds import Method, Problem, follow
+from decent.tasks.convex import Convex
 from decent.topology import Topology
 from decent.topology.varying import static
 

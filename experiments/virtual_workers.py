@@ -14,7 +14,7 @@ import torch
 
 from decent import config as configs
 from decent.learning.fingerprint import declared_fingerprint
-from decent.learning.step_size import ScaledRates, power_for
+from decent.learning.scaled_rates import ScaledRates, power_for
 from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network
 from decent.topology import Link

@@ -24,11 +24,11 @@ from torch import Tensor
 
 from decent.config import from_dict
 from decent.dynamics import Dadao, System
-from decent.learning.ridge import Ridge
 from decent.learning.task import load
 from decent.simulation.ideal.engine import Engine
 from decent.simulation.ideal.events import Events, Superposed
 from decent.simulation.ideal.run import IdealRun
+from decent.tasks.ridge import Ridge
 from decent.topology import family
 
 Figures = dict[str, Any]

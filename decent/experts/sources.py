@@ -38,8 +38,8 @@ from torch import Tensor
 from decent import formats
 from decent.errors import TaskError
 from decent.inputs import finder, trust
-from decent.learning.classification import DEBIAN, Digits, find_data_file, read_idx
 from decent.schedule import stream
+from decent.tasks.classification import DEBIAN, Digits, find_data_file, read_idx
 
 BUILT_IN = {
     "fashion-mnist": f"{__name__}:_fashion_mnist",

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
 BUILT_IN = {
-    "digits": "decent.learning.classification:Digits",
-    "fashion-mnist": "decent.learning.classification:FashionMNIST",
-    "text": "decent.learning.text:Text",
-    "finetune": "decent.finetune.task:Finetune",
-    "ridge": "decent.learning.ridge:Ridge",
-    "logistic": "decent.learning.logistic:Logistic",
-    "consensus": "decent.learning.convex:Consensus",
+    "digits": "decent.tasks.classification:Digits",
+    "fashion-mnist": "decent.tasks.classification:FashionMNIST",
+    "text": "decent.tasks.text:Text",
+    "finetune": "decent.tasks.finetune.task:Finetune",
+    "ridge": "decent.tasks.ridge:Ridge",
+    "logistic": "decent.tasks.logistic:Logistic",
+    "consensus": "decent.tasks.convex:Consensus",
 }
 REQUIRED = ("name", "model", "data", "loss", "evaluate")
 """attributes that every task needs"""

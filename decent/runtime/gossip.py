@@ -27,7 +27,7 @@ from decent.config.averaging import Averaging
 from decent.dynamics import Dynamics
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.files.records import Status
-from decent.learning import step_size
+from decent.learning import scaled_rates
 from decent.learning.optimizer import unwrap_optimizers
 from decent.learning.result import ResultWriter
 from decent.merge import Merge
@@ -173,8 +173,8 @@ class Gossip:
         """whether the end of the `with` block has merged"""
         atexit.register(self.close)
 
-        lr_power = step_size.power_for(method.schedule, optimizers) if workers > 1 else 0.0
-        self._rates = step_size.ScaledRates(optimizers if lr_power else [], self._progress.share)
+        lr_power = scaled_rates.power_for(method.schedule, optimizers) if workers > 1 else 0.0
+        self._rates = scaled_rates.ScaledRates(optimizers if lr_power else [], self._progress.share)
         self._checkpointer.restore()
         found = self._checkpointer.found
         if found and found.get("progress"):
@@ -228,7 +228,7 @@ class Gossip:
             self._progress.joined_after = steps
         if isinstance(method.schedule, Continuous) and method.schedule.scale_lr:
             largest = largest_factor(self.topology.n, lr_power)
-            told = step_size.describe(optimizers, lr_power, largest)
+            told = scaled_rates.describe(optimizers, lr_power, largest)
             print(f"worker {self.world.me}: {told}", flush=True)
         self._report(state="ready")
         self.world.wait_for_start()

@@ -29,7 +29,7 @@ from decent.errors import ConfigError, DecentError, RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
 from decent.learning.result import read_merged_among
-from decent.learning.step_size import power_for
+from decent.learning.scaled_rates import power_for
 from decent.model.arithmetic import arithmetic_environment
 from decent.model.model_file import load_state
 from decent.runtime.communicator import Communicator

@@ -11,7 +11,7 @@ import torch
 
 from decent.config import Config
 from decent.learning import Trainer
-from decent.learning.step_size import ScaledRates
+from decent.learning.scaled_rates import ScaledRates
 from decent.model.vector import Layout, add_residual
 from decent.runtime.model_sync import ModelSync
 from decent.runtime.shared_state import SharedState

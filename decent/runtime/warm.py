@@ -11,8 +11,6 @@ gc.disable()  # while modules are loaded, nothing can be freed, and looking for 
 
 import torch  # noqa: E402
 
-import decent.learning.classification  # noqa: E402
-import decent.runtime.child  # noqa: E402, F401
 from decent.runtime.processes import SOCKETS  # noqa: E402
 
 

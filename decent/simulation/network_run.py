@@ -21,7 +21,7 @@ from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.held_out import compares_models, held_out_table
 from decent.learning.optimizer import check_step_size
 from decent.learning.result import ResultWriter
-from decent.learning.step_size import ScaledRates, power_for
+from decent.learning.scaled_rates import ScaledRates, power_for
 from decent.merge import average, check_live, sets
 from decent.model.buffers import Replica
 from decent.model.frozen import FrozenParameters

@@ -29,7 +29,7 @@ class RunSettings:
     """whether the momentum follows the achieved rates; if not, it uses the nominal ones, as in the
     papers"""
     lr_power: float = 0.0
-    """how far continuous means may raise the step size (see `learning.step_size`)"""
+    """how far continuous means may raise the step size (see `learning.scaled_rates`)"""
     checkpoint_every: int = 0
     """A checkpoint is due every so many steps, and when another worker has taken one."""
 

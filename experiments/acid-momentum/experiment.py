@@ -26,13 +26,13 @@ from numpy.typing import NDArray
 from decent.config import from_dict
 from decent.dynamics import Acid, Dynamics, Gossip, System
 from decent.errors import TaskError
-from decent.learning.convex import ZeroObjective
 from decent.learning.task import load
 from decent.reproduce import Progress, style
 from decent.schedule import stream
 from decent.simulation import simulate
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Superposed
+from decent.tasks.convex import ZeroObjective
 from decent.topology import Topology, family
 
 Figures = dict[str, Any]

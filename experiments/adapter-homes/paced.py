@@ -6,7 +6,7 @@ import os
 import time
 from typing import Any
 
-from decent.finetune.task import Finetune
+from decent.tasks.finetune.task import Finetune
 
 
 class Paced(Finetune):

@@ -16,11 +16,11 @@ from typing import Any
 
 import convex
 
-from decent.learning.convex import Convex
-from decent.learning.logistic import Logistic
-from decent.learning.ridge import Ridge
 from decent.reproduce import Progress, style
 from decent.simulation.rounds import ADOM, MSDA, Continuized
+from decent.tasks.convex import Convex
+from decent.tasks.logistic import Logistic
+from decent.tasks.ridge import Ridge
 from decent.topology import Topology, family
 
 TASKS = {"ridge": Ridge, "logistic": Logistic}

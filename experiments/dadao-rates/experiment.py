@@ -13,8 +13,8 @@ from typing import Any
 
 import convex
 
-from decent.learning.ridge import Ridge
 from decent.reproduce import Progress, style
+from decent.tasks.ridge import Ridge
 from decent.topology import Topology, family
 from decent.topology.optimize import optimize
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import convex
 
-from decent.learning.ridge import Ridge
 from decent.reproduce import Progress, style
 from decent.simulation.rounds import MSDA
+from decent.tasks.ridge import Ridge
 from decent.topology import family
 
 Figures = dict[str, Any]

@@ -36,11 +36,11 @@ from scipy.integrate import solve_ivp
 from scipy.optimize import brentq
 
 from decent.dynamics import Dadao, System
-from decent.learning.ridge import Quadratic
 from decent.reproduce import Progress, style
 from decent.schedule import stream
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Superposed
+from decent.tasks.ridge import Quadratic
 from decent.topology import Topology, family
 
 Figures = dict[str, Any]

@@ -15,12 +15,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from decent.learning.classification import FashionMNIST
-from decent.learning.gpt import GPT
 from decent.learning.optimizer import Muon
-from decent.learning.text import BYTES, Text
 from decent.model.vector import bind, to_vector
 from decent.schedule import stream
+from decent.tasks.classification import FashionMNIST
+from decent.tasks.gpt import GPT
+from decent.tasks.text import BYTES, Text
 
 PRETRAINED = "EleutherAI/pythia-14m"
 VOCABULARY = 1024

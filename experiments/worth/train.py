@@ -21,7 +21,7 @@ from problems import Learner, problem_of
 from torch import nn
 
 import decent
-from decent.learning.text import LIBRARY
+from decent.tasks.text import LIBRARY
 
 
 class Gpt2:

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 
 from cli.conftest import decent
 from decent import config as configs
-from decent.learning.ridge import Quadratic, Ridge
+from decent.tasks.ridge import Quadratic, Ridge
 
 DATA = Path(__file__).parents[1] / "data"
 SHORT = (

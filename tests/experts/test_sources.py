@@ -12,7 +12,7 @@ from safetensors.numpy import save_file
 from decent.errors import TaskError
 from decent.experts import sources
 from decent.experts.sources import Data
-from decent.learning.classification import DEBIAN
+from decent.tasks.classification import DEBIAN
 
 X = np.random.default_rng(0).standard_normal((50, 3, 2)).astype(np.float32)
 LABELS = np.arange(50) % 4

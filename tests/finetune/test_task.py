@@ -13,14 +13,14 @@ import torch
 
 from decent import config
 from decent.errors import MissingExtra, TaskError
-from decent.finetune import task as module
-from decent.finetune.task import Finetune
 from decent.learning import Trainer
 from decent.learning.task import built_in_tasks, load
 from decent.model.devices import find_devices
 from decent.model.vector import learnable
 from decent.runtime import world
 from decent.runtime.world import World
+from decent.tasks.finetune import task as module
+from decent.tasks.finetune.task import Finetune
 
 Rows = list[dict[str, Any]]
 

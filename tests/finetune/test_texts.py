@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.errors import InputWarning, TaskError
-from decent.finetune.packing import pack
-from decent.finetune.samples import (
+from decent.tasks.finetune.packing import pack
+from decent.tasks.finetune.samples import (
     PIECE,
     Message,
     Sample,
@@ -23,7 +23,7 @@ from decent.finetune.samples import (
     read_samples,
     samples_of,
 )
-from decent.finetune.tokens import Tokens, format_conversation, tokenize
+from decent.tasks.finetune.tokens import Tokens, format_conversation, tokenize
 
 ASKED = (Message("user", "2 + 2?"), Message("assistant", "4"))
 WORDS = st.text("ab \n\u00e9", min_size=1).filter(lambda text: bool(text.strip()))

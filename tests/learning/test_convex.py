@@ -14,12 +14,12 @@ from torch import Tensor
 
 from decent.errors import TaskError
 from decent.learning import Trainer
-from decent.learning.convex import Consensus, Convex, ConvexTask, Point
-from decent.learning.logistic import Logistic, LogisticObjective, newton
 from decent.learning.objective import starting_points
-from decent.learning.ridge import Quadratic, Ridge, RidgeObjective
 from decent.learning.task import load
 from decent.model.vector import Layout, to_vector
+from decent.tasks.convex import Consensus, Convex, ConvexTask, Point
+from decent.tasks.logistic import Logistic, LogisticObjective, newton
+from decent.tasks.ridge import Quadratic, Ridge, RidgeObjective
 
 DATA = Path(__file__).parents[1] / "data"
 TASKS = [Ridge(), Ridge(l2=0.5), Logistic(), Logistic(l2=0.01, spread=3.0)]
@@ -198,7 +198,7 @@ def test_logistic_regression_is_taken_in_chunks(monkeypatch: pytest.MonkeyPatch)
     objective = Logistic().objective(N)
     points = draw(objective)
     whole = (gradients(objective, points), objective.values(points), everyone(objective))
-    monkeypatch.setattr("decent.learning.logistic.CHUNK", 1)
+    monkeypatch.setattr("decent.tasks.logistic.CHUNK", 1)
     torch.testing.assert_close(gradients(objective, points), whole[0])
     torch.testing.assert_close(objective.values(points), whole[1])
     torch.testing.assert_close(objective.dual_gradients(whole[0], whole[2]), points)

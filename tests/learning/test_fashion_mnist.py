@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from decent.errors import TaskError
-from decent.learning.classification import DEBIAN, FashionMNIST, read_idx
+from decent.tasks.classification import DEBIAN, FashionMNIST, read_idx
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (40, 28, 28), dtype=np.uint8)
 

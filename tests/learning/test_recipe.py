@@ -17,7 +17,6 @@ from torch.utils.data import TensorDataset
 from decent import config
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.learning import Trainer
-from decent.learning.classification import Digits
 from decent.learning.recipe import (
     BFloat16Module,
     FlatAdamW,
@@ -26,6 +25,7 @@ from decent.learning.recipe import (
     learning_rate_factor,
 )
 from decent.model.vector import learnable, to_vector
+from decent.tasks.classification import Digits
 
 RECIPE = Recipe(steps=30, warmup=5, decay=0.2, clip=1.0, ema=0.9)
 

@@ -15,12 +15,12 @@ from decent.config import MergeTable
 from decent.errors import TaskError
 from decent.learning import Trainer
 from decent.learning import objective as module
-from decent.learning.classification import Digits
 from decent.learning.objective import BatchedTask, starting_points
 from decent.merge import average
 from decent.model import buffers
 from decent.model.norms import recalibrate
 from decent.model.vector import to_vector
+from decent.tasks.classification import Digits
 
 N, BATCH, SEED = 3, 4, 5
 

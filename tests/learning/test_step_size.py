@@ -9,7 +9,7 @@ import torch
 from torch import nn, optim
 
 from decent.learning.optimizer import Muon
-from decent.learning.step_size import ScaledRates, power_for
+from decent.learning.scaled_rates import ScaledRates, power_for
 from decent.schedule import Continuous, Everyone
 
 Make = Callable[[nn.Module, float], optim.Optimizer]

@@ -13,10 +13,10 @@ from torch import nn
 from decent.errors import TaskError
 from decent.learning import Trainer
 from decent.learning import task as tasks
-from decent.learning.classification import Digits
 from decent.learning.objective import starting_points
 from decent.model.vector import to_vector
 from decent.simulation.run import all_reduce
+from decent.tasks.classification import Digits
 
 FILE = '''
 class Line:
@@ -60,7 +60,7 @@ def test_user_defined_tasks(
 
 
 def test_tasks_by_module() -> None:
-    task = tasks.load("decent.learning.classification:Digits", hidden=5)
+    task = tasks.load("decent.tasks.classification:Digits", hidden=5)
     assert isinstance(task, Digits)
     assert task.hidden == 5
 

@@ -11,8 +11,8 @@ import torch
 from decent import config
 from decent.errors import InputWarning, TaskError
 from decent.learning import Trainer
-from decent.learning.gpt import GPT, rotate_by_position
-from decent.learning.text import Text, _documents
+from decent.tasks.gpt import GPT, rotate_by_position
+from decent.tasks.text import Text, _documents
 
 SMALL = {"context": 8, "width": 8, "layers": 1, "heads": 2}
 

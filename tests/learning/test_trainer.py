@@ -16,11 +16,11 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from decent.errors import RuntimeFault, TaskError
 from decent.learning import Trainer
-from decent.learning.classification import Digits
 from decent.learning.shards import endless_batches
 from decent.model.vector import Layout, bind, to_vector
 from decent.schedule import stream
 from decent.simulation.run import all_reduce, tuned_all_reduce
+from decent.tasks.classification import Digits
 
 
 class Dropped(Digits):

@@ -8,8 +8,8 @@ import convex
 import numpy as np
 import pytest
 
-from decent.learning.ridge import Ridge
 from decent.simulation.rounds import MSDA
+from decent.tasks.ridge import Ridge
 from decent.topology import family
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from decent.learning.classification import DEBIAN
 from decent.reproduce import find_experiment, reproduce
+from decent.tasks.classification import DEBIAN
 
 
 @pytest.mark.parametrize(

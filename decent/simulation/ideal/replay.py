@@ -21,9 +21,9 @@ from numpy.typing import NDArray
 
 from decent.dynamics import Dadao
 from decent.errors import ConfigError
-from decent.learning.ridge import RidgeObjective
 from decent.simulation.ideal.engine import Engine
 from decent.simulation.ideal.events import Recorded
+from decent.tasks.ridge import RidgeObjective
 
 EVENTS = ("event_time", "event_i", "event_j")
 AXES = {

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from decent.dynamics import Acid, Dadao, Dynamics, Gossip, State, System, exchange
-from decent.learning.ridge import Quadratic
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Events, Source
+from decent.tasks.ridge import Quadratic
 from decent.testing import systems
 from decent.topology import Topology, family
 

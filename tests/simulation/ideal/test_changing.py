@@ -8,9 +8,9 @@ import torch
 
 from decent.dynamics import Gossip
 from decent.errors import TopologyError
-from decent.learning.ridge import Quadratic
 from decent.simulation.ideal.changing import Changing, mean_topology
 from decent.simulation.ideal.engine import Engine
+from decent.tasks.ridge import Quadratic
 from decent.topology import generated, one_peer_exponential, random_matching
 
 

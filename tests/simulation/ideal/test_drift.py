@@ -13,10 +13,10 @@ from hypothesis.extra.numpy import arrays
 from numpy.testing import assert_allclose
 
 from decent.dynamics import Acid, Array, Dadao, Dynamics, Gossip, System
-from decent.learning.convex import ZeroObjective
 from decent.simulation.ideal.engine import Engine
 from decent.simulation.ideal.events import Recorded
 from decent.simulation.ideal.flow import Modes, drift
+from decent.tasks.convex import ZeroObjective
 from decent.testing import systems
 
 SIZES = [2, 80]  # vectors short and long are held in different coordinates

@@ -13,12 +13,12 @@ from numpy.testing import assert_allclose
 
 from decent.dynamics import Acid, Dadao, Dynamics, Gossip
 from decent.errors import ModelError, RuntimeFault
-from decent.learning.convex import ZeroObjective
 from decent.learning.local_optimizer import make_local_optimizer
 from decent.schedule import Periodic, Poisson
 from decent.simulation.ideal import engine as engines
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Events, Recorded, Scheduled, Superposed
+from decent.tasks.convex import ZeroObjective
 from decent.testing import Pace
 from decent.topology import Topology, family
 

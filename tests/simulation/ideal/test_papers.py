@@ -17,11 +17,11 @@ import torch
 from scipy.sparse.linalg import LinearOperator, eigs
 
 from decent.dynamics import Acid, Array, Dadao, Dynamics, Gossip, System
-from decent.learning.convex import ZeroObjective
-from decent.learning.ridge import Quadratic
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Superposed
 from decent.simulation.ideal.replay import replay
+from decent.tasks.convex import ZeroObjective
+from decent.tasks.ridge import Quadratic
 from decent.topology import Topology, family
 
 DATA = Path(__file__).parents[2] / "data"

@@ -17,10 +17,10 @@ from safetensors.torch import load_file, save_file
 from decent import config as configs
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.learning.ridge import Quadratic
 from decent.model.model_file import load_metadata
 from decent.simulation import simulate
 from decent.simulation.ideal import engine as engines
+from decent.tasks.ridge import Quadratic
 
 COMMON = ("method=ideal", "simulation.records=6", "steps=24", "seed=2")
 RIDGE = ("task=ridge", "workers=4", "dynamics=dadao", "init=own", "topology.rate=3.0")

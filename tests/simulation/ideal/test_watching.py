@@ -22,7 +22,7 @@ def run(out: Path | None = None, **given: Any) -> dict[str, Any]:
 @pytest.mark.parametrize("task", ['"digits"', '{name = "fashion-mnist", norm = "batch"}'])
 def test_recording_does_not_change_the_results(task: str) -> None:
     if "fashion" in task:
-        pytest.importorskip("decent.learning.classification").DEBIAN.is_dir() or pytest.skip("data")
+        pytest.importorskip("decent.tasks.classification").DEBIAN.is_dir() or pytest.skip("data")
     often, seldom = (run(task=task, **{"simulation.records": n}) for n in (5, 1))
     losses = [each["loss"] for each in seldom["results"]]  # batches are summed in another order
     assert [each["loss"] for each in often["results"]] == pytest.approx(losses, rel=1e-4)

@@ -28,14 +28,14 @@ from torch.utils.data import TensorDataset
 
 from decent.errors import InputWarning, TaskError
 from decent.extras import import_extra, install_command
-from decent.finetune.packing import pack
-from decent.finetune.rows import Problems, describe_problems
-from decent.finetune.samples import Sample, is_held_out, read_samples
-from decent.finetune.tokens import Tokens, tokenize
 from decent.inputs.numbers import Count, Fraction, Positive, Spread
 from decent.learning.task import Options, check_worker
 from decent.model.modules import evaluation_mode
 from decent.runtime import world
+from decent.tasks.finetune.packing import pack
+from decent.tasks.finetune.rows import Problems, describe_problems
+from decent.tasks.finetune.samples import Sample, is_held_out, read_samples
+from decent.tasks.finetune.tokens import Tokens, tokenize
 
 T = TypeVar("T")
 LIBRARIES = ("peft", "transformers")

@@ -29,9 +29,9 @@ from torch.utils.data import TensorDataset
 from decent.errors import InputWarning, TaskError
 from decent.files import text_files
 from decent.inputs.numbers import Count, Positive
-from decent.learning.gpt import GPT
 from decent.learning.task import Options, check_worker
 from decent.model.modules import evaluation_mode
+from decent.tasks.gpt import GPT
 
 BYTES = 256
 HELD = 20

@@ -26,8 +26,8 @@ from torch import Tensor
 
 from decent.errors import TaskError
 from decent.inputs.numbers import Amount, Count
-from decent.learning.convex import DTYPE, Convex, ConvexTask, Local, check_finite, check_local_data
 from decent.schedule import stream
+from decent.tasks.convex import DTYPE, Convex, ConvexTask, Local, check_finite, check_local_data
 
 WEIGHT = 100.0
 """w is drawn from U(0, WEIGHT), as in make_regression"""

@@ -29,8 +29,8 @@ from torch.nn.functional import logsigmoid
 
 from decent.errors import TaskError
 from decent.inputs.numbers import Amount, Count, Positive
-from decent.learning.convex import DTYPE, Convex, ConvexTask, Local, check_local_data
 from decent.schedule import stream
+from decent.tasks.convex import DTYPE, Convex, ConvexTask, Local, check_local_data
 
 CHUNK = 1 << 22
 """values of an intermediate tensor, at most: 32 MiB"""

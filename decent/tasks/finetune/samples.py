@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from decent.errors import InputWarning, TaskError
 from decent.files import text_files
-from decent.finetune.rows import Problems, Row, describe_problems, find_files, read_rows
+from decent.tasks.finetune.rows import Problems, Row, describe_problems, find_files, read_rows
 
 CONVERSATIONS = ("messages", "conversations")
 SYSTEM = ("system", "system_prompt")

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from decent.finetune.rows import Problems
-from decent.finetune.samples import Message, Sample
+from decent.tasks.finetune.rows import Problems
+from decent.tasks.finetune.samples import Message, Sample
 
 PLAIN = """\
 {% for message in messages %}{{ message['role'] }}:

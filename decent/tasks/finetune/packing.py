@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from decent.finetune.tokens import Tokens
+from decent.tasks.finetune.tokens import Tokens
 
 
 class Windows(NamedTuple):

@@ -1,0 +1,1 @@
+"""The tasks that come with decent. `decent.learning.task` says what a task is."""
