@@ -14,7 +14,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import settings
 
-from decent.runtime.rendezvous import RendezvousAddress
+from decent.launcher.rendezvous import RendezvousAddress
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # tests run side by side, and start processes
 more = os.environ.get("EXAMPLES")

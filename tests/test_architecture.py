@@ -18,7 +18,7 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
     {"errors", "version"},
-    {"extras", "formats", "waiting"},
+    {"extras", "formats"},
     {"files"},
     {"inputs"},
     {"topology"},
@@ -161,7 +161,7 @@ def test_import_decent_is_light() -> None:
 
 
 def test_the_communicator_starts_without_torch() -> None:
-    loaded = _loaded_after("import decent.runtime.communicator")
+    loaded = _loaded_after("import decent.runtime.communicator.communicator")
     assert {"zmq", "numpy"} <= loaded
     assert not loaded & {"torch", "sklearn", "scipy", "networkx", "click", "rich"}
 
@@ -183,7 +183,7 @@ def test_the_code_is_formatted() -> None:
 
 def test_the_launcher_starts_without_torch() -> None:
     loaded = _loaded_after(
-        "import decent.launcher.supervisor, decent.runtime.entry, decent.cli.run"
+        "import decent.launcher.supervisor, decent.runtime.process.entry, decent.cli.run"
     )
     assert not loaded & {"torch", "sklearn", "matplotlib"}
 

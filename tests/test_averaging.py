@@ -23,7 +23,7 @@ from decent.errors import ConfigError
 from decent.launcher import invitation
 from decent.launcher.agreement import Terms
 from decent.launcher.resume import flatten_settings
-from decent.runtime.world import World
+from decent.runtime.shared.world import World
 
 
 class Method(NamedTuple):
@@ -71,7 +71,7 @@ def planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Co
         raise Planned(make_plan(*arguments, **options).config)
 
     monkeypatch.setattr(execution, "make_plan", stop)
-    monkeypatch.setattr("decent.runtime.processes.prepare_early", lambda: None)
+    monkeypatch.setattr("decent.runtime.shared.processes.prepare_early", lambda: None)
 
     def start(way: str | dict[str, Any], words: Sequence[str]) -> Config:
         def run() -> None:

@@ -32,10 +32,10 @@ import torch.distributed as dist
 from decent.config import Config
 from decent.dynamics import Acid, Dynamics, Gossip
 from decent.errors import MissingExtra, RuntimeFault
-from decent.runtime.communicator import Communicator
-from decent.runtime.communicator_process import Spec
-from decent.runtime.tuning import keep_freed_memory, use_one_thread
-from decent.runtime.usage import cpu_s, peak_mb
+from decent.runtime.communicator.communicator import Communicator
+from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.shared.resource_usage import cpu_s, peak_mb
+from decent.runtime.shared.tuning import keep_freed_memory, use_one_thread
 from decent.schedule import Never
 from decent.topology import family
 from decent.transport import configured

@@ -21,7 +21,7 @@ from decent.dynamics import system_on
 from decent.inputs import numbers
 from decent.learning.trainer import Trainer
 from decent.model.vector import Layout
-from decent.runtime.usage import peak_mb
+from decent.runtime.shared.resource_usage import peak_mb
 from decent.schedule import Continuous, Everyone
 from decent.schedule.preview import preview
 from decent.topology import Link, Topology, recommended_rate

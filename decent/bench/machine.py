@@ -23,10 +23,10 @@ from decent.config import Config
 from decent.errors import ConfigError, InputError, TaskError
 from decent.files.outputs import check_folder
 from decent.launcher import capacity
+from decent.launcher.rendezvous import own_address, route
 from decent.model.devices import find_devices
 from decent.observe.table import format_count
-from decent.runtime import usage
-from decent.runtime.rendezvous import own_address, route
+from decent.runtime.shared import resource_usage
 from decent.topology import Topology
 from decent.transport import configured, curve
 from decent.transport.shared import Arena
@@ -137,7 +137,7 @@ def _check_devices(config: Config) -> MachineFinding:
 
 
 def _check_memory(needed: int, is_script: bool) -> MachineFinding:
-    free = usage.free_mb() * 2**20
+    free = resource_usage.free_mb() * 2**20
     found = f"{_size(free)} free, {_size(needed)} needed"
     if is_script:
         found += " in addition to the script's model and data"

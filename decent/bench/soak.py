@@ -24,7 +24,7 @@ from decent.errors import ConfigError, RuntimeFault
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.launcher import launch
-from decent.runtime.usage import children, open_files, proportional_mb, resident_mb
+from decent.runtime.shared.resource_usage import children, open_files, proportional_mb, resident_mb
 
 Figures = dict[str, Any]
 EARLY_S = 120.0

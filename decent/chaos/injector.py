@@ -34,7 +34,7 @@ from decent.errors import RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Status
 from decent.launcher.worker_process import ENDED
-from decent.runtime.contacts import Contacts
+from decent.runtime.shared.contacts import Contacts
 from decent.topology.edges import Edge
 from decent.transport import configured
 from decent.transport.proxy import Proxy

@@ -73,8 +73,8 @@ def launch_with_places(
     """
     from decent.cli import run
     from decent.launcher.invitation import Invitation, Offer
+    from decent.launcher.rendezvous import RendezvousAddress
     from decent.launcher.share import Share
-    from decent.runtime.rendezvous import RendezvousAddress
 
     workers = own.workers or 1
     own = replace(
@@ -134,7 +134,7 @@ def _relayed_code(rendezvous: str) -> Code:
     """Return the code of a run that others join at a relay."""
     from decent.errors import ConfigError
     from decent.launcher.invitation import Code
-    from decent.runtime.rendezvous import RendezvousAddress
+    from decent.launcher.rendezvous import RendezvousAddress
     from decent.transport.relay import has_other_token
 
     address = RendezvousAddress.parse(rendezvous)

@@ -113,7 +113,7 @@ def launch(
       decent launch --hosts berlin:2,me@10.0.0.7:4 train.py
       decent launch --engine slurm -n 8 train.py
     """
-    from decent.runtime import processes
+    from decent.runtime.shared import processes
 
     if not (hosts or engine or dry_run):
         processes.prepare_early()

@@ -12,7 +12,7 @@ import click
 from decent.cli import options
 
 if TYPE_CHECKING:
-    from decent.runtime.replay import Replayed
+    from decent.runtime.replay.replay import Replayed
 
 
 @click.command(short_help="Repeat a recorded run exactly.")
@@ -69,7 +69,7 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     config = configs.load(RunFolder(run).config)
     resume.check_trusted(run, config)
     from decent.model.model_file import save_model  # late: the checks above work without torch
-    from decent.runtime import replay as replaying
+    from decent.runtime.replay import replay as replaying
 
     steps, at_s = (float(each or "inf") for each in match.groups())
     moment = replaying.Until(worker, steps, at_s) if until else None

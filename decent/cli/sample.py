@@ -207,7 +207,7 @@ def _write_images(drawing: Drawing, out: Path, count: int, batch: int | None) ->
     from decent.experts.image_folder import ImageFolder, batch_size
     from decent.experts.records import DENSE, STUDENT
     from decent.observe.console import make_console
-    from decent.waiting import format_duration
+    from decent.runtime.shared.waiting import format_duration
 
     pipeline = drawing.pipeline
     strategy = getattr(drawing.model, "strategy", None)

@@ -44,7 +44,7 @@ def testbed(
     """
     from decent.cli.group import INTERRUPTED
     from decent.cli.topology import find_topology
-    from decent.runtime.processes import as_interrupts
+    from decent.runtime.shared.processes import as_interrupts
     from decent.testbed import DEFAULT_LINK, Testbed, update_link
 
     emulated = Testbed(find_topology(which, workers, None), update_link(DEFAULT_LINK, link))

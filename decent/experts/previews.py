@@ -30,7 +30,7 @@ from decent.experts.settings import SamplingTable, Settings
 from decent.experts.single import as_velocity
 from decent.learning import Trainer
 from decent.model.modules import evaluation_mode
-from decent.runtime import usage
+from decent.runtime.shared import resource_usage
 from decent.schedule import stream
 
 SHARE = 0.03
@@ -139,7 +139,7 @@ def draw_ensemble(folder: Path, device: str) -> None:
     if not all(store.is_trained(folder, name) for name in names):
         return
     size_mb = sum((folder / name / store.WEIGHTS).stat().st_size for name in names) / 1e6
-    if 0 < usage.free_mb() < ENOUGH_MEMORY * size_mb:  # 0: unknown
+    if 0 < resource_usage.free_mb() < ENOUGH_MEMORY * size_mb:  # 0: unknown
         return
     pipeline = store.open_pipeline(folder, device)
     condition = _some(divided.lazy_labels(divided.manifest.training()), divided.settings.seed)

@@ -1,4 +1,4 @@
-"""`workers/<id>/tape.jsonl`: the recording of a worker (see `runtime.recording`).
+"""`workers/<id>/tape.jsonl`: the recording of a worker (see `runtime.replay.recording`).
 
 A recording cannot be upgraded. It says when a worker has read the clock and which messages it has
 sent, so a replay has to follow the protocol of the release that wrote it. `PROTOCOLS` describes

@@ -23,7 +23,7 @@ from typing import Any
 
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
-from decent.runtime import gossip
+from decent.runtime.training import gossip
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer

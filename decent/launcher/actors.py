@@ -20,7 +20,7 @@ from typing import Any
 from decent.errors import ConfigError, describe_exception
 from decent.extras import install_hint
 from decent.launcher.hosts import send_line
-from decent.runtime.processes import FAILED, MISUSED
+from decent.runtime.shared.processes import FAILED, MISUSED
 from decent.transport.rendezvous_server import RendezvousServer
 
 

@@ -7,7 +7,7 @@ import resource
 import sys
 
 from decent.errors import ConfigError
-from decent.runtime import usage
+from decent.runtime.shared import resource_usage
 
 TRAINING_MB = 50
 COMMUNICATOR_MB = 25
@@ -44,7 +44,7 @@ def starting_s(workers: int) -> float:
 def check_capacity(workers: int, neighbours: int, apart: bool = False) -> None:
     """Raise ConfigError if this machine cannot run so many workers, of any kind."""
     needed_mb = memory_mb(workers, apart)
-    free_mb = usage.free_mb()
+    free_mb = resource_usage.free_mb()
     if 0 < free_mb < needed_mb:  # 0: unknown, as on other systems than Linux
         raise ConfigError(
             f"{workers} workers need at least {needed_mb / 1000:.1f} GB of memory, but "

@@ -30,7 +30,7 @@ from decent.launcher.supervisor import REFRESH_S, launch
 from decent.launcher.training_settings import check_unchanged, settings_file
 from decent.launcher.worker_process import STARTING
 from decent.model.devices import find_devices
-from decent.runtime.checkpoint import Checkpoints
+from decent.runtime.shared.checkpoint_files import Checkpoints
 
 COPIED = ("state", "pid", "step", "steps", "loss")
 """what the status of a training takes from the status of its worker"""

@@ -26,7 +26,7 @@ from typing import IO, NamedTuple
 from decent.errors import ConfigError, RuntimeFault
 from decent.files import text_files
 from decent.files.run_folder import RunFolder
-from decent.runtime.processes import MISUSED
+from decent.runtime.shared.processes import MISUSED
 
 GRACE_S = 60.0
 """how long hosts may be silent after Ctrl-C before they are asked to stop again"""

@@ -27,7 +27,7 @@ from decent.files.writing import write_atomic, write_secret, write_stored
 from decent.inputs import trust
 from decent.launcher.agreement import INHERITED, must_agree
 from decent.launcher.project import find_modules, find_references
-from decent.runtime.rendezvous import outer_address, own_address
+from decent.launcher.rendezvous import outer_address, own_address
 
 PORT = 29_400
 """the first port that is tried for the rendezvous server"""

@@ -16,8 +16,8 @@ from decent.files.records import Outcome, Status
 from decent.files.run_folder import WorkerFolder
 from decent.launcher.agreement import Terms
 from decent.launcher.invitation import Code, Offer
+from decent.launcher.rendezvous import RendezvousAddress, location_of, read_message
 from decent.launcher.share import Share
-from decent.runtime.rendezvous import RendezvousAddress, location_of, read_message
 from decent.transport.rendezvous_server import RendezvousClient, Request
 
 FILES = WorkerFolder(Path(), 0)

@@ -30,8 +30,8 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
 from decent.formats.run import with_script
 from decent.inputs import toml, trust
-from decent.runtime import checkpoint
-from decent.runtime.checkpoint import Checkpoints
+from decent.runtime.shared import checkpoint_files
+from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.topology import Topology
 from decent.worker import Span
 
@@ -257,7 +257,7 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> Run:
             remedy="undo what was changed since the run began",
         )
     damaged: list[str] = []
-    spans = checkpoint.resume_points(out, run.workers, run.group_size, damaged, told)
+    spans = checkpoint_files.resume_points(out, run.workers, run.group_size, damaged, told)
     if not spans:
         what = "all checkpoints are damaged" if damaged else "this run has no checkpoint"
         raise ConfigError(

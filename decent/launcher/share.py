@@ -23,12 +23,12 @@ from decent.files.writing import folder_lock, read_json, read_stored
 from decent.launcher import supervisor
 from decent.launcher.agreement import Agreement
 from decent.launcher.invitation import Invitation
+from decent.launcher.rendezvous import Rendezvous, RendezvousAddress, own_address, route
 from decent.launcher.resume import Run, prepare_resume, read_unfinished_run
 from decent.launcher.slurm import first_node
 from decent.launcher.worker_process import STARTING
-from decent.runtime.checkpoint import Checkpoints, resume_points
-from decent.runtime.contacts import Contacts
-from decent.runtime.rendezvous import Rendezvous, RendezvousAddress, own_address, route
+from decent.runtime.shared.checkpoint_files import Checkpoints, resume_points
+from decent.runtime.shared.contacts import Contacts
 from decent.topology import Topology
 from decent.transport import configured
 

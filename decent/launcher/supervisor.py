@@ -28,10 +28,10 @@ from decent.launcher.capacity import check_capacity, starting_s
 from decent.launcher.resume import Run, check_not_simulated
 from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess
 from decent.merge import sets
-from decent.runtime import entry
-from decent.runtime.assignment import Assignment
-from decent.runtime.contacts import Contact, Contacts
-from decent.runtime.processes import THREADS, UNKNOWN, Child, as_interrupts, prepare
+from decent.runtime.process import entry
+from decent.runtime.shared.assignment import Assignment
+from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.processes import THREADS, UNKNOWN, Child, as_interrupts, prepare
 from decent.transport.configured import find_key_file
 from decent.worker import Span
 from decent.worker.peers.departure import LEFT

@@ -12,7 +12,7 @@ from decent import errors
 from decent.errors import ConfigError, InputError
 from decent.files.records import Status
 from decent.files.run_folder import WorkerFolder
-from decent.runtime.processes import INTERRUPTED, UNKNOWN, Child
+from decent.runtime.shared.processes import INTERRUPTED, UNKNOWN, Child
 
 STARTING = ("starting", "ready")
 """states of a worker that does not train yet"""

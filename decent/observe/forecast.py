@@ -10,8 +10,8 @@ from rich.filesize import decimal
 from rich.padding import Padding
 
 from decent.observe.table import format_count, format_value, make_label_table, make_table
+from decent.runtime.shared.waiting import format_duration
 from decent.topology.capacity import IN_USE
-from decent.waiting import format_duration
 
 MOST = 12
 """the most edges that are shown"""

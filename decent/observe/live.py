@@ -32,7 +32,7 @@ from decent.files.run_folder import RunFolder
 from decent.observe import contribution
 from decent.observe.console import DisplayGuard
 from decent.observe.table import format_count, format_share, format_value, make_table
-from decent.waiting import describe_wait, format_duration
+from decent.runtime.shared.waiting import describe_wait, format_duration
 
 STATES = (
     "starting",

@@ -29,7 +29,7 @@ from decent.observe.live import (
     View,
 )
 from decent.observe.table import format_count, format_value
-from decent.waiting import format_duration
+from decent.runtime.shared.waiting import format_duration
 
 HEADINGS = ("network", "state", "", "step", "loss")
 RARELY_S = 60.0

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from cli.conftest import decent
 
-from decent.runtime import usage
+from decent.runtime.shared import resource_usage
 
 SCRIPT = "train.py"
 
@@ -41,7 +41,12 @@ def test_a_small_run_passes() -> None:
     [
         ("software", ("zmq.has", lambda _: False), "pyzmq", True),
         ("open files", ("resource.getrlimit", lambda _: (70, 4096)), "ulimit -n ", True),
-        ("memory", ("decent.runtime.usage.free_mb", lambda: 100.0), "fewer workers", True),
+        (
+            "memory",
+            ("decent.runtime.shared.resource_usage.free_mb", lambda: 100.0),
+            "fewer workers",
+            True,
+        ),
         ("shared memory", ("decent.bench.machine.READ_MEMORY", "exit(1)"), "TCP", False),
         ("processor", ("os.sched_getaffinity", lambda _: {0}), "2 times as long", False),
     ],
@@ -81,10 +86,10 @@ def test_an_unwritable_folder_and_an_unknown_device_fail() -> None:
 def test_the_free_memory_of_a_container_includes_its_page_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(usage, "CGROUP", tmp_path)
+    monkeypatch.setattr(resource_usage, "CGROUP", tmp_path)
     (tmp_path / "memory.max").write_text("max\n")
-    assert usage.free_mb() > 30
+    assert resource_usage.free_mb() > 30
     for name, text in {"max": 64 << 20, "current": 50 << 20}.items():
         (tmp_path / f"memory.{name}").write_text(f"{text}\n")
     (tmp_path / "memory.stat").write_text(f"anon 1\ninactive_file {16 << 20}\nunevictable 0\n")
-    assert usage.free_mb() == 30
+    assert resource_usage.free_mb() == 30

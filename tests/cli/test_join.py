@@ -19,7 +19,7 @@ from decent.errors import ConfigError
 from decent.launcher import join
 from decent.launcher.agreement import Terms
 from decent.launcher.invitation import Code, Offer
-from decent.runtime.rendezvous import RendezvousAddress
+from decent.launcher.rendezvous import RendezvousAddress
 
 CODE = str(Code(("10.0.0.1:29400",), "run", "secret"))
 TEXT = "import decent, helper\n# \x1b[2Jprint('hidden')\n" + "x = 1\n" * 20

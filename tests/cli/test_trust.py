@@ -27,7 +27,7 @@ from decent.files import digests
 from decent.files.writing import write_json
 from decent.inputs import toml, trust
 from decent.launcher.resume import Run, folder_identity
-from decent.runtime import checkpoint
+from decent.runtime.shared import checkpoint_files
 
 CANARY = "canary_of_folders"
 CODE = """
@@ -177,7 +177,7 @@ def begun(folder: Path, *settings: str) -> Config:
     for me in range(2):
         home = folder / "workers" / str(me) / "checkpoints"
         tree = {"me": me, "since": 0, "cut": 1, "s": 1.0, "files": {"trace": 0, "books": 0}}
-        checkpoint.write(home / "00000000-00000001.gossip.npz", tree)
+        checkpoint_files.write(home / "00000000-00000001.gossip.npz", tree)
         with digests.updating_digest(home / "00000000-00000001.training.pt"):
             torch.save({}, home / "00000000-00000001.training.pt")
     write_json(folder / "summary.json", {"faults": [], "interrupted": True, "merged_among": []})

@@ -17,7 +17,7 @@ from decent import formats
 from decent.files import digests
 from decent.formats import tape
 from decent.model.arithmetic import arithmetic_environment
-from decent.runtime.replay import recorded_on
+from decent.runtime.replay.replay import recorded_on
 
 FILES = Path(__file__).parent
 RECORDED = sorted(str(path.relative_to(FILES)) for path in FILES.glob("*/recorded-*"))

@@ -24,8 +24,8 @@ from decent.experts.store import WEIGHTS
 from decent.files import digests
 from decent.model.model_file import load_metadata
 from decent.observe.audit.balance import audit
-from decent.runtime import checkpoint
-from decent.runtime.checkpoint import Checkpoints
+from decent.runtime.shared import checkpoint_files
+from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.schedule import stream
 from decent.worker import checkpoint as trees
 from decent.worker import codecs
@@ -168,7 +168,7 @@ def test_open_exchanges_are_completed(codec: str) -> None:
     ledgers: dict[int, list[Any]] = {}
     c = busy(Acid(), [], ledgers, codec=codecs.get(codec, share=0.5))
     home = HERE / "4103461" / "open-exchanges" / codec
-    c.saved = {me: [checkpoint.read(home / f"{me}.gossip.safetensors")] for me in range(4)}
+    c.saved = {me: [checkpoint_files.read(home / f"{me}.gossip.safetensors")] for me in range(4)}
     open_ = [each for own in c.saved.values() for each in own[0]["exchanges"]["open"].values()]
     assert any(exchange["said"] for exchange in open_)
     assert len(c.resume_all()) == 4
@@ -207,8 +207,8 @@ def renumber(path: Path, number: int) -> None:
             texts = load_metadata(path) | {formats.TEXT: str(number)}
             save_file(load_file(path), path, texts)
         else:
-            values, arrays = trees.pack(checkpoint.read(path) | {formats.KEY: number})
-            np.savez(path, **{checkpoint.TREE: np.frombuffer(values, np.uint8)}, **arrays)
+            values, arrays = trees.pack(checkpoint_files.read(path) | {formats.KEY: number})
+            np.savez(path, **{checkpoint_files.TREE: np.frombuffer(values, np.uint8)}, **arrays)
 
 
 def resume(run: Path) -> Result:
@@ -257,7 +257,7 @@ def test_a_damaged_checkpoint_of_the_first_release_is_named(part: str, tmp_path:
 
 def test_what_is_written_has_its_number(tmp_path: Path) -> None:
     path = tmp_path / "x.gossip.npz"
-    checkpoint.write(path, {"me": 1, "exchanges": {}})
+    checkpoint_files.write(path, {"me": 1, "exchanges": {}})
     with np.load(path) as file:
-        assert trees.unpack(file[checkpoint.TREE].tobytes())[formats.KEY] == formats.FORMAT
-    assert checkpoint.read(path) == {"me": 1, "exchanges": {}}
+        assert trees.unpack(file[checkpoint_files.TREE].tobytes())[formats.KEY] == formats.FORMAT
+    assert checkpoint_files.read(path) == {"me": 1, "exchanges": {}}

@@ -17,7 +17,7 @@ import pytest
 
 from decent.errors import ConfigError, ProtocolError
 from decent.files.writing import write_json
-from decent.runtime.contacts import Contact, Contacts
+from decent.runtime.shared.contacts import Contact, Contacts
 from decent.transport.shared import ArenaLocation, PeerArena, SharedPayloads, machine_id
 from decent.transport.zeromq import ZeroMQ
 from decent.worker import codecs

@@ -17,7 +17,7 @@ from decent.errors import ConfigError
 from decent.files.run_folder import RunFolder
 from decent.launcher.hosts import Host, host_address, own_folder, parse_hosts
 from decent.launcher.hosts import launch as launch_on_hosts
-from decent.runtime.rendezvous import RendezvousAddress
+from decent.launcher.rendezvous import RendezvousAddress
 from launcher.averaging import Probe, both_ways, check_one_model, default_in_ci, options_for, until
 from launcher.jobs import PACED
 

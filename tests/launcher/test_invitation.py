@@ -26,8 +26,8 @@ from decent.launcher.invitation import (
     received_tables,
 )
 from decent.launcher.join import FoundRun, find_run
+from decent.launcher.rendezvous import RendezvousAddress
 from decent.launcher.share import Share
-from decent.runtime.rendezvous import RendezvousAddress
 from decent.transport.rendezvous_server import RendezvousServer
 
 from .jobs import Statuses, config

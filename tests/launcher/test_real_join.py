@@ -13,7 +13,7 @@ import pytest
 from decent import topology
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime.rendezvous import RendezvousAddress
+from decent.launcher.rendezvous import RendezvousAddress
 from launcher.averaging import check_one_model, options_for, until
 from launcher.jobs import PATIENCE_S
 from launcher.test_project import write

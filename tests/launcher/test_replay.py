@@ -20,7 +20,7 @@ from decent.files import digests
 from decent.files.run_folder import MERGED, RunFolder
 from decent.learning import Trainer
 from decent.model.model_file import load_state
-from decent.runtime import replay as again
+from decent.runtime.replay import replay as again
 from launcher.jobs import Job, KillAt, config
 
 MANY = {"topology__rate": 0.5, "runtime__chunk_kib": 16, "runtime__record": "true"}

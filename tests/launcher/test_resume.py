@@ -17,8 +17,8 @@ from decent.files import digests
 from decent.files.writing import write_json
 from decent.formats import add_format_number
 from decent.launcher import prepare_resume
-from decent.runtime import checkpoint
-from decent.runtime.checkpoint import Checkpoints, resume_points
+from decent.runtime.shared import checkpoint_files
+from decent.runtime.shared.checkpoint_files import Checkpoints, resume_points
 from launcher.averaging import (
     Probe,
     both_ways,
@@ -243,7 +243,7 @@ def keep(out: Path, worker: int, *cuts: int) -> None:
             else:
                 files = {"trace": 0, "books": 0}
                 tree = {"me": worker, "since": k - 1, "cut": k, "s": 1.0, "files": files}
-                checkpoint.write(path, tree)
+                checkpoint_files.write(path, tree)
 
 
 def test_runs_that_cannot_be_resumed(tmp_path: Path) -> None:

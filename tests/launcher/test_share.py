@@ -17,11 +17,11 @@ import pytest
 from decent.config.script import Script
 from decent.errors import ConfigError
 from decent.files.run_folder import MERGED, RunFolder
+from decent.launcher.rendezvous import RendezvousAddress
 from decent.launcher.share import Share, default_rendezvous
 from decent.launcher.supervisor import combine_results
 from decent.observe.audit.balance import audit
 from decent.observe.audit.ledgers import read_entries
-from decent.runtime.rendezvous import RendezvousAddress
 from launcher.averaging import both_ways, check_outcome, config_with, default_in_ci
 from launcher.jobs import KillAt, Statuses
 

@@ -21,7 +21,7 @@ from decent.errors import InputError
 from decent.files import digests
 from decent.inputs import trust
 from decent.launcher import prepare_resume
-from decent.runtime.checkpoint import Checkpoints, resume_points
+from decent.runtime.shared.checkpoint_files import Checkpoints, resume_points
 from launcher.jobs import Job, Statuses, config, locked_elsewhere
 
 Tamper = Callable[[Path], None]

@@ -14,7 +14,7 @@ import pytest
 from decent.files.writing import folder_lock, read_json
 from decent.launcher.resume import Run
 from decent.launcher.supervisor import KEEP_S, Supervisor
-from decent.runtime.processes import UNKNOWN
+from decent.runtime.shared.processes import UNKNOWN
 from launcher.jobs import SCRIPT, Job, config, locked_elsewhere
 
 

@@ -27,7 +27,7 @@ from decent.model.model_file import (
     save_run_model,
 )
 from decent.model.vector import Layout, bind
-from decent.runtime.gossip import Gossip
+from decent.runtime.training.gossip import Gossip
 
 
 def tied() -> nn.Module:

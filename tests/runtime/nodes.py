@@ -20,7 +20,7 @@ import numpy as np
 from decent.dynamics import Dynamics, Gossip
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime.communicator_process import Spec, decode, encode, start
+from decent.runtime.shared.communicator_process import Spec, decode, encode, start
 from decent.schedule import Poisson, Schedule
 from decent.topology import Topology
 from decent.worker import Limits

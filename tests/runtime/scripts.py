@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decent.model.model_file import ORDER, load_metadata, load_state
-from decent.runtime.earlier_values import MIXED
-from decent.runtime.gossip import Gossip
-from decent.runtime.shared_state import SharedState
+from decent.runtime.shared.earlier_values import MIXED
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training.gossip import Gossip
 from decent.worker.ledger.probes import Probes
 
 

@@ -16,12 +16,12 @@ from torch import Tensor, nn
 
 from decent.errors import ModelError
 from decent.model.vector import to_vector
-from decent.runtime import async_model_sync
-from decent.runtime.async_model_sync import AsyncModelSync, Copies, Copy, NoCopies
-from decent.runtime.earlier_values import MIXED
-from decent.runtime.gossip import Gossip
-from decent.runtime.model_sync import ModelSync
-from decent.runtime.shared_state import SharedState
+from decent.runtime.shared.earlier_values import MIXED
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training import async_model_sync
+from decent.runtime.training.async_model_sync import AsyncModelSync, Copies, Copy, NoCopies
+from decent.runtime.training.gossip import Gossip
+from decent.runtime.training.model_sync import ModelSync
 from runtime import test_training_scripts
 from runtime.scripts import mix_sparsely, net
 

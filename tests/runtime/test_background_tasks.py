@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from decent.dynamics import Acid, Dadao
-from decent.runtime.background_tasks import MAX_DEFERRED, DriftTask, KeepAlive
-from decent.runtime.shared_state import SharedState
+from decent.runtime.communicator.background_tasks import MAX_DEFERRED, DriftTask, KeepAlive
+from decent.runtime.shared.shared_state import SharedState
 from decent.schedule import Never
 from decent.testing import Guard
 from decent.topology import family

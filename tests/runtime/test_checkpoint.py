@@ -21,12 +21,12 @@ from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, DamagedFile, ModelError
 from decent.files import digests
 from decent.learning import Trainer
-from decent.runtime import checkpoint
-from decent.runtime.checkpoint import BackgroundWriter, Checkpoints, resume_points
-from decent.runtime.communicator_files import CommunicatorFiles
-from decent.runtime.contacts import Contact, Contacts
-from decent.runtime.gossip import Gossip
-from decent.runtime.world import World
+from decent.runtime.communicator.communicator_files import CommunicatorFiles
+from decent.runtime.shared import checkpoint_files
+from decent.runtime.shared.checkpoint_files import BackgroundWriter, Checkpoints, resume_points
+from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.world import World
+from decent.runtime.training.gossip import Gossip
 from decent.schedule import Poisson
 from decent.testing import Network, cluster
 from decent.topology import Link, family
@@ -218,9 +218,9 @@ def test_a_tree_in_a_file(tmp_path: Path) -> None:
     tree = next(own[-1] for own in c.saved.values() if own[-1]["exchanges"]["open"])
     tree["small"] = [np.arange(3, dtype="f4"), np.zeros((2, 0)), np.float64(1).item(), -np.inf]
     path = tmp_path / "a" / "b"
-    checkpoint.write(path, tree)
-    assert same(checkpoint.read(path), tree)
-    assert checkpoint.read(path, whole=False)["s"] == tree["s"]
+    checkpoint_files.write(path, tree)
+    assert same(checkpoint_files.read(path), tree)
+    assert checkpoint_files.read(path, whole=False)["s"] == tree["s"]
     assert sorted(file.name for file in path.parent.iterdir()) == ["b", "b.xxh3"]
 
 
@@ -237,7 +237,7 @@ def same(a: Any, b: Any) -> bool:
 @pytest.mark.parametrize("damage", ["cut", "empty", "other", "gone"])
 def test_a_damaged_file_is_refused(tmp_path: Path, damage: str) -> None:
     path = tmp_path / "x"
-    checkpoint.write(path, {"s": 1.0, "a": np.ones(100)})
+    checkpoint_files.write(path, {"s": 1.0, "a": np.ones(100)})
     whole = path.read_bytes()
     match damage:
         case "cut":
@@ -249,10 +249,10 @@ def test_a_damaged_file_is_refused(tmp_path: Path, damage: str) -> None:
         case "gone":
             path.unlink()
     with pytest.raises(DamagedFile, match=r"was changed after it was written|Remove the file"):
-        checkpoint.read(path)
+        checkpoint_files.read(path)
     digests.digest_path(path).unlink()
     with pytest.raises(DamagedFile, match="Remove the file"):
-        checkpoint.read(path)
+        checkpoint_files.read(path)
 
 
 def touch(run: Path, me: int, *names: str) -> Checkpoints:

@@ -20,10 +20,10 @@ from torch.optim.swa_utils import SWALR, AveragedModel
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, DamagedFile, ModelError
 from decent.files import digests
-from decent.runtime.checkpoint import resume_points
-from decent.runtime.gossip import Gossip
-from decent.runtime.storable import CONTAINERS, FACTORIES, storable
-from decent.runtime.world import World
+from decent.runtime.shared.checkpoint_files import resume_points
+from decent.runtime.shared.world import World
+from decent.runtime.training.gossip import Gossip
+from decent.runtime.training.storable import CONTAINERS, FACTORIES, storable
 from decent.worker import Span
 
 KEYS = st.one_of(st.integers(), st.text(max_size=4), st.tuples(st.integers(), st.booleans()))

@@ -17,8 +17,8 @@ import numpy as np
 import pytest
 
 from decent.dynamics import Acid, Dynamics, Gossip
-from decent.runtime.communicator_process import as_error
-from decent.runtime.locks import TrainingLock
+from decent.runtime.shared.communicator_process import as_error
+from decent.runtime.shared.locks import TrainingLock
 from decent.schedule import Everyone, Never, View
 from decent.schedule import get as get_schedule
 from decent.topology import Topology, family

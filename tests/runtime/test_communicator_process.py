@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from decent.errors import CommunicatorError
-from decent.runtime import communicator_process
+from decent.runtime.shared import communicator_process
 from decent.worker import Limits
 
 SPEC = Mock(limits=Limits(dead_s=5.0))

@@ -17,10 +17,10 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from decent.model.vector import to_vector
-from decent.runtime import async_model_sync
-from decent.runtime.async_model_sync import AsyncModelSync, CudaCopies
-from decent.runtime.earlier_values import MIXED
-from decent.runtime.shared_state import SharedState
+from decent.runtime.shared.earlier_values import MIXED
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training import async_model_sync
+from decent.runtime.training.async_model_sync import AsyncModelSync, CudaCopies
 from runtime.scripts import net
 
 

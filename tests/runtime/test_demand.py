@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from torch import nn
 
 from decent.dynamics import Gossip
-from decent.runtime.demand import MAX_AGE, Demand
-from decent.runtime.model_sync import ModelSync
-from decent.runtime.shared_state import SharedState
+from decent.runtime.communicator.demand import MAX_AGE, Demand
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training.model_sync import ModelSync
 from decent.schedule import Never, Poisson, Schedule
 from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network

@@ -14,7 +14,7 @@ from decent.files import keys
 from decent.files.keys import Keys
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime.contacts import Contact, Contacts
+from decent.runtime.shared.contacts import Contact, Contacts
 from decent.topology import Topology, family
 from decent.transport.configured import is_local
 from decent.transport.curve import new_keys

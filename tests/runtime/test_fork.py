@@ -14,8 +14,9 @@ import numpy as np
 import pytest
 
 from decent.files import streams
-from decent.runtime import communicator_main, communicator_process
-from decent.runtime.fork import Fork
+from decent.runtime.process import communicator_main
+from decent.runtime.shared import communicator_process
+from decent.runtime.shared.fork import Fork
 from decent.topology import family
 from tests.runtime.nodes import Node, ready, settle, train, until
 

@@ -19,7 +19,7 @@ from decent.errors import ConfigError, ModelError
 from decent.files import journal
 from decent.files.writing import read_json
 from decent.model.model_file import load_state
-from decent.runtime.world import World
+from decent.runtime.shared.world import World
 from decent.topology import family
 
 SCRIPT = """
@@ -157,7 +157,7 @@ def member(rank: int, store: str, said: Connection) -> None:
 def test_merge_in_a_process_group_is_the_weighted_mean(tmp_path: Path) -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["decent.runtime.warm"])
+    context.set_forkserver_preload(["decent.runtime.process.warm"])
     ends = [context.Pipe() for _ in range(2)]
     store = str(tmp_path / "store")
     pair = [context.Process(target=member, args=(r, store, ends[r][1])) for r in (0, 1)]

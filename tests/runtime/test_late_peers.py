@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from decent.runtime.connections import Connections
-from decent.runtime.contacts import Contact, Contacts
+from decent.runtime.communicator.connections import Connections
+from decent.runtime.shared.contacts import Contact, Contacts
 from decent.topology import family
 from decent.worker import Limits
 from decent.worker.peers.peer import Peer

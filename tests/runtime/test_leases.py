@@ -13,7 +13,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.runtime.leases import LANE, Leases, Neighbour, Owner, share_out
+from decent.runtime.data.leases import LANE, Leases, Neighbour, Owner, share_out
 from decent.worker.wire import messages as m
 
 BEAT_S = 0.5

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from torch import nn
 
 from decent.model.vector import to_vector
-from decent.runtime import model_sync
-from decent.runtime.earlier_values import MIXED
-from decent.runtime.model_sync import ModelSync
-from decent.runtime.shared_state import SharedState
+from decent.runtime.shared.earlier_values import MIXED
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training import model_sync
+from decent.runtime.training.model_sync import ModelSync
 from runtime.scripts import mix_sparsely, net
 
 VALUES = 26

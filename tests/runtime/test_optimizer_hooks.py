@@ -13,10 +13,10 @@ from torch import nn
 
 from decent.errors import ModelError
 from decent.model.vector import to_vector
-from decent.runtime.locks import TrainingLock
-from decent.runtime.model_sync import ModelSync
-from decent.runtime.optimizer_hooks import OptimizerHooks
-from decent.runtime.shared_state import SharedState
+from decent.runtime.shared.locks import TrainingLock
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training.model_sync import ModelSync
+from decent.runtime.training.optimizer_hooks import OptimizerHooks
 from runtime.scripts import net
 
 

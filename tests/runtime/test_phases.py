@@ -9,9 +9,9 @@ import pytest
 
 from decent.config import load
 from decent.files.run_folder import RunFolder
-from decent.runtime import phases
-from decent.runtime.contacts import Contact, Contacts
-from decent.runtime.world import Phase, World
+from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.world import Phase, World
+from decent.runtime.training import phases
 
 NEVER = 1e9
 

@@ -11,9 +11,9 @@ import decent
 from decent.errors import RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime import preparing
-from decent.runtime.contacts import Contact, Contacts
-from decent.runtime.world import Phase, World, set_current
+from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.world import Phase, World, set_current
+from decent.runtime.training import preparing
 
 
 @pytest.fixture(autouse=True)

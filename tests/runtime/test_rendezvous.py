@@ -14,8 +14,8 @@ import zmq
 
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.run_folder import RunFolder
-from decent.runtime import rendezvous
-from decent.runtime.rendezvous import Rendezvous, RendezvousAddress, own_address, route
+from decent.launcher import rendezvous
+from decent.launcher.rendezvous import Rendezvous, RendezvousAddress, own_address, route
 from decent.transport import rendezvous_server
 from decent.transport.rendezvous_server import RendezvousClient, RendezvousServer, Request
 

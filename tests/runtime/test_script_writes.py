@@ -12,12 +12,12 @@ import torch
 from torch import nn
 
 from decent.model.vector import to_vector
-from decent.runtime import async_model_sync
-from decent.runtime.async_model_sync import AsyncModelSync, NoCopies
-from decent.runtime.earlier_values import MIXED
-from decent.runtime.model_sync import ModelSync
-from decent.runtime.optimizer_hooks import OptimizerHooks
-from decent.runtime.shared_state import SharedState
+from decent.runtime.shared.earlier_values import MIXED
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training import async_model_sync
+from decent.runtime.training.async_model_sync import AsyncModelSync, NoCopies
+from decent.runtime.training.model_sync import ModelSync
+from decent.runtime.training.optimizer_hooks import OptimizerHooks
 from runtime.scripts import net
 from runtime.test_training_scripts import ACTS, Act, to_all
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.runtime.search import AGAIN_S, CONNECTED_S, ROUNDS, TRY_S, Route, Search
+from decent.runtime.communicator.search import AGAIN_S, CONNECTED_S, ROUNDS, TRY_S, Route, Search
 
 WAIT = Route("")
 TICK_S = 0.5

@@ -14,15 +14,15 @@ from threading import Thread
 import numpy as np
 import pytest
 
-from decent.runtime.locks import ChunkLock, TrainingLock
-from decent.runtime.shared_state import SharedState
+from decent.runtime.shared.locks import ChunkLock, TrainingLock
+from decent.runtime.shared.shared_state import SharedState
 from decent.worker.deferred import Busy
 
 PATIENCE_S = 60
 PRELUDE = """
 import sys, time
-from decent.runtime.locks import ChunkLock, TrainingLock
-from decent.runtime.shared_state import SharedState
+from decent.runtime.shared.locks import ChunkLock, TrainingLock
+from decent.runtime.shared.shared_state import SharedState
 from decent.worker.deferred import Busy
 class Patient(ChunkLock):     # tries again until it gets the lock
     def __enter__(self):
@@ -267,7 +267,7 @@ def test_an_interrupt_does_not_leave_the_lock_taken() -> None:
 def test_a_long_run_keeps_the_latest_waits_and_the_longest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("decent.runtime.locks.MAX_WAITS", 5)
+    monkeypatch.setattr("decent.runtime.shared.locks.MAX_WAITS", 5)
     training_lock = TrainingLock(SharedState(1, 1, "float32").fd)
     for _ in range(20):
         with training_lock:

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from decent.runtime.processes import SAME_S, SIGNALS, Stop, as_interrupts
+from decent.runtime.shared.processes import SAME_S, SIGNALS, Stop, as_interrupts
 
 
 @pytest.fixture

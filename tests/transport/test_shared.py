@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from decent.files.writing import write_json
-from decent.runtime.contacts import Contacts
+from decent.runtime.shared.contacts import Contacts
 from decent.transport.shared import (
     Arena,
     ArenaLocation,

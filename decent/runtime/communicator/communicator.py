@@ -1,0 +1,348 @@
+"""The communicator: runs a worker's protocol in a process of its own, next to the training process.
+
+`communicator_process` starts that process, and `communicator_main` runs in it. The process sleeps
+until a packet or a message of the training process arrives, or the next event of the worker is due.
+It ends when the training process ends, for whatever reason.
+
+Messages are dictionaries. The training process sends {do: …}:
+
+    wake      a step is done that the communicator waits for
+    merge     round, weight, vector: take the mean over all workers
+    taken     the training process has copied what this worker adds to the merge
+    cut       take a checkpoint
+    progress  training: what this worker knows of its progress; at_once: tell the peers now
+    peers     send their progress
+    finish    ask all workers to end their training now
+    common    send the common model of continuous means
+    leave     within_s: exchange once more with each neighbour, because the worker leaves
+    close     end
+
+The communicator sends:
+
+    ready     peers are there, and training may begin after so many `steps`, at the run's `step`
+    peers     their states and reports; own: this worker's report
+    fixed     the shared state holds what this worker adds to the merge, until `taken`
+    merged    round; among: the workers in the mean; weight: of this one; vector
+    cut       the checkpoint's span, or None if none was taken
+    common    its values
+    left      the neighbours with which the last exchange is complete
+    stats     counters, at the end
+    error     the error's type, and its text
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from decent.runtime.communicator.background_tasks import DriftTask, KeepAlive
+from decent.runtime.communicator.communicator_files import CommunicatorFiles
+from decent.runtime.communicator.demand import Demand
+from decent.runtime.communicator.network import Network
+from decent.runtime.shared.communicator_process import Spec, decode, encode
+from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.locks import ChunkLock
+from decent.runtime.shared.shared_state import SharedState
+from decent.worker import Driver, Packet, Reduction, RunSettings, Worker
+from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.slots import copy_in_slices
+from decent.worker.wire.messages import Training
+
+LINGER_S = 10.0
+"""how long a worker that has the merged model stays for others that still need it"""
+PUBLISH_S = 0.1
+"""between two updates of the counters that the training process reads"""
+
+
+class Communicator:
+    """The main loop of one worker's communicator.
+
+    `shared` is the state that it shares with the training process, `channel` the connection to that
+    process. A replay replaces the methods by which anything comes in or goes out.
+    """
+
+    def __init__(self, spec: Spec, shared: SharedState, channel: Connection) -> None:
+        self.spec = spec
+        self.shared = shared
+        self.channel = channel
+        self.records = CommunicatorFiles(spec, shared)
+        self.network, self._lock, epoch = self._connected()
+        self.worker = Worker(
+            spec.me,
+            spec.topology,
+            spec.dynamics,
+            spec.schedule,
+            shared.state,
+            RunSettings(
+                run=spec.run,
+                digest=spec.digest,
+                seed=spec.seed,
+                steps=spec.steps,
+                limits=spec.limits,
+                codec=spec.codec,
+                lr_power=spec.lr_power,
+                checkpoint_every=spec.checkpoint_every,
+            ),
+            Driver(
+                epoch=epoch,
+                record=self.records.trace,
+                guard=self._lock,
+                ledger=self.records.ledger,
+                local_peers=self.network.near,
+            ),
+        )
+        self.network.worker = self.worker
+        self.worker.means.weight = spec.weight
+        if spec.at_rest:
+            self.worker.reductions.freeze = self.worker.slots.freeze_at_rest
+        if spec.rejoins:
+            self.worker.rejoin(self.records.found, self.now())
+        elif spec.adopts:
+            self.worker.start_download()
+        elif self.records.found is not None:
+            self.worker.restore(self.records.found)
+        self._merges: dict[int, Reduction] = {}  # requested by training, and not yet answered
+        self._ready = False
+        self._leaving = False  # whether to send `left` when the last exchanges are complete
+        self._has_to_show = False  # whether to send `fixed` when the merge begins
+        self._showing = False  # whether it was sent, and not answered by `taken`
+        self._named = set[str]()  # workers that the log has named as left out
+        self._close_at_s = math.inf
+        self._publish_at_s = -math.inf
+        self._drift = DriftTask(self.worker, shared)
+        self._demand = Demand(self.worker, shared)
+        self._keep_alive = KeepAlive(self.worker, self.now, self._arrived, self._flush)
+        self.worker.context.keep_alive = self._keep_alive
+
+    # input and output, which `recording` writes down and `replay` replaces
+
+    def _connected(self) -> tuple[Network, ChunkLock, int]:
+        """Return the network, the lock of the shared state, and the epoch of this process."""
+        contacts = Contacts(Path(self.spec.folder), self.spec.topology, self.spec.phase)
+        epoch = self.records.epoch(contacts.find(self.spec.me).epoch)
+        network = Network(self.spec, self.shared, contacts, epoch, self.now)
+        network.poller.register(self.channel.fileno(), 1)
+        self._parent = os.getppid()
+        return network, ChunkLock(self.shared.fd), epoch
+
+    def now(self) -> float:
+        """Return the seconds since the trace began."""
+        return time.monotonic() - self.spec.origin_s
+
+    def _steps_done(self) -> tuple[int, float]:
+        """Return how many steps training has done, and when it has done the last."""
+        return self.shared.steps, self.shared.stepped_s
+
+    def _messages(self) -> Iterator[bytes]:
+        """Yield the messages of the training process that have arrived."""
+        if os.getppid() != self._parent:
+            raise EOFError  # it has ended, but processes that it started may hold the channel open
+        while self.channel.poll(0):
+            yield self.channel.recv_bytes()
+
+    def _arrived(self) -> Iterator[Packet]:
+        return self.network.arrived()
+
+    def _send_packets(self) -> None:
+        self.network.flush()
+
+    # the main loop
+
+    def run(self) -> None:
+        """Serve until training asks to end. Raises EOFError if the training process has ended."""
+        self.worker.start(self.now())
+        while not self._finished():
+            self.serve(1.0)
+        self.worker.close(self.now())
+        self._tell(stats=self.worker.context.stats.as_dict())
+
+    def serve(self, at_most_s: float) -> None:
+        """Do what is due, wait until something happens, and handle what has arrived."""
+        self._do_due_work()
+        now_s = self.now()
+        if self.shared.steps < self.shared.wake_step:
+            wait_s = min(self.worker.wake_s() - now_s, self._close_at_s - now_s, at_most_s)
+            self.network.poller.poll(math.ceil(1000 * max(0.0, wait_s)))
+        self.worker.context.now_s = self.now()
+        self._handle_messages()
+        self._advance()
+        while self._keep_alive.late:
+            self.worker.receive(self._keep_alive.late.popleft(), self.now())
+        for packet in self._arrived():
+            self.worker.receive(packet, self.now())
+            self._send_packets()
+        self.network.refusals()
+
+    def stop(self, reason: str) -> None:
+        """Close files and sockets. If there is a `reason`, tell the peers that this worker leaves
+        for good."""
+        if reason:
+            self.worker.leave(reason)
+            self._send_packets()
+        self.records.close()
+        self.network.close()
+
+    @property
+    def merged(self) -> bool:
+        """Whether all means that this worker took part in are complete at all workers."""
+        return all(reduction.closed for reduction in self.worker.reductions.values())
+
+    def _do_due_work(self) -> None:
+        self._advance()
+        now_s = self.now()
+        self.worker.poll(now_s)
+        self._drift.poll()
+        self._flush()
+        self._report(now_s)
+        self.shared.wake_step = min(self.worker.wake_step(), self._drift.at)
+        self.shared.cut_step = self.worker.checkpoint_step
+        self._demand.plan()
+
+    def _flush(self) -> None:
+        self.shared.pulse += 1
+        self._send_packets()
+
+    def _advance(self) -> None:
+        """Tell the worker about new steps of training."""
+        steps, at_s = self._steps_done()
+        if steps > self.worker.context.clock.steps:
+            self.worker.advance(steps, at_s)
+
+    def _finished(self) -> bool:
+        """Return whether training has asked to end, and no peer still needs a result from here."""
+        if self._close_at_s == math.inf:
+            return False
+        return self.merged or bool(self._merges) or self.now() > self._close_at_s
+
+    # the training process
+
+    def _handle_messages(self) -> None:
+        for message in map(decode, self._messages()):
+            if message["do"] == "merge":
+                self._merge(message)
+            elif message["do"] == "taken":
+                self._showing = False
+            elif message["do"] == "cut":
+                self._checkpoint()
+            elif message["do"] == "progress":
+                self._take_progress(message)
+            elif message["do"] == "peers":
+                self._show_peers()
+            elif message["do"] == "finish":
+                self.worker.run_progress.finish = True
+            elif message["do"] == "common":
+                self.worker.deferred.run("common", self._show_common, self.now())
+            elif message["do"] == "leave":
+                self._advance()
+                self._leaving = True
+                self.worker.depart(message["within_s"], self.now())
+            elif message["do"] == "close":
+                self._close_at_s = self.now() + LINGER_S
+
+    def _merge(self, message: dict[str, Any]) -> None:
+        """Begin to take a mean over all workers: of a vector in the message, or of the model."""
+        if message["vector"] is None:
+            vector = self.shared.state[0]
+        else:
+            vector = np.frombuffer(message["vector"], self.spec.dtype)
+        self._has_to_show = message.get("show", False)
+        self._advance()
+        now_s = self.now()
+        number = message["round"]
+        self._merges[number] = self.worker.reduce(number, vector, message["weight"], now_s)
+        self._send_packets()
+
+    def _take_progress(self, message: dict[str, Any]) -> None:
+        self.worker.run_progress.training = msgspec.convert(message["training"], Training)
+        if message["at_once"]:
+            self.worker.membership.send_progress()
+
+    def _show_peers(self) -> None:
+        progress = self.worker.run_progress
+        peers = {
+            me: (peer.state == "dead", peer.epoch, progress.reports.get(me))
+            for me, peer in self.worker.peers.items()
+        }
+        self._tell(peers=peers, own=progress.report())
+
+    def _show_common(self) -> None:
+        assert isinstance(self.worker.means, ContinuousMeans)
+        self._tell(common=self.worker.means.common_model().data)
+
+    def _checkpoint(self) -> None:
+        """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""
+        self._advance()
+        if self.worker.reductions.started:  # since training has asked
+            self._tell(cut=None)
+            return
+        self.worker.exchanges.mixing.check(self.shared.state[0])
+        if self.worker.context.fatal is not None:  # a restart needs the last finite checkpoint
+            raise self.worker.context.fatal
+        tree = self.worker.checkpoint(self.now())
+        self.shared.cut_step = self.worker.checkpoint_step
+        self._tell(cut=[tree["since"], tree["cut"]])
+        self.records.keep(tree)
+
+    def _report(self, now_s: float) -> None:
+        """Send the training process what it waits for, and publish the counters."""
+        if self.worker.context.fatal is not None:
+            raise self.worker.context.fatal
+        if not self._ready and self.worker.ready:
+            self._ready = True
+            step = self.worker.run_progress.step_to_join_at()
+            self._tell(ready=True, steps=self.worker.context.clock.steps, step=step)
+        if self._has_to_show and self.worker.reductions[0].started:
+            self._has_to_show = False
+            self._showing = True
+            self._tell(fixed=True)
+        if self._leaving and self.worker.departure.done:
+            self._leaving = False
+            self._tell(left=self.worker.departure.reached)
+        if not self._showing:
+            for round, reduction in list(self._merges.items()):
+                if reduction.result is not None and not reduction.void:
+                    del self._merges[round]
+                    self._deliver(round, reduction.result, reduction)
+        for round, reduction in self.worker.reductions.items():
+            if reduction.closed and round not in self._merges:
+                reduction.free()
+        if now_s >= self._publish_at_s:
+            self._publish_at_s = now_s + PUBLISH_S
+            self.shared.publish(self.worker.context.stats.as_dict())
+            self.shared.publish_progress(self.worker.run_progress)
+            self.records.flush()
+            self.network.reconnect()
+            self._name_left_out()
+
+    def _name_left_out(self) -> None:
+        """Write to the log, once for each worker, that means leave out its changes."""
+        for worker in sorted(self.worker.context.stats.left_out.keys() - self._named):
+            self._named.add(worker)
+            print(
+                f"worker {self.spec.me}: worker {worker} changes the model far more than the "
+                "others, so its changes are left out. Check its learning rate and its data",
+                flush=True,
+            )
+
+    def _deliver(self, round: int, result: np.ndarray[Any, Any], reduction: Reduction) -> None:
+        """Hand over a mean: the merged model in the shared state, any other in the message."""
+        vector = None
+        if round == 0:
+            with self._lock:
+                copy_in_slices(result, self._keep_alive, out=self.shared.state[0])
+        else:
+            vector = result.tobytes()
+        self._tell(
+            merged=round, among=list(reduction.among), weight=reduction.weight, vector=vector
+        )
+
+    def _tell(self, **message: Any) -> None:
+        self.channel.send_bytes(encode(message))

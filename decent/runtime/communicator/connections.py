@@ -1,0 +1,218 @@
+"""Keeps one worker connected to its peers: tries their addresses and relays while they are silent.
+
+Workers of the same machine have one address each, and the one with the higher number connects. On
+several machines, either may have to connect, or both may need a relay (see `search`).
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import defaultdict
+
+import msgspec
+
+from decent.errors import ConfigError
+from decent.runtime.communicator.search import Route, Search
+from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.shared.contacts import Contact, Contacts
+from decent.transport.tunnels import Tunnels
+from decent.transport.zeromq import LOOPBACK, Arrival, ZeroMQ
+from decent.worker import Worker
+from decent.worker.peers.peer import Peer
+
+CHECK_S = 0.5
+"""between two calls of `Connections.check` that do something"""
+REPEATS = 6
+"""after so many payloads in vain, some 20 s, another connection is tried, even if signs of life
+arrive"""
+MORE_REPEATS = 2
+"""the same for the next connection"""
+RELAY_S = 300.0
+"""how long a relay may be gone before silent peers behind it count as dead"""
+WAIT = Route("")
+"""gives the peer time to connect"""
+
+
+class Connections:
+    """The connections of the worker that `spec` describes, whose own contact is `own`."""
+
+    def __init__(self, spec: Spec, sockets: ZeroMQ, contacts: Contacts, own: Contact) -> None:
+        self._spec = spec
+        self._sockets = sockets
+        self._contacts = contacts
+        self._host, self._port = split_address(own.address)
+        self._own = msgspec.structs.replace(own, outside=self._outside(spec.announced))
+        contacts.publish(spec.me, self._own)
+        self._searches: dict[int, Search] = defaultdict(Search)  # by peer
+        self._dialled: dict[int, Route] = {}  # the latest connections that we have made
+        self._tunnels: dict[tuple[str, int], Tunnels] = {}  # by host and port of the relay
+        self._local: tuple[str, int] | None = None  # where our tunnels connect to our sockets
+        self._relayed: set[int] = set()  # peers that were last heard through a relay
+        self._checked_s = 0.0
+
+    def close(self) -> None:
+        for tunnels in self._tunnels.values():
+            tunnels.close()
+
+    def check(self, worker: Worker, now_s: float) -> None:
+        """Look for silent peers at their next address. Give up peers that never connected if their
+        supervisor says that they will not come."""
+        passed_s = now_s - self._checked_s
+        if passed_s < CHECK_S:
+            return
+        self._checked_s = now_s
+        self._use_relays()
+        for peer in worker.peers.values():
+            if not peer.greeted and peer.state != "dead":
+                why = self._contacts.find(peer.id).gone
+                if why:
+                    worker.membership.on_end(peer.id, why)
+                    continue
+            if self._look_for(worker, peer, now_s, passed_s):
+                # a peer that counts as dead gets no other message
+                worker.membership.greet(peer)
+        for peer in worker.reductions.tree_neighbours.values():
+            self._look_for(worker, peer, now_s, passed_s)
+
+    def _look_for(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
+        """If `peer` is silent, or gets no payloads, try its next address. Return whether there is a
+        new connection."""
+        if now_s - peer.heard_s <= 2 * self._spec.limits.beat_s:
+            search = self._searches[peer.id]
+            search.heard(now_s)
+            if peer.round_trip.repeats >= REPEATS:
+                return self._avoid_link(worker, peer, now_s)
+            return search.start_again(now_s) and self.dial(worker, peer.id, now_s)
+        if self._lacks_relay(peer.id):
+            peer.discount(min(passed_s, 2 * CHECK_S))
+            self._searches[peer.id].heard(now_s)  # keep the route: it works when the relay is back
+        return self.dial(worker, peer.id, now_s)
+
+    def _avoid_link(self, worker: Worker, peer: Peer, now_s: float) -> bool:
+        """Connect through a relay, because signs of life pass between two workers, but no payloads.
+        Return whether there is one."""
+        peer.round_trip.repeats = REPEATS - MORE_REPEATS
+        route = self._searches[peer.id].next_relayed(now_s, self._routes_to(peer.id))
+        if route is None:
+            return False
+        what = f"payloads do not get through between worker {self._spec.me} and worker {peer.id}"
+        worker.context.trace("fault", what=what, peer=peer.id)
+        if not worker.joining:  # else the peer may only have no model yet
+            print(f"{what}: trying a relay", flush=True)
+        return self._connect(worker, peer.id, route)
+
+    def dial(self, worker: Worker, peer: int, now_s: float) -> bool:
+        """Try the next route to a peer, if it is time. Return whether there is a new connection."""
+        connected = self._sockets.has_connected(peer)
+        route = self._searches[peer].next(now_s, self._routes_to(peer), connected)
+        return route is not None and bool(route.address) and self._connect(worker, peer, route)
+
+    def _connect(self, worker: Worker, peer: int, route: Route) -> bool:
+        """Connect to a peer. Return False if its address is invalid."""
+        self._dialled[peer] = route
+        try:
+            self._sockets.dial(peer, route.address, route.key)
+        except ConfigError as error:  # not final, as it may publish another address
+            worker.membership.on_refusal(peer, str(error), final=False)
+            return False
+        return True
+
+    def uses_relay(self, peer: int) -> bool:
+        """Return whether the latest connection to a peer is through a relay. If it is closed, the
+        relay has not found the peer, which has refused nothing."""
+        route = self._dialled.get(peer)
+        return route is not None and route.relayed
+
+    def has_other_routes(self, peer: int) -> bool:
+        """Return whether a peer that has refused this worker may be reached at another address."""
+        return len(self._routes_to(peer)) > 1
+
+    def _routes_to(self, peer: int) -> list[Route]:
+        """Return the ways to connect to a peer, in the order in which they are tried."""
+        spec = self._spec
+        contact = self._contacts.find_to_dial(peer)
+        if not contact.address or (spec.encrypt and contact.key is None):
+            return []  # not known yet
+        key = contact.key if spec.encrypt else None
+        direct = [Route(contact.address, key)]
+        if not spec.here or peer in spec.here:
+            return direct if peer < spec.me else []
+        if contact.outside:
+            direct.append(Route(contact.outside, key))
+        ends = self._host, split_address(contact.address)[0]  # their own relays come last
+        relayed = [
+            Route(self._tunnels[place].address_of(peer), key, relayed=True)
+            for place in sorted(self._tunnels, key=lambda place: place[0] in ends)
+        ]
+        if peer < spec.me:
+            return [*direct, WAIT, *relayed]
+        return [WAIT, *direct, *relayed]
+
+    # relays
+
+    def _use_relays(self) -> None:
+        """Connect to all relays of the run. Publish the address from which they see this worker:
+        its port may be open there."""
+        if not self._spec.here:
+            return
+        relays = self._contacts.find_relays()
+        for place in relays.places:
+            if place not in self._tunnels:
+                if self._local is None:
+                    self._local = self._sockets.listen_locally()
+                self._tunnels[place] = Tunnels(
+                    place, relays.token, self._spec.run, self._spec.me, self._local
+                )
+        seen = next((each.outside for each in self._tunnels.values() if each.outside), "")
+        outside = self._outside(seen)
+        if outside and not self._own.outside:
+            self._own = msgspec.structs.replace(self._own, outside=outside)
+            self._contacts.publish(self._spec.me, self._own)
+
+    def _outside(self, announced: str) -> str:
+        """Return the address that belongs to HOST or HOST:PORT. Return "" if it is our own, or if
+        there is none."""
+        found = re.fullmatch(r"(\[[^]]+]|[^:]+)(?::(\d{1,5}))?", announced)
+        if found is None:
+            return ""
+        address = f"tcp://{found[1]}:{found[2] or self._port}"
+        return "" if split_address(address) == (self._host, self._port) else address
+
+    def _lacks_relay(self, peer: int) -> bool:
+        """Return whether a peer may be silent only because the relays are gone for a while. The one
+        on this machine does not count: peers that need a relay cannot reach it."""
+        gone_s = [each.gone_s for place, each in self._tunnels.items() if place[0] != self._host]
+        if peer not in self._relayed or not gone_s or not all(gone_s):
+            return False
+        return time.monotonic() < max(gone_s) + RELAY_S
+
+    def note_path(self, worker: Worker, peer: int, arrival: Arrival) -> None:
+        """Tell people, if it has changed, whether a peer is connected through a relay. `arrival` is
+        a message from it."""
+        relayed = self._is_relayed(arrival)
+        if relayed == (peer in self._relayed) or peer in self._spec.here or not self._tunnels:
+            return
+        if relayed:
+            self._relayed.add(peer)
+        else:
+            self._relayed.discard(peer)
+        worker.context.stats.relayed = sorted(self._relayed)
+        worker.context.stats.relays = len(self._relayed)
+        worker.context.trace("connected", peer=peer, relayed=relayed)
+        way = "through a relay" if relayed else "directly"
+        print(f"worker {self._spec.me}: connected to worker {peer} {way}", flush=True)
+
+    def _is_relayed(self, arrival: Arrival) -> bool:
+        """Return whether a message has come through a relay. If its sender has connected to us, the
+        connection then comes from our own tunnel."""
+        if arrival.dialled is None:
+            return arrival.host.removeprefix("::ffff:") == LOOPBACK
+        return self._dialled[arrival.dialled].relayed
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Return host and port of an address like tcp://10.0.0.1:5555 or tcp://[::1]:5555. The port of
+    a Unix socket is 0."""
+    host, _, port = address.removeprefix("tcp://").rpartition(":")
+    return host.strip("[]").removeprefix("::ffff:"), int(port) if port.isdecimal() else 0

@@ -1,0 +1,90 @@
+"""Lets training hand over its latest parameters when the communicator needs them.
+
+Row 0 of the shared state lacks the local steps since training last copied its model there. Each
+copy costs training time, so it is made only for a reason:
+
+- Before a planned exchange, mean or outer step, at the end of the last local step before it.
+- When a peer asks for values that are more than one step old. The answer waits for the end of the
+  running step. If the step takes unusually long, because the script evaluates for example, or if
+  training has no time to copy, the older values are used. Both ends of an exchange use the same
+  difference, so that is valid.
+- During an exchange that takes many steps, for the chunks that come next.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from decent.runtime.shared.earlier_values import DRIFTED, MIXED
+from decent.runtime.shared.shared_state import SharedState
+from decent.worker import Worker
+from decent.worker.deferred import Busy
+
+MAX_AGE = 1
+"""local steps that the values in an exchange may lack"""
+PAUSE = 2.0
+"""a step that takes so many times as long as usual counts as a pause"""
+
+
+class Demand:
+    """Asks training, through the `shared` state, for the parameters that `worker` will use."""
+
+    def __init__(self, worker: Worker, shared: SharedState) -> None:
+        self._worker = worker
+        self._shared = shared
+        self._step = 0
+        self._used = 0
+        """chunks that were used in the step `_step`, and in the one before"""
+        self._used_before = 0
+        worker.slots.before_change = self._before_change
+        worker.slots.before_sparse_change = shared.earlier.before_sparse_change
+        worker.context.before_use = self._before_use
+        worker.context.set_lr_factor = shared.set_lr_factor
+        worker.context.take_written = shared.take_written
+
+    def plan(self) -> None:
+        """Ask for the whole model at the end of the last step before its next planned use."""
+        worker = self._worker
+        system = worker.slots.system
+        time = worker.context.time
+        planned = worker.next_use
+        if system.every < math.inf:
+            planned = min(planned, system.every * (time // system.every + 1))
+        if system.relative.flow[:, 0].any():  # the drift depends on the parameters
+            planned = min(planned, time + 1)
+        self._shared.planned_step = np.floor(planned)
+
+    def _before_change(self, chunk: int, mixed: bool) -> None:
+        self._shared.earlier.before_change(chunk, MIXED if mixed else DRIFTED)
+
+    def _before_use(self, chunk: int, wait: bool) -> None:
+        """Ask for the latest parameters of `chunk` if they are old. With `wait`, raise Busy until
+        training has copied them, or could have."""
+        shared = self._shared
+        steps = shared.steps
+        age = steps - int(shared.copied[chunk])
+        if age < 0:  # training copies them at every step
+            return
+        if wait and age > MAX_AGE:
+            if shared.wanted[chunk] <= shared.copied[chunk]:
+                shared.wanted[:] = steps + 1
+            if steps < shared.wanted[chunk] and not self._pauses():
+                raise Busy
+        self._count_use(steps)
+        ahead = slice(chunk + 1, chunk + 1 + self._used + self._used_before)
+        will_be_old = shared.copied[ahead] <= steps - MAX_AGE
+        shared.wanted[ahead][will_be_old] = steps + 1
+
+    def _pauses(self) -> bool:
+        """Return whether the running step takes much longer than usual."""
+        context = self._worker.context
+        return context.now_s > self._shared.stepped_s + PAUSE * context.clock.step_s
+
+    def _count_use(self, steps: int) -> None:
+        if steps != self._step:
+            self._used_before = self._used if steps == self._step + 1 else 0
+            self._used = 0
+            self._step = steps
+        self._used += 1

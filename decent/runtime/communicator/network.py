@@ -1,0 +1,207 @@
+"""The packets between one worker and its peers: encodes and decodes them, and checks who has sent
+them. `connections` finds the way to each peer.
+
+Payloads for workers of the same run folder go through shared memory, everything else over ZeroMQ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from decent.errors import PeerRefused, ProtocolError, WrongKey
+from decent.runtime.communicator.connections import Connections
+from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.shared_state import SharedState
+from decent.transport.curve import Curve, new_keys, read_key_pair
+from decent.transport.shared import ArenaLocation, SharedPayloads, ValuesLocation
+from decent.transport.zeromq import Arrival, ZeroMQ
+from decent.worker import Packet, Worker
+from decent.worker.context import MAX_TRACED_REFUSALS
+from decent.worker.wire import frames
+from decent.worker.wire import messages as m
+
+BATCH = 8
+"""messages taken from one connection before the next one is read"""
+
+
+class Network:
+    """The network of the worker that `spec` describes, with its parameters in `state`. Set `worker`
+    before anything is sent."""
+
+    worker: Worker
+
+    def __init__(
+        self,
+        spec: Spec,
+        state: SharedState,
+        contacts: Contacts,
+        epoch: int,
+        now: Callable[[], float],
+    ) -> None:
+        self._spec = spec
+        self._contacts = contacts
+        self._now = now
+        self._peers = {b"%d" % peer: peer for peer in spec.topology.neighbours(spec.me)}
+        self._dtype = np.dtype(spec.dtype)
+        self._chunk_bytes = spec.limits.chunk * self._dtype.itemsize
+        self._values_bytes = spec.values * self._dtype.itemsize
+        curve = None
+        if spec.encrypt:
+            keys = new_keys() if spec.key_file is None else read_key_pair(Path(spec.key_file))
+            curve = Curve(keys, contacts.owner_of, later=bool(spec.here))
+        frame_bytes = max(self._chunk_bytes, frames.HEADER_BYTES)
+        self._sockets = ZeroMQ(f"{spec.run}/{spec.me}/{epoch}", spec.address, frame_bytes, curve)
+        self.poller = self._sockets.poller
+        self.near = SharedPayloads(
+            self._chunk_bytes,
+            [*self._peers.values()],
+            spec.limits.window,
+            self._arena_of,
+            ValuesLocation(state.fd, state.start, self._values_bytes),
+            spec.shared_memory,
+        )
+        key = None if curve is None else curve.public
+        arena = self.near.arena.location
+        own = Contact(self._sockets.address, key=key, arena=arena, epoch=epoch, phase=spec.phase)
+        self._connections = Connections(spec, self._sockets, contacts, own)
+
+    def _arena_of(self, peer: int) -> ArenaLocation | None:
+        """Return the shared memory of a peer; None if it is on another machine, or not known."""
+        if self._spec.here and peer not in self._spec.here:
+            return None
+        return self._contacts.find(peer).arena
+
+    def flush(self) -> None:
+        """Send the packets in the worker's outbox. Those that cannot be sent now are dropped; the
+        protocol repeats them."""
+        packets = list(self.worker.outbox)
+        self.worker.outbox.clear()
+        now_s = self.worker.context.now_s  # not the clock, which a replay reads as often as the run
+        for packet in packets:
+            peer = packet.message.dst
+            if self._sockets.knows(peer) or self._connections.dial(self.worker, peer, now_s):
+                control = isinstance(packet.message, m.SideChannel)
+                self._sockets.send(peer, self._encode(packet), control)
+
+    def arrived(self) -> Iterator[Packet]:
+        """Yield the valid packets that have arrived."""
+        for arrival in self._sockets.receive(BATCH):
+            packet = self._packet(arrival)
+            if packet is not None:
+                yield packet
+
+    def refusals(self) -> None:
+        """Tell the worker which handshakes have failed, whether a peer or this end has refused."""
+        for refusal in self._sockets.refusals():
+            if refusal.by is None:
+                self._refuse_key(refusal.why)
+            elif refusal.final or not self._connections.uses_relay(refusal.by):
+                final = refusal.final and not self._connections.has_other_routes(refusal.by)
+                self.worker.membership.on_refusal(refusal.by, refusal.why, final)
+
+    def reconnect(self) -> None:
+        """Keep this worker connected to its peers. Call it often."""
+        self._connections.check(self.worker, self._now())
+
+    def close(self) -> None:
+        self._connections.close()
+        self._sockets.close()
+
+    # packets and frames
+
+    def _encode(self, packet: Packet) -> list[Any]:
+        """Return the frames of a packet, whose payload may stay in shared memory."""
+        message = packet.message
+        location = None
+        if isinstance(message, m.ChunkRequest | m.Reply):
+            answer = not isinstance(message, m.ChunkRequest)
+            key = message.seq, message.chunk
+            location = self.near.outgoing(message.dst, answer, key, packet.payload)
+        return frames.encode(packet, self._spec.run, location)
+
+    def _packet(self, arrival: Arrival) -> Packet | None:
+        """Return the packet that has arrived; None if it is refused."""
+        try:
+            packet = self._decode(arrival)
+        except PeerRefused as error:
+            self._refuse(arrival, error)
+            return None
+        except ProtocolError as error:
+            self.worker.context.refuse(str(error))
+            return None
+        if arrival.dialled is None and packet.message.src < self._spec.topology.n:
+            self._sockets.learn(packet.message.src, arrival.route)
+        if isinstance(packet.message, m.Hello):
+            self._connections.note_path(self.worker, packet.message.src, arrival)
+        return packet
+
+    def _decode(self, arrival: Arrival) -> Packet:
+        """Return the packet that has arrived. Raises PeerRefused, ProtocolError."""
+        spec = self._spec
+        sender = arrival.dialled
+        if sender is None and arrival.name[0].endswith(b"/" + spec.run.encode()):
+            sender = self._peers.get(arrival.name[1])  # according to the connection's name
+        find = partial(self.near.find, sender)
+        packet = frames.decode(arrival.frames, spec.run, self._dtype, spec.limits.chunk, find)
+        check_sender(arrival, packet.message, spec.me)
+        if isinstance(packet.message, m.Look):  # its values are read from the sender's memory
+            start = packet.message.chunk * self._chunk_bytes
+            stop = min(self._values_bytes, start + self._chunk_bytes)
+            return packet._replace(payload=self.near.values(sender, start, stop))
+        return packet
+
+    def _refuse(self, arrival: Arrival, error: PeerRefused) -> None:
+        """Handle a message of another run or version, or with a wrong key. If we connected to its
+        sender, our own configuration is wrong; otherwise we tell the sender."""
+        if arrival.dialled is not None:
+            self.worker.membership.on_refusal(arrival.dialled, str(error))
+            return
+        if isinstance(error, WrongKey):
+            self._refuse_key(str(error))
+        else:
+            self.worker.context.refuse(str(error))
+        refusal = m.Refuse(src=self._spec.me, dst=-1, epoch=0, reason=m.shorten_reason(str(error)))
+        self._sockets.answer(arrival.route, frames.encode(Packet(refusal), self._spec.run))
+
+    def _refuse_key(self, why: str) -> None:
+        """Count a refused key; the first ones are also written to the trace."""
+        stats = self.worker.context.stats
+        stats.refused_keys += 1
+        if stats.refused_keys <= MAX_TRACED_REFUSALS:
+            self.worker.context.trace("refused key", why=why)
+
+
+def check_sender(arrival: Arrival, message: m.Message, me: int) -> None:
+    """Check that a message comes from the worker that it names, and is meant for worker `me`.
+
+    Raises PeerRefused if a wrong configuration can be the cause, and ProtocolError if no correct
+    worker would send such a message.
+    """
+    source = message.src
+    if arrival.dialled is not None:
+        if source != arrival.dialled:
+            raise PeerRefused(
+                f"worker {source} answers at the address of worker {arrival.dialled}: check the "
+                "addresses in the topology"
+            )
+        return
+    _, named_source, _, dialled = arrival.name
+    if named_source != b"%d" % source:
+        raise ProtocolError(
+            f"a connection named {arrival.route[:80]!r} sends messages as worker {source}"
+        )
+    if arrival.key_owner not in (None, source):
+        raise WrongKey(
+            f"worker {source} uses the key of worker {arrival.key_owner}: give each worker its own"
+        )
+    if dialled != b"%d" % me:
+        raise PeerRefused(
+            f"worker {source} wants to reach worker {ascii(dialled[:20])[2:-1]}, but this is "
+            f"worker {me}: check the addresses in the topology"
+        )

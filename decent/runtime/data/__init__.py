@@ -1,0 +1,1 @@
+"""Which samples a worker reads, and where it is in them."""

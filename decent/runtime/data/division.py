@@ -1,0 +1,295 @@
+"""Divide the epochs of one loader among the workers by their speed (see `leases`).
+
+Each pass of the script over the loader is one epoch of the run. It has this worker's samples of
+that epoch: more than `len(loader)` batches at a fast worker, and fewer at a slow one.
+
+If the planned steps are a whole number of epochs, the data *set the pace*: the run's step says how
+much of them is used, and the last pass ends when all is. A worker that has no samples in an epoch
+continues with the next one in the same pass, and as many passes at the end are empty.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from decent.runtime.data.leases import LANE, USED, Leases, Neighbour, Owner, share_out
+from decent.worker.wire import messages as m
+
+PATIENCE_S = 30.0
+"""how long a worker without samples waits for a change, in addition to three of its peers' steps"""
+
+
+class Run(Protocol):
+    """The progress of the run, as `progress.RunProgress` describes it."""
+
+    planned: int | None
+    is_over: bool
+
+    @property
+    def step(self) -> int: ...
+    def skip(self) -> bool: ...
+    def skip_to(self, step: int) -> None: ...
+    def wait_for_peers(self) -> Mapping[int, Neighbour]: ...
+
+
+@dataclass(frozen=True)
+class LoaderData:
+    """The `samples` of a loader, which are first divided into so many `lanes`."""
+
+    samples: int
+    fingerprint: int
+    lanes: int
+    batch_size: int
+    batches: int
+    """`len(loader)`"""
+    order: Callable[[int], Sequence[int]]
+    """returns the indices of all samples in an epoch; lane k has every `lanes`-th from the k-th"""
+
+    @property
+    def lengths(self) -> list[int]:
+        """The samples of each lane in one epoch."""
+        return [len(range(lane, self.samples, self.lanes)) for lane in range(self.lanes)]
+
+
+class Division:
+    """Reads a loader's `data` by leases, once `begin` was called. Until then, and in passes that do
+    not train, the loader reads its own lane."""
+
+    def __init__(self, data: LoaderData) -> None:
+        self.data = data
+        self.is_open = False
+        """whether a pass has begun, and not ended"""
+        self.unused = 0
+        """batches that the script has got since its last step"""
+        self.reset()
+
+    def reset(self) -> None:
+        """Prepare for a new training."""
+        self.is_leased = False
+        self.epoch = 0
+        self.epochs = 0
+        """of the run, if the data set its pace; otherwise 0"""
+        self.skipped = 0
+        """samples of this worker that it has left out"""
+        self.first = 0
+        """the script's number of the first epoch, from which the order of the samples follows"""
+        self.leases: Leases
+        self._run: Run
+        self._drawn = 0  # samples of the own lane, in a pass before `begin`
+        self._in_step = 0  # batches; 0 before the first step
+        self._surplus = 0  # passes at the end that will be empty
+        self._has_stepped = False  # in this pass
+        self._is_uneven = False  # whether a pass may have other than `len(loader)` batches
+
+    def begin(self, run: Run, owner: Owner) -> None:
+        """Read by leases from now on: before a pass, or at the first step of the first one."""
+        self._run = run
+        self.is_leased = True
+        if self.data.lanes == 1:  # no other worker has these data
+            owner = Owner(0, 0)
+        self.leases = Leases(self.data.lengths, owner)
+        own_batches = math.ceil(self.data.lengths[owner.worker] / self.data.batch_size)
+        self._is_uneven = own_batches < self.data.batches
+        if self.is_open:
+            self.leases.take(0, self._drawn)
+
+    def epochs_in(self, planned: int) -> int:
+        """Return how many epochs the `planned` steps are; 0 if that is no whole number. Call this
+        at the first step."""
+        exact = self.data.batches / self.unused
+        for steps in (math.ceil(exact), math.floor(exact), exact):
+            if steps and planned == int(round(planned / steps) * steps):
+                return round(planned / steps)
+        return 0
+
+    @property
+    def samples_in_step(self) -> int:
+        """0 before the first step."""
+        return self._in_step * self.data.batch_size
+
+    @property
+    def _last_epoch(self) -> int:
+        return self.epochs - 1 if self.epochs else LANE
+
+    def _first_step_of(self, epoch: int) -> int:
+        return epoch * (self._run.planned or 0) // self.epochs
+
+    def _left(self, epoch: int) -> int:
+        """Return the samples that this worker has until the end of `epoch`."""
+        return self.leases.left(epoch, self.leases.me)
+
+    # one pass
+
+    def indices(self, own_lane: Iterator[int]) -> Iterator[int]:
+        """Yield the samples that this worker reads, until it has no more in this epoch."""
+        self._drawn = 0
+        while not self.is_leased:
+            index = next(own_lane, None)
+            if index is None:
+                return
+            self._drawn += 1
+            yield index
+        while places := self.leases.take(self.epoch, self.data.batch_size):
+            for epoch, lane, number in map(self.leases.locate, places):
+                yield int(self.data.order(self.first + epoch)[lane + number * self.data.lanes])
+
+    def read(
+        self, number: int, batches: Callable[[Division | None], Iterator[Any]]
+    ) -> Iterator[Any]:
+        """Yield the batches of the pass that the script has given this `number`. `batches(self)`
+        iterates over the loader with `indices`, and `batches(None)` over its own lane."""
+        if not self.is_leased:
+            self.first = number
+        elif not self._find_epoch():
+            if self._surplus and self.epoch > self._last_epoch:
+                self._surplus -= 1
+            else:  # the script trains longer than it has planned, or peers do not answer
+                yield from batches(None)
+            return
+        self.is_open = True
+        self._has_stepped = False
+        count = 0
+        try:
+            while True:
+                for batch in batches(self):
+                    count += 1
+                    self.unused += 1
+                    yield batch
+                    if self._is_left_behind():
+                        return
+                if not (self.is_leased and self._gets_more()):
+                    return
+        finally:
+            self.is_open = False
+            if self.is_leased:
+                self._end_pass(count)
+            self.unused = 0
+
+    def _find_epoch(self) -> bool:
+        """Continue with the first epoch in which this worker has samples; False if none has."""
+        if self.epochs and self._run.is_over:
+            self._go_to(self.epochs)
+        if self.epoch > self._last_epoch:
+            return False
+        if self._wait_for_samples():
+            self._go_to(self.leases.first_epoch(self.leases.me) or 0)
+            return True
+        self._go_to(self.epochs)
+        return False
+
+    def _go_to(self, epoch: int) -> None:
+        """Continue in a later epoch, without this worker's samples of those before."""
+        if epoch <= self.epoch:
+            return
+        self.skipped += self.leases.skip(epoch - 1)
+        if self.epochs:
+            self._surplus += epoch - self.epoch
+            self._run.skip_to(self._first_step_of(epoch))
+        self.epoch = epoch
+
+    def _is_left_behind(self) -> bool:
+        """Return whether the run has left this epoch: at a deadline, or because workers with other
+        data are faster."""
+        if not self.epochs or self.unused:
+            return False
+        has_skipped = self._run.skip()
+        end = self._first_step_of(self.epoch + 1)
+        self._is_uneven |= has_skipped
+        if not self._is_uneven and not self._run.is_over:
+            return False
+        return self._run.is_over or self._run.step > end or (has_skipped and self._run.step == end)
+
+    def _gets_more(self) -> bool:
+        """Return whether this pass has further samples, after the loader has ended."""
+        if not self._has_stepped and self.unused > max(1, self._in_step):
+            return False  # it is no pass of training
+        self._has_stepped = True
+        self.leases.use(self.unused * self.data.batch_size)
+        self.unused = 0
+        self.skipped += self.leases.use(LANE)  # a last batch that the loader has dropped
+        if self.epoch == self._last_epoch:
+            return self._wait_for_samples()
+        return self._left(self.epoch) > 0
+
+    def _end_pass(self, batches: int) -> None:
+        if self._has_stepped:
+            self.leases.use(self.unused * self.data.batch_size)
+        self.leases.put_back()
+        is_complete = not self._left(self.epoch)
+        is_limited = not is_complete and not self.epochs and batches == self.data.batches
+        if not self._has_stepped or is_limited:
+            return  # the script has only looked at data, or reads `len(loader)` batches at most
+        self.skipped += self.leases.skip(self.epoch)
+        self.epoch += 1
+        if self.epochs and self._is_uneven:
+            if is_complete:
+                self._run.skip_to(self._first_step_of(self.epoch))
+            self._go_to(min(self.epochs, self._run.step * self.epochs // (self._run.planned or 1)))
+
+    def _wait_for_samples(self) -> bool:
+        """Wait until this worker has samples in the planned epochs. Return False if no worker has
+        any, if the run is over, or if nothing changes for long."""
+        table: list[m.Lease] = []
+        changed_s = longest_step_s = 0.0
+        while not self._left(self._last_epoch):
+            if self.leases.table != table:
+                table = self.leases.table
+                changed_s = time.monotonic()
+            is_late = time.monotonic() > changed_s + PATIENCE_S + 3 * longest_step_s
+            if is_late or self._run.is_over or not self.leases.left(self._last_epoch):
+                return False
+            reports = [each.progress for each in self._run.wait_for_peers().values()]
+            longest_step_s = max((each.step_s for each in reports if each), default=0.0)
+        return True
+
+    # between two steps
+
+    def on_step(self, step: float) -> float:
+        """Note that the latest batches have led to a step. Return by how much the run's `step`
+        advances: so that it reaches the end of the epoch with this worker's last samples."""
+        batches = self.unused
+        self.unused = 0
+        self._has_stepped = True
+        self._in_step = self._in_step or batches
+        self.leases.use(batches * self.data.batch_size)
+        self._is_uneven |= any(0 < each.version < USED for each in self.leases.table)
+        if not (batches and self.epochs and self._is_uneven):
+            return 1.0
+        own_steps = 1 + math.ceil(self._left(self.epoch) / self.samples_in_step)
+        return max(0.0, self._first_step_of(self.epoch + 1) - step) / own_steps
+
+    def reading(self) -> m.Reading:
+        """Return what peers are told. Of a long table they get the earliest epochs."""
+        leases = sorted(self.leases.table, key=lambda each: self.leases.locate(each.start))
+        told = tuple(leases[: m.MAX_LEASES])
+        return m.Reading(
+            leases=told, epochs=self.epochs, skipped=self.skipped, first=max(0, self.first)
+        )
+
+    def update(self, own: m.Progress, neighbours: Mapping[int, Neighbour]) -> None:
+        """Take the tables of the `neighbours`, then inherit and give samples."""
+        if self.data.lanes > 1:
+            share_out(self.leases, own, neighbours, self._last_epoch)
+
+    # checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return what `restore` needs."""
+        return {
+            "fingerprint": self.data.fingerprint,
+            "table": [[*each] for each in self.leases.table],
+            "counts": [self.epoch, self.epochs, self.skipped, self._in_step, self._surplus],
+            "first": self.first,
+            "is_uneven": self._is_uneven,
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint, after `begin`."""
+        self.leases.merge(m.Lease(*each) for each in state["table"])
+        self.epoch, self.epochs, self.skipped, self._in_step, self._surplus = state["counts"]
+        self.first = state["first"]
+        self._is_uneven = state["is_uneven"]

@@ -1,0 +1,266 @@
+"""A worker's training process, from start to end.
+
+`run` does a worker's part of a run, a task's training loop or a user's script, however the process
+was started. `main` is a process that `decent launch` has started: its output goes to `log.txt`, and
+its status to the supervisor over a pipe.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import multiprocessing
+import os
+import sys
+import time
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+import torch
+
+from decent.config import Config
+from decent.config.script import IN_WORKER
+from decent.errors import ConfigError, DecentError, InputError, RuntimeFault, describe_exception
+from decent.files import streams
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
+from decent.learning import Trainer
+from decent.learning.held_out import compares_models
+from decent.runtime.process import communicator_main
+from decent.runtime.process.comparison import ModelComparison
+from decent.runtime.process.environment import set_environment
+from decent.runtime.process.input_warnings import collecting_warnings
+from decent.runtime.process.program import be_main_process, end_program, run_main, show_error
+from decent.runtime.process.ranks import other_ranks
+from decent.runtime.shared import communicator_process, world
+from decent.runtime.shared.assignment import Assignment
+from decent.runtime.shared.communicator_process import has_room
+from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
+from decent.runtime.shared.tuning import set_blas_threads
+from decent.runtime.shared.world import World
+from decent.runtime.training import preparing, seeding
+from decent.runtime.training.gossip import Gossip
+
+SUPERVISOR_ENDED = "the launcher has ended, so this worker stops too"
+LOG_LOCK_S = 30.0
+"""how long to wait for an earlier process of this worker to end"""
+IMPORTANT = {"result", "error"}
+"""keys of a status that has to arrive, even if the supervisor does not read now"""
+AWAITED = "ready"
+"""a state that has to arrive too: the supervisor lets a worker begin only after it"""
+NO_PROCESS_GROUP = "MASTER_ADDR expected", "process group has not been initialized"
+"""parts of torch's errors in a script that takes this run for one of torchrun"""
+
+
+def run(here: World) -> int:
+    """Do a worker's part of a run, and return the exit code. If it fails, report the type and text
+    of the error; the type is empty if the error is not one of decent's."""
+    torch.set_num_threads(here.config.runtime.threads)
+    set_blas_threads(here.config.runtime.threads)
+    world.set_current(here)
+    here.stop.listen()
+    try:
+        try:
+            if here.config.script.is_set:
+                _run_script(here)
+            else:
+                train(here.config)
+        except Exception as error:
+            if isinstance(error, DecentError) and not isinstance(error, InputError):
+                print(f"{type(error).__name__}: {error}", flush=True)
+            else:
+                show_error(error)
+            raise
+        finally:
+            end_program(here.stop)
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    except DecentError as error:
+        _report_error(here, str(error), type(error).__name__)
+        return MISUSED if isinstance(error, InputError) else FAILED
+    except SystemExit as error:
+        if isinstance(error.code, str):
+            _report_error(here, error.code)
+        raise
+    except Exception as error:
+        if here.stop.leave:  # the signal has caused the error
+            return INTERRUPTED
+        _report_error(here, describe_exception(error))
+        return FAILED
+    return 0
+
+
+def _report_error(here: World, text: str, kind: str = "") -> None:
+    with contextlib.suppress(RuntimeFault):  # the supervisor has ended
+        here.report({"error": (kind, text)})
+
+
+def train(config: Config) -> None:
+    """Train the task of `config` as this process's worker: steps, one merge, evaluation.
+
+    If the task has held-out data, the models of all workers are compared on it.
+    """
+    me = world.here().me
+    comparison = None
+    with collecting_warnings() as notices:
+        trainer = Trainer.of(config, me, config.make_topology().n)
+        world.here().report({"doing": ""})
+        model, optimizer, samples = trainer.model, trainer.optimizer, trainer.samples
+        if compares_models(trainer.task) and not config.apart:
+            comparison = ModelComparison(trainer)
+        with Gossip(
+            model, optimizer, steps=config.steps, samples=samples, batch_size=config.batch_size
+        ) as gossip:
+            gossip.keep(trainer=trainer)
+            if not gossip.resumed:
+                trainer.skip(gossip.steps)  # not 0 if it has taken over a neighbour's model
+            for step in gossip.range():
+                trainer.steps = step
+                gossip.step(loss=trainer.step())
+            gossip.log(**trainer.evaluate())
+            gossip.note(notices=notices)
+            if comparison is not None:
+                comparison.keep_own_model()
+            gossip.merge(batches=trainer.batches(32), forward=trainer.task.loss)
+            metrics = {} if comparison is None else comparison.compare(gossip)
+            if me == min(gossip.merged_among):
+                if not config.apart:
+                    gossip.log(**(metrics or trainer.evaluate()))
+                trainer.keep()
+
+
+def _run_script(here: World) -> None:
+    """Run the script in all processes that train this worker together."""
+    with other_ranks(here, _run_rank) if here.ranks > 1 else contextlib.nullcontext():
+        _run_as_main(here)
+
+
+def _run_rank(index: int, assignment: Assignment) -> None:
+    """Run the script in a further process of a worker."""
+    _print_whole_lines()
+    here = World(**assignment, rank=index + 1)
+    torch.set_num_threads(here.config.runtime.threads)
+    world.set_current(here)
+    try:
+        _run_as_main(here)
+    finally:
+        end_program(here.stop)
+
+
+def _run_as_main(here: World) -> None:
+    """Run the script with the environment variables and random numbers of this worker."""
+    set_environment(here)
+    seeding.seed_script(here.config, here.me)
+    be_main_process()
+    preparing.replace_in_libraries()
+    with _explained_ranks(here):
+        run_main(here.config.script)
+
+
+@contextlib.contextmanager
+def _explained_ranks(here: World) -> Iterator[None]:
+    """Say what to do if the script misses a process group, which it expects because of RANK."""
+    try:
+        yield
+    except ValueError as error:
+        sees_ranks = here.config.runtime.ranks and here.ranks == 1
+        if sees_ranks and any(part in str(error) for part in NO_PROCESS_GROUP):
+            raise ConfigError(
+                "the script uses a process group of torch.distributed because it has found RANK in "
+                "its environment, but workers of decent have none",
+                remedy="to hide RANK from it, use decent launch --set runtime.ranks=false",
+            ) from error
+        raise
+
+
+# a process that the supervisor has started
+
+
+def main(assignment: Assignment, pipe: Connection) -> None:
+    """Run a worker that reports over `pipe`."""
+
+    pid = os.getpid()
+
+    def report(status: Status) -> None:
+        if os.getpid() != pid:
+            return  # a process that the script has forked
+        try:
+            send_status(pipe, status)
+        except OSError:
+            raise RuntimeFault(SUPERVISOR_ENDED) from None
+
+    def wait_for_start() -> None:
+        try:
+            pipe.recv()
+        except (EOFError, OSError):
+            raise RuntimeFault(SUPERVISOR_ENDED) from None
+
+    os.setpgrp()  # so that only the supervisor receives Ctrl-C, and passes it on
+    multiprocessing.set_start_method(None, force=True)  # the script may choose another
+    folder = assignment["folder"]
+    os.environ[IN_WORKER] = str(folder)  # so that `decent.run` refuses to start a run in it
+    lock = _redirect_output(RunFolder(folder).worker(assignment["me"]).log)
+    here = World(**assignment, report=report, wait_for_start=wait_for_start, lock=lock)
+    if here.n > 1 and not here.config.apart:
+        communicator_process.fork_early(communicator_main.main)
+    sys.exit(run(here))
+
+
+def send_status(pipe: Connection, status: Status) -> None:
+    """Send a status to the supervisor. If it does not read now, because it is suspended or starts
+    further workers, wait for it with an important status, and drop any other."""
+    important = IMPORTANT & status.keys() or status.get("state") == AWAITED
+    if important or has_room(pipe):
+        pipe.send(status)
+
+
+def _redirect_output(log: Path) -> int:
+    """Write all output of this process to `log`; return the descriptor of a lock on it.
+
+    The lock is held by this process and by its communicator, to which the descriptor is passed. So
+    both processes that this worker had before have ended when this returns. Processes that the
+    script has started may live on: they write to the log, but do not hold the lock.
+    """
+    log.parent.mkdir(parents=True, exist_ok=True)
+    if log.is_symlink():  # the folder may come from anyone, and the link may lead to any file
+        log.unlink()
+    fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o666)
+    lock = os.open(log, os.O_RDONLY | os.O_NOFOLLOW)  # not a duplicate: it has locks of its own
+    end_s = time.monotonic() + LOG_LOCK_S
+    while True:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            break
+        except BlockingIOError:
+            if time.monotonic() > end_s:
+                raise RuntimeFault(
+                    f"an earlier process of this worker still runs, and writes to {log}"
+                ) from None
+            time.sleep(0.1)
+    os.dup2(fd, 1)
+    os.dup2(fd, 2)
+    os.close(fd)
+    _print_whole_lines()
+    _close_in_forks(lock)
+    return lock
+
+
+def _print_whole_lines() -> None:
+    """Write output line by line, so that lines of processes with the same log are not mixed.
+
+    Python would write blocks of any length to a file, and with PYTHONUNBUFFERED single words.
+    """
+    sys.stdout = streams.open_text(1)
+    sys.stderr = streams.open_text(2)
+
+
+def _close_in_forks(fd: int) -> None:
+    """Close a descriptor in all processes that this one forks. Other programs do not inherit it."""
+    inherited = [fd]
+
+    def close() -> None:
+        while inherited:  # empty in forks of forks, where another file may have this number
+            os.close(inherited.pop())
+
+    os.register_at_fork(after_in_child=close)

@@ -1,0 +1,85 @@
+"""Compare the models of all workers at the end of a run, without any data leaving a machine.
+
+The models travel instead: each worker in turn sends its own to all others, which measure it on
+their held-out data. Both this and the sums of losses are means over all workers, of zeros except
+for what one worker contributes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from decent.learning import Trainer
+from decent.learning.held_out import held_out_table, merged_loss
+from decent.model.vector import load_vector, to_vector
+from decent.runtime.training.gossip import Gossip
+
+Vector = np.ndarray[Any, Any]
+
+
+class ModelComparison:
+    """Compares the initial model, the workers' own models before the merge, and the merged one.
+
+    Create it before `Gossip`, which may replace the initial model, and call `keep_own_model` before
+    the merge.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+        self._initial: Vector = to_vector(trainer.model)
+        self._own = self._initial
+
+    def keep_own_model(self) -> None:
+        """Remember this worker's model as it is now."""
+        self._own = to_vector(self._trainer.model)
+
+    def compare(self, gossip: Gossip) -> dict[str, float]:
+        """Record the losses of all models on the held-out data of all workers. All merged workers
+        have to call it.
+
+        Return the loss of the merged model as a metric; nothing if there are no held-out data.
+        """
+        task: Any = self._trainer.task
+        model = self._trainer.model
+        me = self._trainer.worker
+        workers = gossip.merged_among
+        column = workers.index(me)
+        totals = np.zeros((len(workers) + 2, len(workers)))
+        counts = np.zeros(len(workers))
+        known = np.ones(len(totals), bool)
+        for row, vector in enumerate(self._models(gossip)):
+            doing = f"testing model {row + 1} of {len(totals)} on held-out data"
+            gossip.world.report({"doing": doing})
+            if vector is None:
+                known[row] = False
+                continue
+            load_vector(model, vector)
+            total, count = task.held_out_loss(model, me, gossip.world.n)
+            totals[row, column] = total
+            counts[column] = count
+        gossip.world.report({"doing": ""})
+        sums = len(workers) * gossip.mean(np.append(totals, counts))
+        totals = sums[: totals.size].reshape(totals.shape)
+        totals[~known] = np.nan
+        counts = sums[totals.size :]
+        if not counts.any():
+            return {}
+        held_out = held_out_table(task, workers, totals, counts)
+        gossip.note(held_out=held_out)
+        return {"loss": merged_loss(held_out)}
+
+    def _models(self, gossip: Gossip) -> Iterator[Vector | None]:
+        """Yield the parameters of all models in the order of `held_out.model_names`, the merged one
+        last; None for that of a worker that has failed since the merge."""
+        merged = to_vector(self._trainer.model)
+        yield self._initial
+        for worker in gossip.merged_among:
+            contribution = np.zeros(len(self._own) + 1)
+            if worker == self._trainer.worker:
+                contribution = np.append(self._own, 1.0)
+            mean = gossip.mean(contribution)
+            yield mean[:-1] / mean[-1] if mean[-1] > 0 else None
+        yield merged

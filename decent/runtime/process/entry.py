@@ -1,0 +1,23 @@
+"""The function that a worker's process starts with.
+
+The launcher names this function to the fork server. It imports the worker's code only in the
+worker, where the fork server has loaded torch already; the launcher itself needs no torch.
+"""
+
+from __future__ import annotations
+
+import os
+from multiprocessing.connection import Connection
+
+from decent.runtime.shared.assignment import Assignment
+
+
+def main(assignment: Assignment, environment: dict[str, str], pipe: Connection) -> None:
+    """Call `decent.runtime.process.child.main` with these environment variables.
+
+    The fork server has those of the time when this program started its first run.
+    """
+    os.environ.update(environment)
+    from decent.runtime.process import child
+
+    child.main(assignment, pipe)

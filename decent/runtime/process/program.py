@@ -1,0 +1,70 @@
+"""Run a training script as a program of its own, like `python SCRIPT.py` or `python -m MODULE`.
+
+A worker is a fork of a server process, in which Python itself runs no program. So this module does
+what Python does around one: the script is the module `__main__` until the process ends, an error
+goes to `sys.excepthook`, and at the end threads are awaited before the functions of `atexit` run.
+"""
+
+from __future__ import annotations
+
+import atexit
+import builtins
+import multiprocessing
+import runpy
+import sys
+import threading
+from importlib.machinery import SourceFileLoader
+from multiprocessing import process
+from pathlib import Path
+from types import ModuleType
+
+from decent.config.script import Script
+from decent.runtime.shared.processes import Stop
+
+
+def run_main(script: Script) -> None:
+    """Run the script as the module `__main__`.
+
+    The module stays: functions of `atexit` may pickle objects of its classes.
+    """
+    main = ModuleType("__main__")
+    sys.modules["__main__"] = main
+    sys.argv = [script.file or str(script.module), *script.arguments]
+    if script.file is None:
+        sys.path.insert(0, str(Path.cwd()))
+        runpy._run_module_as_main(str(script.module))  # type: ignore[attr-defined]
+    else:
+        sys.path.insert(0, str(Path(script.file).resolve().parent))
+        loader = SourceFileLoader("__main__", script.file)
+        code = loader.source_to_code(loader.get_data(script.file), script.file)
+        vars(main).update(__file__=script.file, __loader__=loader, __builtins__=builtins)
+        exec(code, vars(main))
+
+
+def be_main_process() -> None:
+    """Let this process look like one that was not started by another Python process.
+
+    Scripts compare the name of the process, or ask for its parent, to tell whether they run in a
+    helper process.
+    """
+    multiprocessing.current_process().name = "MainProcess"
+    process._parent_process = None  # type: ignore[attr-defined]
+
+
+def show_error(error: BaseException) -> None:
+    """Print the traceback of an error, or do with it what the script has chosen."""
+    sys.excepthook(type(error), error, error.__traceback__)
+
+
+def end_program(stop: Stop) -> None:
+    """Wait for the threads of the script, and call the functions of `atexit`.
+
+    After a request to `stop`, wait only for the thread that trains.
+    """
+    try:
+        if not stop.leave:
+            threading._shutdown()  # type: ignore[attr-defined]
+    finally:
+        if stop.leave:
+            stop.wait_for_trainer()
+        atexit._run_exitfuncs()

@@ -1,0 +1,86 @@
+"""Start the processes that train one worker together (see `worker_group`).
+
+The launcher starts rank 0, and rank 0 starts the others. They end together: if one of them fails,
+all are ended, and peers see one worker fail. If the machine has enough GPUs, each process gets its
+own.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch.multiprocessing.spawn import ProcessContext, ProcessException, spawn
+
+from decent.runtime.shared.assignment import Assignment
+from decent.runtime.shared.processes import FAILED
+from decent.runtime.shared.world import World
+
+Main = Callable[[int, Assignment], None]
+POLL_S = 1.0
+
+
+@contextmanager
+def other_ranks(world: World, main: Main) -> Iterator[None]:
+    """Run `main(rank - 1, assignment)` in a process for each other rank while rank 0 is inside.
+
+    If the block ends without an error, it waits for the other ranks; otherwise it ends them.
+    """
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    os.environ.update({"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), **_gpus(world)})
+    assignment: Assignment = {
+        "me": world.me,
+        "n": world.n,
+        "run": world.run,
+        "config": world.config,
+        "here": world.here,
+    }
+    others = spawn(main, (assignment,), world.ranks - 1, join=False)  # type: ignore[no-untyped-call]
+    ended = threading.Event()
+    threading.Thread(target=_watch, args=(world, others, ended), daemon=True).start()
+    succeeded = False
+    try:
+        yield
+        succeeded = True
+    except SystemExit as end:
+        succeeded = not end.code
+        raise
+    finally:
+        if succeeded:
+            for process in others.processes:
+                process.join()
+        ended.set()
+        for process in others.processes:
+            process.kill()
+
+
+def _watch(world: World, others: ProcessContext, ended: threading.Event) -> None:
+    """End the whole worker if another rank fails: the rest would hang in a collective operation."""
+    try:
+        while not (ended.is_set() or others.join(POLL_S)):
+            pass
+    except ProcessException as error:
+        if ended.is_set():
+            return
+        reason = str(error).strip().splitlines()[-1]
+        text = f"rank {error.error_index + 1} of its {world.ranks} processes failed: {reason}"
+        print(text, flush=True)
+        world.report({"error": ("", text)})
+        os._exit(FAILED)
+
+
+def _gpus(world: World) -> dict[str, str]:
+    """Return the environment variable that gives this worker its GPUs, if there are enough."""
+    count = torch.cuda.device_count()
+    if count < world.ranks:
+        return {}
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(count)))
+    first = world.me * world.ranks % (count - count % world.ranks)
+    own = visible.split(",")[first : first + world.ranks]
+    return {"CUDA_VISIBLE_DEVICES": ",".join(own)}

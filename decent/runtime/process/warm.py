@@ -1,0 +1,26 @@
+"""What the fork server imports once for all workers: torch, and what torch imports when it is first
+used. The fork server ends after all its children, so it also removes the folder of their
+sockets."""
+
+import atexit
+import gc
+import os
+import shutil
+
+gc.disable()  # while modules are loaded, nothing can be freed, and looking for it takes long
+
+import torch  # noqa: E402
+
+from decent.runtime.shared.processes import SOCKETS  # noqa: E402
+
+
+def _remove(folder: str, server: int) -> None:
+    """Remove `folder`, unless this process is only a fork of the server."""
+    if folder and os.getpid() == server:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+torch.optim.SGD([torch.zeros(1)], lr=1.0)  # the first optimizer takes a second to import
+atexit.register(_remove, os.environ.pop(SOCKETS, ""), os.getpid())
+gc.freeze()  # so that workers neither search these objects nor copy their memory
+gc.enable()

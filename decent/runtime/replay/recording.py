@@ -1,0 +1,184 @@
+"""A communicator that also records all its input, so that `replay` can repeat what it did.
+
+`communicator_main` runs it if `runtime.record` is true. `workers/<id>/tape.jsonl` has a
+line for each event, a list that begins with the kind of the event:
+
+    format, n         the format of this file (see `formats.tape`)
+    epoch, n, steps   of this process; steps that were done before it started
+    s, seconds        the clock was read
+    steps, n, s       training has done n steps, the last at s
+    word, bytes       a message of the training process
+    turn, n           the shared state was locked, after training had locked it n times
+    busy              the shared state could not be locked
+    in, peer, mark    a packet has arrived (see `frames.fingerprint`)
+    out, peer, mark, what, exchange, chunk    a packet was sent
+    stop, why         the end
+
+The content of packets is not recorded: the replay of their senders produces it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from decent import formats
+from decent.errors import ConfigError, DamagedFile
+from decent.files import digests
+from decent.files.journal import Journal
+from decent.formats.tape import earlier_protocol, is_header
+from decent.runtime.communicator.communicator import Communicator
+from decent.runtime.communicator.network import Network
+from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.shared.locks import ChunkLock
+from decent.runtime.shared.shared_state import SharedState
+from decent.worker import Packet
+from decent.worker.deferred import Busy
+from decent.worker.wire import frames
+
+Line = list[Any]
+DESCRIPTIONS = {
+    "epoch": "starts",
+    "s": "reads the clock",
+    "steps": "asks how many steps are done",
+    "word": "receives a message of the training process",
+    "turn": "locks the parameters",
+    "busy": "waits for the parameters",
+    "in": "receives a packet",
+    "out": "sends a packet",
+    "stop": "ends",
+}
+
+
+def described(line: Line) -> str:
+    """Return what the communicator does according to a line, as a predicate."""
+    if line[0] != "out" or len(line) == 1:
+        return DESCRIPTIONS[line[0]]
+    _, peer, _, what, exchange, chunk = line
+    details = []
+    if exchange is not None:
+        details.append(f"exchange {exchange}")
+    if chunk is not None:
+        details.append(f"chunk {chunk}")
+    text = f"sends worker {peer} a {what}"
+    return f"{text} ({', '.join(details)})" if details else text
+
+
+def sent(packet: Packet) -> Line:
+    """Return the line of a packet that is sent."""
+    message = packet.message
+    exchange = getattr(message, "seq", None)
+    chunk = getattr(message, "chunk", None)
+    what = message.kind
+    return ["out", message.dst, frames.fingerprint(packet), what, exchange, chunk]
+
+
+def same_message(line: Line, recorded: Line) -> bool:
+    """Return whether two lines describe the same message, apart from its values."""
+    return line[:2] == recorded[:2] and line[3:] == recorded[3:]
+
+
+class RecordedCommunicator(Communicator):
+    """Writes a line for each input and each packet that it sends."""
+
+    def _connected(self) -> tuple[Network, ChunkLock, int]:
+        network, _, epoch = super()._connected()
+        self.records.tape([formats.KEY, formats.FORMAT])
+        self.records.tape(["epoch", epoch, self.shared.steps])
+        return network, RecordedLock(self.shared, self.records.tape), epoch
+
+    def now(self) -> float:
+        now_s = super().now()
+        self.records.tape(["s", now_s])
+        return now_s
+
+    def _steps_done(self) -> tuple[int, float]:
+        steps, at_s = super()._steps_done()
+        self.records.tape(["steps", steps, at_s])
+        return steps, at_s
+
+    def _messages(self) -> Iterator[bytes]:
+        for message in super()._messages():
+            self.records.tape(["word", message])
+            yield message
+
+    def _arrived(self) -> Iterator[Packet]:
+        for packet in super()._arrived():
+            self.records.tape(["in", packet.message.src, frames.fingerprint(packet)])
+            yield packet
+
+    def _send_packets(self) -> None:
+        for packet in self.worker.outbox:
+            self.records.tape(sent(packet))
+        super()._send_packets()
+
+    def stop(self, reason: str) -> None:
+        self.records.tape(["stop", reason])
+        super().stop(reason)
+
+
+class Tape:
+    """Reads the recording of a worker line by line. `next` is the next line, `count` its number."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.count = 0
+        if not self.path.exists():
+            raise ConfigError(
+                f"{self.path} does not exist: this run was not recorded, or has only one worker",
+                remedy="launch a run of several workers with --record",
+            )
+        digests.check_digest(self.path)
+        self._lines = self.path.open("rb")
+        self.next: Line = []
+        self.advance()
+        self._protocol = earlier_protocol(self.next, self.path)
+        if is_header(self.next):
+            self.advance()
+
+    def as_recorded(self, spec: Spec) -> Spec:
+        """Return `spec` for a worker that follows the protocol of this recording."""
+        if self._protocol is None:
+            return spec
+        limits = replace(spec.limits, **self._protocol.limits)
+        return replace(spec, limits=limits, dynamics=self._protocol.dynamics(spec.dynamics))
+
+    def line_of(self, packet: Packet) -> Line:
+        """Return the line that this recording has for `packet`, if that was sent next."""
+        line = sent(packet)
+        if self._protocol is None:
+            return line
+        if packet.payload is None:
+            return self.next if same_message(line, self.next) else line
+        fields = self._protocol.fields[packet.message.kind]
+        line[2] = frames.earlier_fingerprint(packet, self._protocol.version, fields)
+        return line
+
+    def advance(self) -> None:
+        """Read the next line. After the last one, `next` is ["cut"]."""
+        self.count += 1
+        with DamagedFile.about(f"{self.path}, line {self.count}"):
+            self.next = msgspec.json.decode(self._lines.readline() or b'["cut"]', type=Line)
+
+
+class RecordedLock(ChunkLock):
+    """Records each time that the shared state is locked, or cannot be."""
+
+    def __init__(self, shared: SharedState, tape: Journal) -> None:
+        super().__init__(shared.fd)
+        self._shared = shared
+        self._tape = tape
+
+    def __enter__(self) -> None:
+        held_already = self._depth > 0
+        try:
+            super().__enter__()
+        except Busy:
+            self._tape(["busy"])
+            raise
+        if not held_already:
+            self._tape(["turn", self._shared.turns])

@@ -1,0 +1,372 @@
+"""Repeats a recorded run in one process, and reports the first difference (see `recording`).
+
+Each worker is the run's own communicator with its training, in a thread. Only one thread runs at a
+time, until it needs a packet that no other has sent yet. Whatever a worker sends has to equal what
+it sent in the run. As all its input is the same, the first difference is caused by that worker.
+
+Another kind of processor rounds sums differently (see `model.arithmetic`). If the run was
+recorded on one, or does not say on which, messages have to be the same in kind, order, time,
+exchange and chunk, but their values may differ. The models at the end may then differ by TOLERANCE,
+or in a long run by as much as other rounding alone causes here (see `_check_models`).
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from base64 import b64decode
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+
+from decent.config import Config
+from decent.dynamics import system_on
+from decent.errors import ConfigError, DecentError, RuntimeFault
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_stored
+from decent.learning.result import read_merged_among
+from decent.learning.scaled_rates import power_for
+from decent.model.arithmetic import arithmetic_environment
+from decent.model.model_file import load_state
+from decent.runtime.communicator.communicator import Communicator
+from decent.runtime.communicator.network import Network
+from decent.runtime.replay.mailbox import Mailbox, ReplayEnded
+from decent.runtime.replay.recording import Line, Tape, described, same_message
+from decent.runtime.replay.retraining import Training, Values, distance, first_difference
+from decent.runtime.shared.locks import ChunkLock
+from decent.runtime.shared.shared_state import NEVER
+from decent.runtime.shared.world import World
+from decent.runtime.training.method import choose_method
+from decent.runtime.training.session import spec_of
+from decent.transport.shared import SharedPayloads
+from decent.worker import Packet
+from decent.worker.deferred import Busy
+from decent.worker.wire import frames
+
+EARLIER = "choose an earlier moment with --until"
+TOLERANCE = 1e-4
+"""‖x − y‖ / ‖y‖ of a model x here and y in the run that other rounding may always cause. On digits
+it causes 1e-7 in 100 steps and 1e-5 in 2,000; one chunk that is mixed one step late causes 5e-4."""
+MARGIN = 10.0
+"""how many times the effect of other rounding, as measured here, is accepted"""
+
+
+@dataclass(frozen=True)
+class Until:
+    """A moment of a worker: after so many local steps, or at a time of the run."""
+
+    worker: int = 0
+    steps: float = math.inf
+    at_s: float = math.inf
+
+
+def replay(run: Path, config: Config, until: Until | None = None) -> list[Replayed]:
+    """Repeat the recorded `run`, and return all its workers.
+
+    Stops at the end, or at the moment `until`. There that worker's model is the one that its peers
+    saw. Raises RuntimeFault at the first difference, and InputError if the run was not recorded or
+    cannot be repeated.
+    """
+    if config.script.is_set:
+        raise ConfigError(
+            f"{run} is a run of the script {' '.join(config.script.words)}, and what a script does "
+            "is not recorded",
+            remedy="replay a run that trains a task",
+        )
+    torch.set_num_threads(config.runtime.threads)
+    n = config.make_topology().n
+    if until is not None and until.worker >= n:
+        raise ConfigError(f"--worker {until.worker}: this run has workers 0 to {n - 1}")
+    exact = recorded_on(run) == [arithmetic_environment()]
+    workers = _repeat(run, config, until, exact)
+    _check_models(run, config, workers)
+    return workers
+
+
+def _repeat(
+    run: Path, config: Config, until: Until | None, exact: bool, disturbed: bool = False
+) -> list[Replayed]:
+    """Return the workers of the run, at its end or at the moment `until`."""
+    n = config.make_topology().n
+    mailbox = Mailbox(n)
+    workers = []
+    for me in range(n):
+        training = Training(config, me, n, disturbed)
+        workers.append(Replayed(run, config, training, me, mailbox, until or Until(), exact))
+    threads = [threading.Thread(target=each.run_in_thread, daemon=True) for each in workers]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    if mailbox.error is not None:
+        raise mailbox.error
+    if until is not None and not mailbox.ended:
+        worker = workers[until.worker]
+        raise ConfigError(
+            f"worker {until.worker} has ended before that moment, at step "
+            f"{worker.training.trainer.steps} and {worker.now_s:.3f} s",
+            remedy=EARLIER,
+        )
+    return workers
+
+
+def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
+    """Raise RuntimeFault for a model that is further from the run's than rounding explains.
+
+    Another last bit can make a lossy codec round a value the other way, so its error is tolerated.
+    In long runs tiny differences grow. So if a model is further away, the run is repeated with
+    other last bits after each step, and the effect of that on the models is the measure.
+    """
+    tolerance = max(TOLERANCE, *(each.worker.context.stats.codec_error for each in workers))
+    if all(each.distance <= tolerance for each in workers):
+        return
+    others = _repeat(run, config, None, exact=False, disturbed=True)
+    for each, other in zip(workers, others, strict=True):
+        for path, off in each.distances.items():
+            here = each.models[path]
+            each.rounding = max(each.rounding, distance(other.models.get(path, here), here))
+            if not off <= max(tolerance, MARGIN * each.rounding):  # also if it is NaN
+                raise RuntimeFault(
+                    f"the first difference is at worker {each.spec.me}, at its end: its model "
+                    f"differs from {path} by {off:.1e} of its size, and other rounding alone "
+                    f"causes {each.rounding:.1e}"
+                )
+
+
+def recorded_on(run: Path) -> list[dict[str, str]]:
+    """Return the distinct kinds of machines that the workers of `run` name, if any."""
+    found: list[dict[str, str]] = []
+    for worker in RunFolder(run).existing_workers():
+        if not worker.result.exists():
+            continue
+        kind = read_stored(worker.result, "result", dict[str, Any]).get("arithmetic")
+        if kind is not None and kind not in found:
+            found.append(kind)
+    return found
+
+
+class Replayed(Communicator):
+    """Worker `me` of the recorded run. With `exact` every bit has to be the same."""
+
+    def __init__(
+        self,
+        run: Path,
+        config: Config,
+        training: Training,
+        me: int,
+        mailbox: Mailbox,
+        until: Until,
+        exact: bool,
+    ) -> None:
+        topology = config.make_topology()
+        method = choose_method(config)
+        dynamics = method.dynamics
+        weight = config.make_merge().weight(training.trainer.samples)
+        world = World(me, topology.n, config=config, folder=run)
+        lr_power = power_for(method.schedule, [training.trainer.optimizer])
+        spec = spec_of(world, topology, method, training.layout, config.steps, weight, lr_power)
+        self.tape = Tape(RunFolder(run).worker(me).tape)
+        spec = replace(self.tape.as_recorded(spec), trace=False, record=False)
+        shared = spec.shared_state()
+        training.begin(shared, bool(system_on(dynamics, topology).residual.any()))
+        shared.state[1:] = dynamics.initial(shared.state[0])[1:]
+        shared.begin(NEVER)  # so that it never waits for a step
+        self.training = training
+        self.now_s = 0.0
+        self.same: list[Path] = []
+        """files with which a model of this worker was compared successfully"""
+        self.rounded = 0
+        """messages whose values differ from the run's"""
+        self.models: dict[Path, Values] = {}
+        """models that are not the same to the bit, by the run's file"""
+        self.distances: dict[Path, float] = {}
+        """how far these are from the run's"""
+        self.rounding = 0.0
+        """how far other rounding alone moves them, if that was measured"""
+        self._run = run
+        self._mailbox = mailbox
+        self._exact = exact
+        self._until = until if until.worker == me else Until()
+        super().__init__(spec, shared, cast(Connection, None))
+
+    def run_in_thread(self) -> None:
+        """Repeat what the worker did, from its start to its end."""
+        with self._mailbox.lock:
+            try:
+                self._run_to_end()
+            except ReplayEnded:
+                pass
+            except Exception as error:
+                self._mailbox.end(error)
+            self._mailbox.leave()
+
+    def _run_to_end(self) -> None:
+        try:
+            self.run()
+        except (EOFError, DecentError):
+            if self.tape.next[0] != "stop":  # otherwise it has ended like this in the run, too
+                raise
+        self.stop(self.take("stop")[1])
+
+    def take(self, *kinds: str) -> Line:
+        """Return the next line of the recording, which has to be of one of these kinds."""
+        line = self.tape.next
+        if line[0] not in kinds:
+            raise self._difference_to([kinds[0]])
+        self.tape.advance()
+        return line
+
+    def _difference_to(self, line: Line) -> Exception:
+        """Return the error for doing what `line` says, while the recording has another line."""
+        if self.tape.next[0] == "stop":
+            return EOFError()
+        if self.tape.next[0] == "cut":
+            return ConfigError(
+                f"{self.tape.path} is incomplete: its worker was killed at {self.now_s:.3f} s",
+                remedy=EARLIER,
+            )
+        now = described(line)
+        then = described(self.tape.next)
+        if now != then:
+            what = f"it {now}, but in the run it {then}"
+        else:
+            what = f"it {now}, but with other content than in the run"
+        return self._difference(f"{what} ({self.tape.path}, line {self.tape.count})")
+
+    def _difference(self, what: str) -> RuntimeFault:
+        where = f"worker {self.spec.me}, step {self.worker.context.clock.steps}, {self.now_s:.3f} s"
+        return RuntimeFault(f"the first difference is at {where}: {what}")
+
+    def _end_here(self) -> None:
+        """End the replay at the moment that was asked for, with the model that peers see."""
+        self.training.model_sync.copy_to_model()
+        self._mailbox.end()
+        raise ReplayEnded
+
+    # input, which comes from the recording
+
+    def _connected(self) -> tuple[Network, ChunkLock, int]:
+        _, epoch, steps = self.take("epoch")
+        if steps:
+            raise ConfigError(
+                f"{self._run} was resumed at step {steps}, so it cannot be replayed",
+                remedy="replay a run that was not interrupted",
+            )
+        return NoNetwork(self.now), ReplayedLock(self), epoch
+
+    def now(self) -> float:
+        self.now_s = float(self.take("s")[1])
+        if self.now_s >= self._until.at_s:
+            self.train(self.worker.context.clock.steps * self.training.locks_per_step)
+            self._end_here()
+        return self.now_s
+
+    def _steps_done(self) -> tuple[int, float]:
+        _, steps, at_s = self.take("steps")
+        return steps, at_s
+
+    def _messages(self) -> Iterator[bytes]:
+        while self.tape.next[0] == "word":
+            yield b64decode(self.take("word")[1])
+
+    def _arrived(self) -> Iterator[Packet]:
+        while self.tape.next[0] == "in":
+            _, peer, mark = self.tape.next
+            packet = self._mailbox.take(self.spec.me, mark)
+            if packet is None:
+                raise self._difference(
+                    f"in the run it received a packet of worker {peer}, which does not send it now"
+                )
+            self.tape.advance()
+            yield packet
+
+    def train(self, locks: int) -> None:
+        """Let training proceed until it has locked the state so many times."""
+        for steps in self.training.proceed(locks):
+            if steps >= self._until.steps:
+                self._end_here()
+
+    # output, which is compared with the recording
+
+    def _send_packets(self) -> None:
+        dtype = self.shared.state.dtype
+        for packet in self.worker.outbox:
+            line = self.tape.line_of(packet)
+            recorded = self.tape.next
+            if line != recorded:
+                if self._exact or packet.payload is None or not same_message(line, recorded):
+                    raise self._difference_to(line)
+                self.rounded += 1
+            self.tape.advance()
+            encoded = [bytes(frame) for frame in frames.encode(packet, "")]
+            mark = recorded[2]  # the receiver's recording has the mark of the run
+            self._mailbox.put(mark, frames.decode(encoded, "", dtype, self.spec.limits.chunk))
+        self.worker.outbox.clear()
+
+    def _tell(self, **message: Any) -> None:
+        """Compare the worker's own model when it is final, and the merged model."""
+        if "fixed" in message:
+            self._compare(RunFolder(self._run).worker(self.spec.me).model)
+        elif message.get("merged") == 0 and message["among"] == read_merged_among(self._run):
+            self._compare(RunFolder(self._run).merged)
+
+    def _compare(self, path: Path) -> None:
+        self.training.model_sync.copy_to_model()
+        here = self.training.values()
+        there = load_state(path)
+        name = first_difference(here, there)
+        if name:
+            off = distance(here, there)
+            if self._exact:
+                what = f"{name} differs from {path}; the models are {off:.1e} apart"
+                raise self._difference(what)
+            self.models[path] = here
+            self.distances[path] = off
+        self.same.append(path)
+
+    @property
+    def distance(self) -> float:
+        """The largest distance of its models from the run's; infinite if one is not finite."""
+        known = [off if math.isfinite(off) else math.inf for off in self.distances.values()]
+        return max(known, default=0.0)
+
+    def _checkpoint(self) -> None:
+        raise ConfigError(
+            f"{self._run} was interrupted at step {self.training.trainer.steps}, and can be "
+            "replayed only up to that step",
+            remedy=EARLIER,
+        )
+
+
+class ReplayedLock(ChunkLock):
+    """Locks the shared state when the communicator has locked it in the run."""
+
+    def __init__(self, worker: Replayed) -> None:
+        super().__init__(worker.shared.fd)
+        self._worker = worker
+
+    def _taken(self) -> bool:
+        kind, *locks = self._worker.take("turn", "busy")
+        if kind == "busy":
+            raise Busy
+        self._worker.train(*locks)
+        return True
+
+
+class NoNetwork(Network):
+    """Replaces the network, as packets are passed on within the process."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self.near = SharedPayloads(0, [], 0, lambda peer: None, shared=False)
+
+    def reconnect(self) -> None:
+        self._now()  # the real one reads the clock, and the recording has that
+
+    def refusals(self) -> None: ...
+
+    def close(self) -> None: ...

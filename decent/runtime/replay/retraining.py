@@ -1,0 +1,101 @@
+"""Trains a worker again in a replay. Training and communicator access the parameters in the
+recorded order."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from decent.config import Config
+from decent.learning import Trainer
+from decent.learning.scaled_rates import ScaledRates
+from decent.model.vector import Layout, add_residual
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training.model_sync import ModelSync
+
+Values = dict[str, torch.Tensor]
+"""parameters by name"""
+
+
+class Training:
+    """The training of worker `me`, which proceeds as far as the communicator has seen it proceed.
+
+    With `disturbed` each step ends with other last bits, as on another kind of processor.
+    """
+
+    def __init__(self, config: Config, me: int, n: int, disturbed: bool = False) -> None:
+        self.trainer = Trainer.of(config, me, n)
+        self.layout = Layout.of(self.trainer.model)
+        self._steps = config.steps
+        self._rates = ScaledRates(
+            [self.trainer.optimizer], lambda: self.trainer.steps / config.steps
+        )
+        self._disturbance = torch.Generator().manual_seed(me) if disturbed else None
+
+    def begin(self, shared: SharedState, residual: bool) -> None:
+        """Move the parameters to the shared state. `residual`: the dynamics adds a residual to the
+        gradients, and training locks the state for that once more in each step."""
+        self._shared = shared
+        self._locked = 0  # how often training has locked the state
+        self.locks_per_step = 2 if residual else 1
+        self.model_sync = ModelSync(self.trainer.model, shared, every_step=True)
+        self._read: tuple[Any, list[float]] | None = None  # state and residual, for the next step
+        if residual:
+            self.trainer.optimizer.register_step_pre_hook(self._add)
+
+    def proceed(self, count: int) -> Iterator[int]:
+        """Train until training has locked the state `count` times; yield the steps done after each
+        exchange of changes with the shared state."""
+        while self._locked < count:
+            self._locked += 1
+            trains = self.trainer.steps < self._steps
+            if trains and self.locks_per_step > 1 and self._read is None:
+                self._read = self._shared.state.copy(), self._shared.residual.tolist()
+                continue
+            if trains:
+                self.trainer.step()
+                if self._disturbance is not None:
+                    self._disturb(self._disturbance)
+            self.model_sync.sync()
+            self._rates.set_factor(self.model_sync.lr_factor)
+            self._read = None
+            yield self.trainer.steps
+
+    def _add(self, *_: object) -> None:
+        assert self._read is not None
+        state, residual = self._read
+        add_residual(self.model_sync.parameters.values(), self.layout.parts(state), residual)
+
+    def _disturb(self, generator: torch.Generator) -> None:
+        """Change each parameter to the next larger or smaller number, as other rounding might."""
+        for parameter in self.trainer.model.parameters():
+            up = torch.rand(parameter.shape, generator=generator) < 0.5
+            towards = torch.where(up, math.inf, -math.inf).to(parameter.dtype)
+            parameter.data.copy_(torch.nextafter(parameter.data, towards))
+
+    def values(self) -> Values:
+        """Return a copy of the learnable parameters."""
+        return {name: each.detach().clone() for name, each in self.model_sync.parameters.items()}
+
+
+def first_difference(here: Values, there: Values) -> str:
+    """Return the name of the first parameter that differs in a bit; empty if none does."""
+    for name, values in here.items():
+        bits = [each.reshape(-1).view(torch.uint8) for each in (values, there[name])]
+        if not torch.equal(*bits):
+            return name
+    return ""
+
+
+def distance(here: Values, there: Values) -> float:
+    """Return ‖x − y‖ / ‖y‖ of the models x, here, and y, there."""
+    square = size = 0.0
+    for name, values in here.items():
+        square += float((values.double() - there[name].double()).square().sum())
+        size += float(there[name].double().square().sum())
+    if not size:
+        return math.inf if square else 0.0
+    return math.sqrt(square / size)

@@ -1,0 +1,320 @@
+"""Starts a worker's communicator process, and exchanges messages with it.
+
+The communicator is a new Python interpreter, unless `fork_early` was called when the training
+process began: then it is a fork, which starts much faster.
+
+The worker's `Spec` is sent to it as a pickle (classes of a user's script, such as a schedule, by
+value). That is safe, as the channel connects a process to its own child and carries nothing from
+the network. All further messages are dictionaries; `communicator` lists them.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import select
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from multiprocessing.connection import Connection, wait
+from typing import Any
+
+import cloudpickle
+import msgspec
+
+from decent import errors
+from decent.dynamics import Dynamics, system_on
+from decent.errors import CommunicatorError, DecentError
+from decent.runtime.shared.fork import Fork
+from decent.runtime.shared.processes import socket_folder
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.shared.waiting import describe_wait
+from decent.schedule import Schedule
+from decent.topology import Topology
+from decent.worker import Codec, Limits, Span
+from decent.worker.ledger.probes import Mode, kept_chunks
+
+encode = msgspec.msgpack.Encoder(enc_hook=float).encode  # numpy's numbers
+decode = msgspec.msgpack.decode
+POLL_S = 0.2
+LOG_S = 30.0
+"""after this time a wait for other workers is logged, and again each time that it has passed"""
+WAITING = {"ready": " to start", "fixed": " to finish training", "merged": " to merge"}
+"""what the others are expected to do, by the message that is awaited"""
+STILL_S = 10.0
+"""added to `dead_s`: how long a communicator may make no progress while training does"""
+END_S = 60.0
+"""how long a communicator may take to write its files and end"""
+PARENT_POLL_S = 1.0
+_forks: dict[int, tuple[Fork, socket.socket]] = {}
+"""by the id of the process that may use it: a fork that waits to be a communicator, and the channel
+to it"""
+
+
+@dataclass(frozen=True)
+class Spec:
+    """Everything that a communicator has to know about its worker."""
+
+    me: int
+    topology: Topology
+    dynamics: Dynamics
+    schedule: Schedule
+    limits: Limits
+    values: int  # in the model
+    dtype: str
+    digest: str  # of the model's layout
+    run: str
+    seed: int
+    steps: int | None
+    origin_s: float  # monotonic time at which the trace begins
+    folder: str  # of the run
+    address: str  # to listen on
+    announced: str = ""  # HOST or HOST:PORT at which other networks reach this worker
+    phase: int = 1  # which training of the script this is
+    weight: float = 1.0  # in means over all workers before the merge
+    lr_power: float = 0.0  # how far continuous means may raise the step size
+    shared_memory: bool = True  # for payloads to workers of this machine
+    codec: Codec = field(default_factory=Codec)
+    encrypt: bool = False
+    key_file: str | None = None  # of its secret key; None: it makes a new pair
+    at_rest: bool = False  # let the drift end before the merge
+    ledger: Mode = False
+    trace: bool = True
+    record: bool = False  # for `decent dev replay`
+    checkpoint_every: int = 0  # local steps
+    span: Span | None = None  # the checkpoint to resume from
+    rejoins: bool = False  # was restarted while the others run
+    adopts: bool = False  # begins with a neighbour's parameters
+    here: tuple[int, ...] = ()  # workers of this machine; empty: all are
+    returns: bool = False  # is restarted if it dies, so its peers are not told
+
+    @property
+    def kept(self) -> tuple[int, ...] | None:
+        """The chunks whose local steps the ledger measures; None without a ledger."""
+        return kept_chunks(self.ledger, self.seed, self.values, self.limits.chunk)
+
+    def shared_state(self, fd: int | None = None) -> SharedState:
+        """Return the memory that training and communicator share: new memory, or that behind the
+        descriptor `fd`."""
+        slots = len(system_on(self.dynamics, self.topology).slots)
+        neighbours = sorted(self.topology.neighbours(self.me))
+        measured_chunks = len(self.kept or ())
+        return SharedState(
+            slots, self.values, self.dtype, fd, measured_chunks, neighbours, self.limits.chunk
+        )
+
+
+class CommunicatorProcess:
+    """The communicator, as the training process sees it. `meanwhile` is called again and again
+    while this process waits for a message; it may itself wait for something else. `lock` is a
+    descriptor that it keeps open until it ends."""
+
+    def __init__(
+        self,
+        spec: Spec,
+        state: SharedState,
+        meanwhile: Callable[[], None],
+        lock: int | None = None,
+    ) -> None:
+        self._me = spec.me
+        self._state = state
+        self._meanwhile = meanwhile
+        self._unread: list[dict[str, Any]] = []  # messages that came while we waited for another
+        self._patience_s = spec.limits.dead_s + STILL_S
+        self._pulse = 0
+        self._still_s = 0.0
+        self._checked_s = time.monotonic()
+        self._process, self._channel = start(spec, state.fd, lock)
+        self.pid = self._process.pid
+
+    def send(self, **message: Any) -> None:
+        """Send a message. Raises the communicator's error if it has ended."""
+        try:
+            self._channel.send_bytes(encode(message))
+        except OSError:
+            self.wait_for("error")
+
+    def wake(self) -> None:
+        """Tell it that a step is done that it waits for. If the channel is full, it has enough
+        messages to wake up."""
+        self.send_if_room(do="wake")
+
+    def send_if_room(self, **message: Any) -> bool:
+        """Send a short message, unless that would have to wait. Return whether it was sent."""
+        if not has_room(self._channel):
+            return False
+        self.send(**message)
+        return True
+
+    def take(self, key: str, wait_s: float = 0.0) -> dict[str, Any] | None:
+        """Return the next message that has `key`, or None if it does not come in this time."""
+        while True:
+            for message in self._unread:
+                if key in message:
+                    self._unread.remove(message)
+                    return message
+            if not self._channel.poll(wait_s):
+                return None
+            message = self._read()
+            if "error" in message:
+                raise as_error(message["error"], message["text"])
+            self._unread.append(message)
+
+    def wait_for(self, key: str, patience_s: float = math.inf) -> dict[str, Any]:
+        """Return the next message that has `key`. Raises the communicator's error if it fails."""
+        start_s = logged_s = time.monotonic()
+        while True:
+            message = self.take(key, min(POLL_S, patience_s))
+            if message is not None:
+                return message
+            now_s = time.monotonic()
+            if now_s > start_s + patience_s:
+                raise CommunicatorError(
+                    f"the communicator process has not answered ({key}) for {patience_s:.0f} s"
+                )
+            if now_s > logged_s + LOG_S:
+                logged_s = now_s
+                unfinished = self._state.unfinished_s() if key in ("fixed", "merged") else {}
+                text = (
+                    describe_wait(unfinished)
+                    or f"waiting for the other workers{WAITING.get(key, '')}"
+                )
+                print(f"worker {self._me}: {text}", flush=True)
+            self._check_pulse()
+            self._meanwhile()
+
+    def check(self) -> None:
+        """Raise an error if the communicator has ended or makes no progress."""
+        if self._process.poll() is not None:
+            self.wait_for("error")  # its own, or that it has left none
+        self._check_pulse()
+
+    def _check_pulse(self) -> None:
+        """Kill a communicator that was suspended or hangs, as we would wait for it for ever. Time
+        in which this process was suspended as well counts as one second."""
+        now_s = time.monotonic()
+        self._still_s += min(now_s - self._checked_s, 1.0)
+        self._checked_s = now_s
+        pulse = self._state.pulse
+        if pulse != self._pulse or not pulse:  # it makes progress, or has not begun
+            self._pulse = pulse
+            self._still_s = 0.0
+        if self._still_s > self._patience_s:
+            self._process.kill()
+            raise CommunicatorError(
+                f"the communicator process {self.pid} made no progress for "
+                f"{self._patience_s:.0f} s and was killed: it was suspended, or hung"
+            )
+
+    def close(self) -> dict[str, Any]:
+        """End the communicator. Return its statistics; they are empty if it has failed before."""
+        self._meanwhile = lambda: None
+        stats: dict[str, Any] = {}
+        try:
+            self._channel.send_bytes(encode({"do": "close"}))
+            stats = self.wait_for("stats")["stats"]
+        except (OSError, DecentError):
+            pass
+        self._channel.close()
+        try:
+            self._process.wait(END_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+        return stats
+
+    def _read(self) -> dict[str, Any]:
+        try:
+            return dict(decode(self._channel.recv_bytes()))
+        except (EOFError, OSError):
+            code = self._process.wait()
+            raise CommunicatorError(
+                f"the communicator process ended with code {code}; see log.txt"
+            ) from None
+
+
+def fork_early(main: Callable[[socket.socket], None]) -> None:
+    """Fork a process that `start` will use: it calls `main(channel)`, which waits for the `Spec`.
+
+    Call this before any code of a user runs: a fork of a process with threads may hang, and one
+    with a large model takes long.
+    """
+    ours, theirs = socket.socketpair()
+    _forks[os.getpid()] = Fork(partial(main, theirs), theirs.fileno()), ours
+    theirs.close()
+
+
+def start(
+    spec: Spec, state_fd: int, lock: int | None = None
+) -> tuple[Fork | subprocess.Popen[bytes], Connection]:
+    """Start the communicator of a worker, whose shared state is behind the descriptor `state_fd`.
+    Return the process and the channel to it. It keeps the descriptor `lock` open until it ends."""
+    process, channel = _forks.pop(os.getpid(), None) or _new_interpreter()
+    socket.send_fds(channel, [b" "], [state_fd] if lock is None else [state_fd, lock])
+    connection = Connection(channel.detach())
+    for name, module in list(sys.modules.items()):
+        if name.startswith("decent_plugin_"):  # was loaded from a file, so it cannot be imported
+            cloudpickle.register_pickle_by_value(module)
+    environment = {**os.environ, "TMPDIR": socket_folder()}
+    connection.send_bytes(cloudpickle.dumps((environment, sys.path)))
+    connection.send_bytes(cloudpickle.dumps(spec))
+    return process, connection
+
+
+def _new_interpreter() -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start a communicator in a new interpreter; return the process and the channel to it."""
+    ours, theirs = socket.socketpair()
+    with theirs:
+        process = subprocess.Popen(
+            [
+                sys.executable,
+                "-m",
+                "decent.runtime.process.communicator_main",
+                str(theirs.fileno()),
+            ],
+            pass_fds=[theirs.fileno()],
+            stdin=subprocess.DEVNULL,
+            env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},  # so that it starts no threads
+        )
+    return process, ours
+
+
+def accept(channel: socket.socket) -> tuple[Connection, int]:
+    """Wait until `start` uses this communicator. Return the connection to the training process, and
+    the descriptor of the shared state. Raises EOFError if the training process has ended."""
+    parent = os.getppid()
+    while not wait([channel], PARENT_POLL_S):
+        if os.getppid() != parent:
+            raise EOFError  # processes that it has started may hold the channel open
+    message, descriptors, *_ = socket.recv_fds(channel, 1, 2)
+    if not message:
+        raise EOFError
+    return Connection(channel.detach()), descriptors[0]
+
+
+def receive_spec(connection: Connection) -> Spec:
+    """Return the spec that `start` has sent, with the environment variables and the module path of
+    the training process."""
+    environment, sys.path[:] = cloudpickle.loads(connection.recv_bytes())
+    os.environ.clear()
+    os.environ.update(environment)
+    spec: Spec = cloudpickle.loads(connection.recv_bytes())
+    return spec
+
+
+def has_room(channel: Connection) -> bool:
+    """Return whether a short message can be sent without waiting for the receiver."""
+    poll = select.poll()  # select() cannot handle descriptors above 1023
+    poll.register(channel, select.POLLOUT)
+    return bool(poll.poll(0))
+
+
+def as_error(kind: str, text: str) -> DecentError:
+    """Return the communicator's error, given its type and text."""
+    found = getattr(errors, kind, None)
+    if isinstance(found, type) and issubclass(found, DecentError):
+        return found(text)
+    return CommunicatorError(f"the communicator process failed with {kind}: {text}")

@@ -1,0 +1,160 @@
+"""The lock on the shared state: training and its communicator take it in turns.
+
+It consists of two record locks on bytes of the shared memory. The kernel releases them when the
+process that holds them ends, however it ends.
+
+    TURNSTILE   training holds it while it waits for the state and while it uses the state;
+                the communicator passes through it before each chunk
+    STATE       held by the process that uses the state
+
+So training has priority: it waits for at most one chunk of the communicator's.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import statistics
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+
+from decent.runtime.shared.shared_state import SharedState
+from decent.worker.deferred import Busy
+
+TURNSTILE, STATE = 0, 1
+"""the bytes of the shared memory that are locked"""
+PATIENCE_S = 0.005
+"""how long the communicator waits for the state before it does something else"""
+RETRY_S = 0.0002
+MAX_WAITS = 100_000
+"""waits that are remembered for the median: memory stays bounded in runs of millions of steps"""
+
+
+class TrainingLock:
+    """The lock as the training process takes it, in any of its threads.
+
+    `inside` is entered each time after the lock was taken, and left before it is released.
+
+    If an interrupt breaks off a `with` block before it is entered, the lock stays with that thread,
+    which can take it again.
+    """
+
+    def __init__(self, fd: int, inside: AbstractContextManager[object] | None = None) -> None:
+        self._fd = fd
+        self._inside = nullcontext() if inside is None else inside
+        self._between_threads = threading.Lock()
+        self._owner: int | None = None
+        self._creator = threading.get_ident()
+        self.waits_s: deque[float] = deque(maxlen=MAX_WAITS)
+        """how long the thread that created this lock waited for it, each of the last times"""
+        self.longest_s = 0.0
+        self.waited_s = 0.0
+        """the sum of all these waits"""
+        self.held = False
+
+    def __enter__(self) -> None:
+        self._take()
+        self._inside.__enter__()
+
+    def __exit__(self, *_: object) -> None:
+        self._inside.__exit__(None, None, None)
+        self._release()
+
+    @contextmanager
+    def without_inside(self) -> Iterator[None]:
+        """Hold the lock without entering `inside`."""
+        self._take()
+        try:
+            yield
+        finally:
+            self._release()
+
+    def _take(self) -> None:
+        start_s = time.perf_counter()
+        thread = threading.get_ident()
+        if self._owner != thread:
+            self._between_threads.acquire()
+            self._owner = thread
+        fcntl.lockf(self._fd, fcntl.LOCK_EX, 1, TURNSTILE)
+        fcntl.lockf(self._fd, fcntl.LOCK_EX, 1, STATE)
+        self.held = True
+        waited_s = time.perf_counter() - start_s
+        if thread == self._creator:
+            self.waits_s.append(waited_s)
+            self.longest_s = max(self.longest_s, waited_s)
+            self.waited_s += waited_s
+
+    def _release(self) -> None:
+        self.held = False
+        fcntl.lockf(self._fd, fcntl.LOCK_UN, 2, TURNSTILE)
+        self._owner = None
+        self._between_threads.release()
+
+    def wait_ms(self) -> dict[str, float]:
+        """Return the median of `waits_s`, the longest wait and the sum of all, in milliseconds.
+
+        The result is empty if the lock was never taken.
+        """
+        if not self.waits_s:
+            return {}
+        return {
+            "median": 1e3 * statistics.median(self.waits_s),
+            "max": 1e3 * self.longest_s,
+            "total": 1e3 * self.waited_s,
+        }
+
+
+class TurnCounter:
+    """Counts how often training has held the lock, for a recorded run.
+
+    The communicator records this number, so a replay knows the order in which the two used the
+    state. Used as `inside` of a `TrainingLock`.
+    """
+
+    def __init__(self, shared: SharedState) -> None:
+        self._shared = shared
+
+    def __enter__(self) -> None:
+        self._shared.turns += 1
+
+    def __exit__(self, *_: object) -> None: ...
+
+
+class ChunkLock:
+    """The lock as the communicator takes it, around the work on one chunk.
+
+    Entering raises Busy if training does not release the state within PATIENCE_S, because the
+    communicator has other work to do meanwhile. The lock may be entered again while it is held. A
+    process must create only one: a second one would wait for the turnstile while the first holds
+    the state.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        self._depth = 0
+
+    def __enter__(self) -> None:
+        if self._depth == 0:
+            end_s = time.perf_counter() + PATIENCE_S
+            while not self._taken():
+                if time.perf_counter() > end_s:
+                    raise Busy
+                time.sleep(RETRY_S)
+        self._depth += 1
+
+    def _taken(self) -> bool:
+        """Take the state if it is free and training does not wait for it; return whether it did."""
+        try:
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, TURNSTILE)
+            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, TURNSTILE)
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, STATE)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if self._depth == 0:
+            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, STATE)

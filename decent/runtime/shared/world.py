@@ -1,0 +1,228 @@
+"""Which worker of a run this process is, and its share of a data set.
+
+`decent launch` sets the `World` of each worker that it starts. Otherwise it follows from the
+environment variables of torchrun, or from a process group of torch.distributed. Without these a
+script is a run of one worker.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from decent.config import Config
+from decent.errors import ConfigError
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
+from decent.merge import Merge, are_workers_independent
+from decent.runtime.data.readers import Readers
+from decent.runtime.shared.processes import Stop
+from decent.schedule import Schedule
+from decent.topology import Topology
+from decent.worker import Span
+
+RENDEZVOUS = "DECENT_RENDEZVOUS"
+"""the environment variable that tells `decent worker` where the others meet"""
+
+
+@dataclass
+class Phase:
+    """One training of a script, with a `Gossip` of its own."""
+
+    number: int
+    """counted from 1"""
+    ended: bool = False
+    """whether the `Gossip` is closed, and its models were merged or are kept apart"""
+
+
+@dataclass(frozen=True)
+class World:
+    """Worker `me` of `n`, and how it is connected to the rest of the run."""
+
+    me: int = 0
+    n: int = 0
+    """the number of workers; 0: the configuration has it"""
+    run: str = "alone"
+    folder: Path | None = None
+    config: Config = field(default_factory=Config)
+    report: Callable[[Status], None] = lambda status: None
+    """sends a status to the launcher (see `Gossip`)"""
+    wait_for_start: Callable[[], None] = lambda: None
+    """waits until all workers can begin"""
+    origin_s: float = field(default_factory=time.monotonic)
+    """the monotonic time that is 0 in traces"""
+    span: Span | None = None
+    """the checkpoint from which this worker resumes"""
+    rejoins: bool = False
+    """whether it was started again while the other workers continue"""
+    returns: bool = False
+    """whether it will be started again if it fails"""
+    here: tuple[int, ...] = ()
+    """the workers that use the same folder; empty: all"""
+    stop: Stop = field(default_factory=Stop)
+    phase: int = 1
+    """the number of the script's training to which this belongs"""
+    phases: list[Phase] = field(default_factory=list)
+    """an entry for each Gossip that was created"""
+    readers: Readers = field(default_factory=Readers)
+    """where the script is in its data"""
+    lock: int | None = None
+    """the descriptor of the lock on this worker's files, which its communicator has to hold too"""
+    rank: int = 0
+    """the number of this process among those that train the worker (see `worker_group`)"""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "n", self.n or self.config.workers or 1)
+
+    @property
+    def ranks(self) -> int:
+        """The number of processes that train each worker together."""
+        return self.config.runtime.gpus_per_worker if self.config.script.is_set else 1
+
+    @property
+    def steps(self) -> int | None:
+        """The planned number of local steps, if the configuration of a script has it."""
+        return self.config.planned if self.config.script.is_set else None
+
+    def asked_to_leave(self) -> bool:
+        """Return whether `decent leave` has asked this worker to leave the run. Each request counts
+        once."""
+        return self.folder is not None and _take(RunFolder(self.folder).worker(self.me).leave)
+
+    def asked_to_finish(self) -> bool:
+        """Return the same for `decent finish`."""
+        return self.folder is not None and _take(RunFolder(self.folder).worker(self.me).finish)
+
+    def add_gossip(self) -> Phase:
+        """Note that a Gossip is being created, and return its phase.
+
+        Raises ConfigError if the run has another that has not ended, because peers, files and the
+        summary know one model for each worker at a time.
+        """
+        if self.folder is not None and self.phases:
+            if not self.phases[-1].ended:
+                raise ConfigError(
+                    f"a second Gossip in worker {self.me} of a run, before the first has ended",
+                    remedy="to train several models in turn, call merge() and close() of the first "
+                    "one; to train them together, put them into one nn.ModuleDict",
+                )
+            if self.config.runtime.record:
+                raise ConfigError(
+                    "a run that is recorded can have only one Gossip for each worker",
+                    remedy="launch it without --record",
+                )
+        self.phases.append(Phase(len(self.phases) + 1))
+        return self.phases[-1]
+
+    def keeps_apart(self, merge: Merge, schedule: Schedule) -> bool:
+        """Return whether this worker trains without peers.
+
+        Raises ConfigError if the launcher was told otherwise.
+        """
+        apart = are_workers_independent(merge, schedule)
+        if self.folder is not None and apart != self.config.apart:
+            raise ConfigError(
+                f"merge is {merge.name!r} in the script, but {self.config.merge.name!r} in the run",
+                remedy='use "apart" for both or for neither: '
+                "decent launch --set merge=apart --set schedule=never",
+            )
+        return apart
+
+
+def _take(request: Path) -> bool:
+    """Remove the file of a request, and return whether it existed."""
+    asked = request.exists()
+    if asked:
+        request.unlink(missing_ok=True)
+    return asked
+
+
+_current: World | None = None
+
+
+def set_current(world: World | None) -> None:
+    """Set the `World` of this process."""
+    global _current
+    _current = world
+
+
+def here() -> World:
+    """Return the place of this process in its run, also before any `Gossip` is created.
+
+    It is worker `me` of `n`. `folder` is the run's folder, or None if `decent launch` has not
+    started this process.
+    """
+    if _current is not None:
+        return _current
+    group = _process_group()
+    if group is not None:
+        return World(*group)
+    rank = _environment_number("RANK")
+    size = _environment_number("WORLD_SIZE")
+    return World(rank, size) if rank < size else World(0, 1)
+
+
+def _environment_number(name: str) -> int:
+    """Return the value of an environment variable; 0 if it is not a number."""
+    text = os.environ.get(name, "")
+    return int(text) if text.isdecimal() else 0
+
+
+def _process_group() -> tuple[int, int] | None:
+    """Return rank and size in the process group of torch.distributed, if there is one."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is None or not (distributed.is_available() and distributed.is_initialized()):
+        return None
+    return distributed.get_rank(), distributed.get_world_size()
+
+
+def resolve(
+    world: World | None, topology: Topology | None, steps: int | None
+) -> tuple[World, Topology]:
+    """Return the `World` and the topology of a new Gossip of `steps` steps, which may be given or
+    not.
+
+    Raises ConfigError for a run of several workers that was not launched.
+    """
+    known = world or _current
+    found = known or here()
+    check_group(found)
+    if known is None and RENDEZVOUS in os.environ:
+        raise ConfigError(
+            f"{RENDEZVOUS} is set, but this script was not launched as a worker",
+            remedy="start it with: decent worker SCRIPT.py",
+        )
+    if known is None and topology is not None and topology.n > 1:
+        raise ConfigError(
+            f"the topology has {topology.n} workers, but this script was not launched by decent",
+            remedy=f"start it with: decent launch -n {topology.n} SCRIPT.py",
+        )
+    if topology is None:
+        topology = known.config.make_topology(steps) if known else Topology(1, (), ())
+    return found, topology
+
+
+def check_group(world: World) -> None:
+    """Raise ConfigError if a process group exists where none may be, or is missing."""
+    group = _process_group()
+    size = 1 if group is None else group[1]
+    if world.ranks > 1:
+        return  # `worker_group` checks it
+    if world.folder is not None and size > 1:
+        raise ConfigError(
+            f"torch.distributed has a process group of {size} in a worker of a run: all workers "
+            "would wait for each other and average their gradients",
+            remedy="do not create one. If a library does because it sees RANK, use "
+            "decent launch --set runtime.ranks=false",
+        )
+    if world.folder is None and world.n > size:
+        raise ConfigError(
+            f"WORLD_SIZE = {world.n}, but torch.distributed is not initialised, so there is no "
+            "process group to merge over",
+            remedy="call torch.distributed.init_process_group() before Gossip, or start the script "
+            "with decent launch",
+        )

@@ -1,0 +1,1 @@
+"""The training process: `Gossip`, and how it keeps the model in step with the communicator."""

@@ -1,0 +1,325 @@
+"""The training process's part of checkpoints.
+
+It contains the optimizers, buffers and frozen parameters, the states of the random generators, and
+all objects given to `Gossip.keep`. It is copied between two local steps, and written in a thread
+while training continues.
+
+A checkpoint also describes what it belongs to. One of another worker, run or model is refused, with
+a message that names the difference.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from itertools import zip_longest
+from operator import itemgetter
+from typing import Any, NotRequired, Protocol, TypedDict
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from decent import formats
+from decent.errors import ConfigError, DamagedFile, ModelError
+from decent.files import digests
+from decent.files.journal import Journal
+from decent.files.run_folder import RunFolder
+from decent.files.writing import replacing_durably
+from decent.model.frozen import FrozenParameters
+from decent.model.memory import digest_tensors
+from decent.model.modules import plain_name
+from decent.runtime.shared.checkpoint_files import (
+    ALL_BYTES,
+    UNREADABLE,
+    BackgroundWriter,
+    Checkpoints,
+)
+from decent.runtime.shared.world import World
+from decent.runtime.training.session import Session
+from decent.runtime.training.storable import (
+    CONTAINERS,
+    FACTORIES,
+    random_states,
+    restore_random_states,
+    storable,
+)
+from decent.worker import Span
+
+SAME_SCRIPT = "resume with the script that the run was started with"
+KEYS = "steps", "optimizers", "model", "kept", "random", "whose"
+"""what every file contains"""
+
+
+class TrainingState(TypedDict):
+    """What a checkpoint has of the training process."""
+
+    steps: int
+    optimizers: list[dict[str, Any]]
+    model: dict[str, Any]
+    """without the learnable parameters, if the communicator's part has them, and without large
+    frozen ones"""
+    frozen: NotRequired[dict[str, str]]
+    """the digests of the large frozen parameters, by name"""
+    kept: dict[str, Any]
+    """the states of the objects that were given to `Gossip.keep`, by name"""
+    random: dict[str, Any]
+    """the states of the random generators"""
+    whose: dict[str, list[Any]]
+    """the run, worker, parameters and optimizers to which it belongs"""
+    written: NotRequired[int]
+    """the length of metrics.jsonl"""
+    measured: NotRequired[dict[str, float]]
+    """the metrics for the summary"""
+    read: NotRequired[list[Any]]
+    """where training was in its data (see `readers`)"""
+    progress: NotRequired[dict[str, Any]]
+    """the run's step, and the division of the data (see `progress`)"""
+
+
+class Stateful(Protocol):
+    """An object whose state can be saved, such as torch's optimizers, schedulers and modules."""
+
+    def state_dict(self) -> Any: ...
+    def load_state_dict(self, state: Any) -> Any: ...
+
+
+class Checkpointer:
+    """Saves and restores the training process of one worker.
+
+    `workers` is the number of workers that exchange with each other. Without a run folder nothing
+    is saved.
+
+    `found` is the content of the checkpoint from which this process resumes, or None. `journal`,
+    which takes the metrics, and `measured`, the metrics for the summary, are restored with it.
+    """
+
+    def __init__(
+        self, world: World, workers: int, model: nn.Module, optimizers: list[Optimizer]
+    ) -> None:
+        self._model = model
+        self._readers = world.readers
+        self._optimizers = optimizers
+        self._objects: dict[str, Stateful] = {}
+        self._progress: Callable[[], dict[str, Any]] = dict
+        self._every = world.config.runtime.checkpoint_every
+        self._writer = BackgroundWriter()
+        self._pauses_s: list[float] = []
+        self._span = world.span or Span(0, 0)
+        self._owner = _owner(world, model, optimizers)
+        self._frozen = FrozenParameters(model)
+        self._frozen_digests: dict[str, str] = {}
+        self._can_resume = world.phase == 1
+        """whether checkpoints are taken: only the first training of a script can be resumed"""
+        self._session: Session | None = None
+        """None before training begins, and while a checkpoint is taken"""
+
+        self._files: Checkpoints | None = None
+        metrics = None
+        if world.folder is not None:
+            self._files = Checkpoints(world.folder, world.me, workers)
+            metrics = RunFolder(world.folder).worker(world.me).metrics
+        self.found: TrainingState | None = None
+        if self._files and world.span is not None:
+            self.found = _load(self._files, world.span)
+            self._check_owner(self._files, self.found["whose"])
+            self._files.discard(self._span.cut)
+        elif self._files and world.rejoins:
+            self._files.discard(0)
+
+        self.steps = 0
+        """local steps at the latest checkpoint"""
+        self.measured: dict[str, float] = {}
+        written = ALL_BYTES if world.rejoins else 0
+        if self.found is not None:
+            self.steps = self.found["steps"]
+            self.measured = self.found.get("measured", {})
+            written = self.found.get("written", 0)
+        self.journal = Journal(metrics, written)
+
+    def _check_owner(self, files: Checkpoints, theirs: dict[str, list[Any]]) -> None:
+        """Raise ConfigError if the checkpoint was written for another run, worker or model."""
+        ours = self._owner | {"checkpoint": [*self._span]}
+        for what, values in ours.items():
+            for now, then in zip_longest(values, theirs.get(what, values)):
+                if now == then:
+                    continue
+                if then is None:
+                    difference = f"without {what} {now}"
+                elif now is None:
+                    difference = f"with {what} {then}, which is missing now"
+                else:
+                    difference = f"for {what} {then}; it is now {now}"
+                raise ConfigError(
+                    f"{files.path(self._span, 'training')} was written {difference}",
+                    remedy="undo what was changed since then, or start a new run",
+                )
+
+    def restore(self) -> None:
+        """Restore the model and its optimizers, if this process resumes."""
+        if not self.found:
+            return
+        for optimizer, state in zip(self._optimizers, self.found["optimizers"], strict=True):
+            with _must_fit("the optimizer"):
+                optimizer.load_state_dict(state)
+        with _must_fit("the model"):
+            self._model.load_state_dict(self.found["model"], strict=False)
+        frozen = self._digest_frozen()
+        for name, digest in self.found.get("frozen", {}).items():
+            if frozen.get(name) != digest:
+                raise ModelError(
+                    f"{name} does not learn, but differs from the one at the start of the run",
+                    remedy="load the same file and revision, or build it from the same seed",
+                )
+
+    def _digest_frozen(self) -> dict[str, str]:
+        """Return the digests of the large parameters that do not change."""
+        unchanged = self._frozen.unchanged()
+        for name in unchanged.keys() - self._frozen_digests.keys():
+            self._frozen_digests[name] = digest_tensors(unchanged[name]).hex()
+        return {name: self._frozen_digests[name] for name in unchanged}
+
+    def keep(self, objects: dict[str, Stateful]) -> None:
+        """Include these objects in checkpoints; restore them if this process resumes."""
+        for name, each in objects.items():
+            if name in self._objects:
+                raise ConfigError(
+                    f"keep({name}=…) was called a second time", remedy="give each object a new name"
+                )
+            if self.found:
+                kept = self.found["kept"]
+                if name not in kept:
+                    raise ConfigError(
+                        f"keep({name}=…): the checkpoint has no object of this name (it has "
+                        f"{', '.join(kept) or 'none'})",
+                        remedy=SAME_SCRIPT,
+                    )
+                with _must_fit(f"keep({name}=…)"):
+                    each.load_state_dict(kept[name])
+            elif self._files and self._every:
+                storable(each.state_dict(), name)  # fails now, and not at the first checkpoint
+            self._objects[name] = each
+
+    def begin(self, session: Session, progress: Callable[[], dict[str, Any]] = dict) -> None:
+        """Restore the random generators, and take checkpoints from now on, with the state that
+        `progress` returns."""
+        self._progress = progress
+        if self.found:
+            restore_random_states(self.found["random"])
+        if self._files and self._can_resume:
+            self._session = session
+
+    def check(self, steps: int) -> None:
+        """Take a checkpoint if one is due. May be called while one is taken."""
+        if self._session and steps >= self._session.checkpoint_step(self.steps, self._every):
+            self._take(steps)
+
+    def take(self, steps: int) -> bool:
+        """Take a checkpoint now and wait until it is written; return False if there is none."""
+        before = self._span
+        self._take(steps)
+        self._writer.wait()
+        return self._span != before
+
+    def _take(self, steps: int) -> None:
+        """Copy everything while the communicator copies its part; then write it in a thread."""
+        session = self._session
+        if session is None or self._files is None:
+            return
+        self._session = None
+        try:
+            session.sync()
+            start_s = time.perf_counter()
+            copy = partial(self._copy, steps, session.joined)
+            state, agreed = session.checkpoint(copy, self._span)
+        finally:
+            self._session = session
+        self.steps = steps
+        if agreed is not None:
+            self._span = agreed
+            state["whose"] = self._owner | {"checkpoint": [*agreed]}
+            self._pauses_s.append(time.perf_counter() - start_s)
+            self._writer.put(partial(_save, self._files, agreed, state))
+
+    def _copy(self, steps: int, joined: bool) -> TrainingState:
+        """Return a copy of the whole state.
+
+        If the worker is `joined` to others, the communicator's part has the learnable parameters.
+        """
+        frozen = self._digest_frozen()
+        state = {
+            name: value
+            for name, value in self._model.state_dict(keep_vars=True).items()
+            if not (joined and isinstance(value, Tensor) and value.requires_grad)
+            and plain_name(self._model, name) not in frozen
+        }
+        optimizers = [each.state_dict() for each in self._optimizers]
+        return {
+            "steps": steps,
+            "optimizers": storable(optimizers, "the optimizer's state"),
+            "model": storable(state, "the model's state"),
+            "frozen": frozen,
+            "kept": {name: storable(e.state_dict(), name) for name, e in self._objects.items()},
+            "random": random_states(),
+            "whose": self._owner,
+            "written": self.journal.length(),
+            "measured": dict(self.measured),
+            "read": self._readers.positions(),
+            "progress": self._progress(),
+        }
+
+    def close(self) -> None:
+        """Wait until the latest checkpoint is written."""
+        self._writer.wait()
+
+    def report(self) -> dict[str, float] | None:
+        """Return how many checkpoints were taken, and for how many ms they stopped training."""
+        if not self._pauses_s:
+            return None
+        return {
+            "taken": len(self._pauses_s),
+            "median_ms": 1e3 * statistics.median(self._pauses_s),
+            "max_ms": 1e3 * max(self._pauses_s),
+        }
+
+
+def _save(files: Checkpoints, span: Span, state: TrainingState) -> None:
+    path = files.path(span, "training")
+    with digests.updating_digest(path), replacing_durably(path) as file:
+        torch.save(formats.add_format_number(state), file)
+    files.prune()
+
+
+def _load(files: Checkpoints, span: Span) -> TrainingState:
+    path = files.path(span, "training")
+    digests.check_digest(path)
+    allowed = torch.serialization.safe_globals([*CONTAINERS, *FACTORIES])
+    with DamagedFile.about(path, remedy=UNREADABLE), allowed:
+        found = torch.load(path, map_location="cpu", weights_only=True)
+    state: TrainingState = formats.upgrade_data("training", found, path)
+    with DamagedFile.about(path, remedy=UNREADABLE):
+        itemgetter(*KEYS)(state)  # raises KeyError if one is missing
+    return state
+
+
+def _must_fit(what: str) -> AbstractContextManager[None]:
+    """Raise ModelError for anything that goes wrong while a state is restored."""
+    return ModelError.about(f"{what} cannot take its state from the checkpoint", remedy=SAME_SCRIPT)
+
+
+def _owner(world: World, model: nn.Module, optimizers: list[Optimizer]) -> dict[str, list[Any]]:
+    """Return what a checkpoint belongs to: run, worker, parameters and optimizers."""
+    parameters = [
+        f"{name} of shape {list(each.shape)}, {str(each.dtype).removeprefix('torch.')}"
+        for name, each in model.named_parameters()
+        if each.requires_grad
+    ]
+    return {
+        "run": [world.run.partition("+")[0]],
+        "worker": [world.me],
+        "parameter": parameters,
+        "optimizer": [type(each).__name__ for each in optimizers],
+    }

@@ -1,0 +1,172 @@
+"""Makes all workers begin with the same model, also if each script has built its own.
+
+Worker 0 publishes a description of its initial model, which the other workers compare with theirs:
+
+- Names, shapes and dtypes must be equal.
+- Learnable parameters that differ are replaced by a neighbour's before anything is exchanged, and
+  so by those of worker 0 (unless `init = "own"`).
+- Buffers and frozen parameters never learn, so nothing would make them equal later. Small ones,
+  such as random features, are published too, and replace those that differ. If a large one differs,
+  such as the frozen base of an adapter, the workers have loaded different files: that is an error.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypedDict
+
+import torch
+from torch import Tensor, nn
+
+from decent.errors import ModelError
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json, write_stored
+from decent.model import buffers
+from decent.model.frozen import FrozenParameters
+from decent.model.memory import digest_tensors, local_part
+from decent.model.modules import plain_name
+from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.shared.world import World
+
+SMALL = 1 << 16
+"""bytes of a tensor that is published itself, and not only its digest"""
+PUBLISHED = 1 << 20
+"""bytes of all of these together"""
+
+
+class FixedTensor(TypedDict):
+    """A buffer or frozen parameter: the digest of its values, and the values if they are few."""
+
+    digest: str
+    values: str | None
+
+
+class FirstModel(TypedDict):
+    """What worker 0 publishes about its initial model."""
+
+    run: str
+    model: dict[str, str]
+    """dtype and shape of each tensor, by name"""
+    parameters: str
+    """digest of all learnable parameters"""
+    fixed: dict[str, FixedTensor]
+
+
+def must_adopt(
+    world: World, model: nn.Module, shared: SharedState, meanwhile: Callable[[], None]
+) -> bool:
+    """Compare the initial `model` with that of worker 0, and copy the tensors that do not learn.
+
+    Return whether the learnable parameters have to be replaced too. Waits for worker 0 as long as
+    for any peer, and calls `meanwhile` repeatedly. Raises ModelError if worker 0 has another model.
+    """
+    is_script = world.config.script.is_set
+    if world.span is not None or not (is_script or FrozenParameters(model).unchanged()):
+        return False
+    assert world.folder is not None
+    path = RunFolder(world.folder).worker(0).first_model
+    own_model = buffers.describe_tensors(model, world.config.merge)
+    own_parameters = hashlib.blake2b(shared.state[0].data, digest_size=16).hexdigest()
+    if world.me == 0:
+        if not world.rejoins:
+            fixed = _fixed(model, world)
+            own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
+            write_stored(path, {**own})
+        return False
+    if world.rejoins:
+        first = read_json(path) if path.is_file() else None
+    else:
+        first = _wait_for_first(world.folder, world, meanwhile)
+    if first is None:
+        return False
+    _check_same_model(own_model, first["model"], world.me)
+    _copy_fixed(model, world, first["fixed"])
+    same = first["parameters"] == own_parameters
+    return bool(is_script and world.config.init == "common" and not same and not world.rejoins)
+
+
+def _fixed_tensors(model: nn.Module, world: World) -> dict[str, Tensor]:
+    """Return the buffers and frozen parameters that all workers have in common, by plain name.
+
+    Those that are sharded over several processes are left out, as no process can read them alone.
+    """
+    tensors = buffers.averaged_tensors(model, world.config.merge)
+    return {
+        plain_name(model, name): tensor
+        for name, tensor in tensors.items()
+        if local_part(tensor) is tensor
+    }
+
+
+def _fixed(model: nn.Module, world: World) -> dict[str, FixedTensor]:
+    """Describe the tensors that do not learn."""
+    found: dict[str, FixedTensor] = {}
+    published = 0
+    for name, tensor in _fixed_tensors(model, world).items():
+        values = None
+        if tensor.nbytes <= SMALL and published + tensor.nbytes <= PUBLISHED:
+            published += tensor.nbytes
+            flat = tensor.detach().cpu().contiguous().reshape(-1)
+            values = b64encode(flat.view(torch.uint8).numpy().tobytes()).decode()
+        found[name] = {"digest": digest_tensors(tensor).hex(), "values": values}
+    return found
+
+
+def _copy_fixed(model: nn.Module, world: World, first: dict[str, FixedTensor]) -> None:
+    """Replace the tensors that do not learn, and differ, by those of worker 0.
+
+    Raises ModelError if one differs whose values are not published.
+    """
+    copied = []
+    for name, tensor in _fixed_tensors(model, world).items():
+        if digest_tensors(tensor).hex() == first[name]["digest"]:
+            continue
+        values = first[name]["values"]
+        if values is None:
+            raise ModelError(
+                f"{name} does not learn, but differs between worker 0 and worker {world.me}",
+                remedy="load the same file and revision at all workers, or build it from one seed",
+            )
+        theirs = torch.frombuffer(bytearray(b64decode(values)), dtype=tensor.dtype)
+        with torch.no_grad():
+            tensor.copy_(theirs.reshape(tensor.shape))
+        copied.append(name)
+    if copied:
+        listed = ", ".join(copied[:3]) + (", …" if len(copied) > 3 else "")
+        print(f"worker {world.me}: {listed} differed from worker 0's, which replace them")
+
+
+def _check_same_model(own: dict[str, str], first: dict[str, str], me: int) -> None:
+    """Raise ModelError unless worker `me` has the model of worker 0; both are described by name."""
+    for name in {**own, **first}:
+        here = own.get(name, "missing")
+        there = first.get(name, "missing")
+        if here != there:
+            raise ModelError(
+                f"the models of the workers differ: {name} is {here} at worker {me}, and {there} "
+                "at worker 0",
+                remedy="build the same model everywhere. A buffer may differ if it has "
+                'persistent=False, or with merge.buffers = "local"',
+            )
+    if [*own] != [*first]:
+        raise ModelError(f"worker {me} has its parameters in another order than worker 0")
+
+
+def _wait_for_first(run: Path, world: World, meanwhile: Callable[[], None]) -> FirstModel | None:
+    """Return what worker 0 has written about its model in this run; None if it does not start."""
+    end_s = time.monotonic() + world.config.runtime.start_s
+    path = RunFolder(run).worker(0).first_model
+    contacts = Contacts(run)
+    while time.monotonic() < end_s and not contacts.find(0).gone:
+        if path.is_file():
+            found: FirstModel = read_json(path)
+            if found["run"] == world.run:
+                return found
+        meanwhile()
+        time.sleep(0.02)
+    return None

@@ -1,0 +1,465 @@
+"""Keep a model and the vector that peers see synchronised.
+
+The training script changes the model, and the communicator changes the vector. Each has its own
+memory, and between two local steps each takes over the other's changes. With
+
+    v    the values of the model
+    x    the values of the vector
+    b    the values of both after the last synchronisation
+
+both become x + (v − b).
+
+The model may have a lower precision than the vector. Then only v is rounded: x and b keep what was
+rounded off, so it is added again at each synchronisation, and small changes are not lost.
+
+`ModelSync` does this on the CPU, while training waits. It does each half only if there is a reason,
+and only with the chunks concerned:
+
+    v ← v + (x − b)    the communicator has changed x; before a change it keeps b
+    x ← v              the communicator needs the latest values (see `demand`)
+
+The first half is done right after the optimizers' steps if possible, and the second in
+`gossip.step()`. So what the script does in between, such as clamping or masking, has the last word
+both in the model and in what peers see.
+
+`async_model_sync` has the same for a model on a GPU, in parallel to training.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import accumulate
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from decent.errors import ModelError
+from decent.model.vector import Layout, check_finite, learnable
+from decent.runtime.shared.earlier_values import LISTED, MIXED, NOTHING
+from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.training.script_writes import ScriptWrites
+
+Vector = np.ndarray[Any, Any]
+BLOCK = 1 << 15
+"""values that are synchronised at once, so that they stay in the processor's cache"""
+MAX_SHARE = 0.02
+"""the share of the time that synchronising may take: beyond it, some steps go without"""
+DRIFT_SHARE = 0.01
+"""the same if nothing but drift is new"""
+SAVED_S = 10.0
+"""time without a synchronisation for which this share may be used later"""
+SHORT_S = 0.001
+"""a synchronisation as short as this never makes later steps go without"""
+CHANGE_BEFORE = "change it before Gossip is created, or change a copy (copy.deepcopy)"
+
+READ, ADD, SET = range(3)
+"""what to do with parameters"""
+PartLock = Callable[[slice], AbstractContextManager[object]]
+"""returns a context in which this part of the vector may be changed"""
+ParameterAccess = Callable[[range, int, Tensor | None], Tensor]
+"""`access_tensors` for the learnable parameters with these numbers"""
+Action = Callable[[slice, Tensor], object]
+"""does something with a part of the vector, and the model's values v there"""
+
+
+def access_tensors(tensors: Sequence[Tensor], action: int, values: Tensor | None) -> Tensor:
+    """READ some tensors, ADD `values` to them, or SET them to `values` (1-D, one after another).
+
+    Return what they hold afterwards as one 1-D tensor with its own memory. It has the precision of
+    `values`, also where that of the tensors is lower.
+    """
+    flat = torch.cat([each.reshape(-1) for each in tensors])
+    if values is None:
+        return flat
+    new = values if action == SET else flat.to(values.dtype) + values
+    sizes = [each.numel() for each in tensors]
+    for tensor, part in zip(tensors, torch.split(new, sizes), strict=True):
+        tensor.copy_(part.view(tensor.shape))
+    return new
+
+
+class ModelSync:
+    """Synchronises the learnable parameters of `model` with row 0 of the `shared` state, which
+    first becomes equal.
+
+    `lock` is held while a part of the vector changes. Several processes that train one worker
+    together share an `access` to their parameters. With `every_step`, each step synchronises the
+    whole model, however long it takes.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        shared: SharedState,
+        lock: PartLock | None = None,
+        access: ParameterAccess | None = None,
+        every_step: bool = False,
+    ) -> None:
+        self._model = model
+        self._shared = shared
+        self._vector = shared.state[0]
+        self._lock: PartLock = (lambda part: nullcontext()) if lock is None else lock
+        self._every_step = every_step
+        self.layout = Layout.of(model)
+        self.parameters = learnable(model)
+        self._ordered = list(self.parameters.values())
+        self._dtypes = [each.dtype for each in self._ordered]
+        self._rounds = any(each != getattr(torch, self.layout.dtype) for each in self._dtypes)
+        self._starts = [0, *accumulate(self.layout.sizes)]
+        """where each parameter begins in the vector"""
+        self._buffer = torch.empty(BLOCK, dtype=getattr(torch, self.layout.dtype), device="cpu")
+        self._access = access or self._access_own
+        self._next_s = 0.0
+        """when a step may synchronise again"""
+        self._next_drift_s = 0.0
+        """the same if nothing but drift is new"""
+        self._pid = os.getpid()
+        self._closed = False
+        self._follows = False
+        """whether training is over, and the model only takes the vector's values"""
+        self.model_changed = False
+        """whether a synchronisation has found that the script had changed the parameters"""
+        self._corrected = False
+        """whether `after_optimizers` has dealt with the communicator's changes in this step"""
+        self._in_turn = False
+        """whether it has used the time that synchronising may take, which then covers the copy"""
+        self._lr_factor = 1.0
+        """that of the shared state at the last synchronisation"""
+        self._writes: ScriptWrites | None = None
+        self._written = np.zeros(len(shared.copied), bool)
+        """the chunks to which the script has written since they were copied to the vector"""
+
+        for number, (name, (_, x)) in enumerate(zip(self.parameters, self._parts(), strict=True)):
+            x.copy_(self._access(range(number, number + 1), READ, None))
+            check_finite(name, x)
+        shared.changed[:] = 0
+        if not every_step:
+            shared.copied[:] = shared.steps
+        if not every_step and not self._rounds:
+            shared.earlier.keep(LISTED)
+
+    def watch_writes(self) -> None:
+        """From now on, tell the communicator what the script writes apart from optimizer steps."""
+        self._writes = ScriptWrites(self._ordered)
+
+    @property
+    def copied_step(self) -> int:
+        """The number of local steps whose effect all of the vector has."""
+        return min(self._shared.steps, int(self._shared.copied.min()))
+
+    @property
+    def lr_factor(self) -> float:
+        """The factor for the learning rates. With `every_step`, a replay finds the same one."""
+        return self._lr_factor if self._every_step else self._shared.lr_factor
+
+    # around the steps of optimizers
+
+    def before_optimizer(self) -> None:
+        """Note what the script has written until now."""
+        if self._writes is not None:
+            self._writes.check()
+
+    def after_optimizer(self, is_last: bool) -> None:
+        """Note that an optimizer has changed the model. If it `is_last` in this local step, take
+        over the communicator's changes."""
+        if is_last and not self._closed and os.getpid() == self._pid:
+            self._correct()
+        if self._writes is not None:
+            self._writes.remember()
+
+    @contextmanager
+    def changing_model(self) -> Iterator[None]:
+        """Keep what this class writes to the model apart from what the script has written."""
+        if self._writes is None:
+            yield
+            return
+        self._writes.check()
+        self._note_written(self._writes.take())
+        yield
+        self._writes.remember()
+
+    def _note_written(self, numbers: set[int]) -> None:
+        for number in numbers:
+            self._written[self._shared.chunks_of(*self._starts[number : number + 2])] = True
+
+    # between two local steps
+
+    def step(self, thorough: bool = False) -> None:
+        """Synchronise after a local step what has to be. With `thorough`, check the model too.
+
+        Raises ModelError if the script has changed the model in a way that the vector cannot have.
+        """
+        if self._closed:
+            return
+        self._check_process()
+        if thorough:
+            self.check()
+        self._step()
+        self._corrected = False
+        self._in_turn = False
+
+    def sync(self) -> None:
+        """Synchronise completely: afterwards model and vector are equal. Raises like `step`."""
+        if self._closed:
+            return
+        self._check_process()
+        self.check()
+        self._corrected = False
+        if self._follows:
+            with self._lock(slice(0, 0)):
+                self.copy_to_model()
+            return
+        with self.changing_model():
+            self._sync()
+
+    def follow(self) -> None:
+        """Note that the script will not change the model any more, after a `sync`. Then the
+        communicator need not keep earlier values, and `sync` copies the vector to the model."""
+        self._follows = True
+        self._shared.earlier.keep(NOTHING)
+
+    def copy_to_model(self) -> None:
+        """Copy the vector, which the communicator has replaced, to the model.
+
+        The communicator must not change the vector meanwhile.
+        """
+        with self.changing_model():
+            self._copy_to_model()
+
+    def replace(self, vector: Vector) -> None:
+        """Use another vector from now on, and copy it to the model."""
+        self._vector = vector
+        self.copy_to_model()
+
+    def close(self) -> None:
+        """Leave the model to the script: `step` and `sync` do nothing any more."""
+        self._closed = True
+
+    def _copy_to_model(self) -> None:
+        for parameter, x in self._parts():
+            parameter.data.copy_(x.view(parameter.shape))
+        self._shared.changed[:] = 0
+
+    def _correct(self) -> None:
+        if self._every_step:
+            return
+        self._corrected = True
+        if self._is_correction_due():
+            self._in_turn = True
+            if self._writes is not None:
+                self._note_written(self._writes.take())
+            self._synchronise(np.zeros(len(self._written), bool), self._shared.steps)
+
+    def _is_correction_due(self) -> bool:
+        changed = self._shared.changed
+        if (changed == MIXED).any():
+            return time.monotonic() >= self._next_s
+        return bool(changed.any()) and time.monotonic() >= self._next_drift_s
+
+    def _step(self) -> None:
+        if self._every_step:
+            with self.changing_model():
+                self._sync()
+            return
+        shared = self._shared
+        steps = shared.steps + 1  # the step that has just ended is counted later
+        wanted = shared.copied < shared.wanted
+        if shared.planned_step <= steps:
+            wanted |= shared.copied < shared.planned_step
+        if wanted.any():
+            is_due = self._in_turn or time.monotonic() >= self._next_s
+        else:
+            is_due = not self._corrected and self._is_correction_due()
+        if is_due:
+            with self.changing_model():
+                self._synchronise(wanted, steps, take_over=not self._corrected)
+
+    def _sync(self) -> None:
+        self._synchronise(np.ones(len(self._shared.copied), bool), self._shared.steps)
+
+    def _synchronise(self, wanted: Vector, steps: int, take_over: bool = True) -> None:
+        """Take over all changes of the communicator, and copy the `wanted` chunks [bool] to the
+        vector. They then have the effect of so many local steps.
+
+        Without `take_over`, the communicator's changes wait for a later call.
+        """
+        start_s = time.thread_time()
+        shared = self._shared
+        for number, parameter in enumerate(self._ordered):
+            self._check_type(number, parameter)
+        copied = wanted
+        if self._rounds and take_over:  # x changes too, as it keeps what is rounded off
+            copied = wanted | (shared.changed != 0)
+        runs = _runs(copied)
+        with self._lock(shared.span(runs[0][0], runs[-1][1]) if runs else slice(0, 0)):
+            self._lr_factor = shared.lr_factor
+            changed = shared.changed != 0
+            listed = shared.earlier.listed
+            if take_over:
+                taken = changed & copied if self._rounds else changed
+                self._synchronise_chunks(taken & listed, self._take_over_list)
+                self._synchronise_chunks(taken & ~listed, self._take_over)
+                shared.changed[taken] = 0
+                self._synchronise_chunks(wanted, self._copy)
+            else:
+                self._synchronise_chunks(wanted & listed, self._copy_past_list)
+                self._synchronise_chunks(wanted & changed & ~listed, self._copy_past_change)
+                self._synchronise_chunks(wanted & ~changed, self._copy)
+            shared.written[copied & self._written] = 1
+            self._written[copied] = False
+        if not self._every_step:
+            shared.copied[wanted] = steps
+        took_s = time.thread_time() - start_s
+        if took_s > SHORT_S:
+            now_s = time.monotonic()
+            self._next_s = max(self._next_s, now_s - SAVED_S) + took_s / MAX_SHARE
+            self._next_drift_s = now_s + took_s / DRIFT_SHARE
+
+    def _synchronise_chunks(self, chosen: Vector, action: Action) -> None:
+        for first, end in _runs(chosen):
+            self._synchronise_part(self._shared.span(first, end), action)
+
+    def _synchronise_part(self, part: slice, action: Action) -> None:
+        """Call `action` for each parameter, as far as it is in this part."""
+        number = bisect_right(self._starts, part.start) - 1
+        while number < len(self._ordered) and self._starts[number] < part.stop:
+            start = self._starts[number]
+            own = slice(max(part.start, start), min(part.stop, self._starts[number + 1]))
+            parameter = self._ordered[number]
+            values = parameter.data.reshape(-1).cpu()
+            action(own, values[own.start - start : own.stop - start])
+            if values.data_ptr() != parameter.data_ptr():
+                parameter.data.copy_(values.view(parameter.shape))
+            number += 1
+
+    def _x_and_b(self, part: slice) -> tuple[Tensor, Tensor]:
+        """Return a part of x and of b. That of b is valid only for changed chunks without list."""
+        return torch.from_numpy(self._vector[part]), torch.from_numpy(self._shared.base[part])
+
+    def _take_over_list(self, part: slice, v: Tensor) -> None:
+        """Add x − b to v."""
+        self._shared.earlier.add_changes(part, v.numpy())
+
+    def _take_over(self, part: slice, v: Tensor) -> None:
+        """Add x − b to v, and overwrite b, which is not needed any more."""
+        x, b = self._x_and_b(part)
+        if v.dtype != x.dtype:
+            self._combine(x, b, v)
+            return
+        self.model_changed = self.model_changed or not torch.equal(b, v)
+        if not self.model_changed:
+            v.copy_(x)  # exactly, so that a change of the script will be noticed
+            return
+        for x_, b_, v_ in zip(*(torch.split(each, BLOCK) for each in (x, b, v)), strict=True):
+            v_.add_(torch.sub(x_, b_, out=b_))
+
+    def _copy(self, part: slice, v: Tensor) -> None:
+        """Copy v to x."""
+        self._replace(torch.from_numpy(self._vector[part]), v)
+
+    def _replace(self, x: Tensor, v: Tensor) -> None:
+        """Copy v to x, which has its values except for the script's changes."""
+        if v.dtype != x.dtype:
+            self._combine(x, x, v)
+            return
+        self.model_changed = self.model_changed or not torch.equal(x, v)
+        x.copy_(v)
+
+    def _copy_past_change(self, part: slice, v: Tensor) -> None:
+        """Copy v to b, and let x follow, so that x − b remains what the model lacks."""
+        x, b = self._x_and_b(part)
+        x.sub_(b)
+        self._replace(b, v)
+        x.add_(b)
+
+    def _copy_past_list(self, part: slice, v: Tensor) -> None:
+        """Do the same where the changes are listed."""
+        earlier = self._shared.earlier
+        self.model_changed = self.model_changed or not earlier.equal(part, v.numpy())
+        earlier.copy_past_changes(part, v.numpy())
+
+    def _combine(self, x: Tensor, b: Tensor, v: Tensor, block: int = BLOCK) -> None:
+        """Set x and v to x + (v − b). All are 1-D and in CPU memory."""
+        for x_, b_, v_ in zip(*(torch.split(each, block) for each in (x, b, v)), strict=True):
+            rounded = b_ if b_.dtype == v_.dtype else b_.to(v_.dtype)
+            self.model_changed = self.model_changed or not torch.equal(rounded, v_)
+            new = torch.sub(x_, rounded, out=self._buffer_of(len(x_))).add_(v_)
+            x_.copy_(new)
+            v_.copy_(new)
+
+    def _buffer_of(self, size: int) -> Tensor:
+        if len(self._buffer) < size:
+            self._buffer = self._buffer.new_empty(size)
+        return self._buffer[:size]
+
+    def _access_own(self, numbers: range, action: int, values: Tensor | None) -> Tensor:
+        tensors = [self._ordered[k].data for k in numbers]
+        return access_tensors(tensors, action, values)
+
+    def _parts(self) -> Iterator[tuple[nn.Parameter, Tensor]]:
+        """Yield each parameter with its part of the vector."""
+        parts = self.layout.parts(self._vector)
+        for parameter, x in zip(self._ordered, parts, strict=True):
+            yield parameter, torch.from_numpy(x)
+
+    # what a script may not do to its model
+
+    def check(self) -> None:
+        """Raise ModelError unless the model has the learnable parameters that it had at the start.
+
+        A parameter may have another name, for example after it was tied or parametrised. One that
+        was frozen stays in the vector.
+        """
+        now = dict(self._model.named_parameters())
+        known = {*map(id, self.parameters.values())}
+        present = {*map(id, now.values())}
+        new = [name for name, each in now.items() if each.requires_grad and id(each) not in known]
+        gone = [name for name, each in self.parameters.items() if id(each) not in present]
+        if new and new[0] not in self.parameters:
+            raise ModelError(
+                f"parameter {new[0]} has become learnable, or was added, after Gossip was created; "
+                "peers do not know it",
+                remedy="make it learnable before, with a learning rate of 0 until it is to learn",
+            )
+        if new or gone:
+            raise ModelError(
+                f"parameter {[*new, *gone][0]} was removed, or replaced by another object, after "
+                "Gossip was created; peers and optimizers still use the old one",
+                remedy="to replace its values, use load_state_dict without assign=True; otherwise "
+                + CHANGE_BEFORE,
+            )
+
+    def _check_type(self, number: int, parameter: nn.Parameter) -> None:
+        """Raise ModelError if the parameter has another shape or type than it had at the start."""
+        shape, dtype = self.layout.shapes[number], self._dtypes[number]
+        if not parameter.is_meta and (parameter.dtype, tuple(parameter.shape)) == (dtype, shape):
+            return
+        now = f"{str(parameter.dtype)[6:]} of shape {tuple(parameter.shape)}"
+        if parameter.is_meta:
+            now += " without values"
+        raise ModelError(
+            f"parameter {self.layout.names[number]} is now {now}; it was {str(dtype)[6:]} of shape "
+            f"{shape} when Gossip was created",
+            remedy=CHANGE_BEFORE,
+        )
+
+    def _check_process(self) -> None:
+        if os.getpid() != self._pid:
+            raise ModelError(
+                "gossip.step() was called in a process that was forked from the one that created "
+                "Gossip",
+                remedy="create Gossip in the process that trains",
+            )
+
+
+def _runs(chosen: Vector) -> list[list[int]]:
+    """Return [first, last + 1] for each run of consecutive elements that are true."""
+    edges = np.flatnonzero(np.diff(chosen, prepend=False, append=False))
+    runs: list[list[int]] = edges.reshape(-1, 2).tolist()
+    return runs

@@ -1,0 +1,139 @@
+"""Begin the next training of a script that trains several models in turn.
+
+Each training is a phase, counted from 1, with a `Gossip` of its own. A worker that is ahead waits
+for the others as long as they are alive, so no process of the phase before exchanges messages any
+more when the next one begins. The files of the phase before move to `phases/<number>/`, and the run
+folder has those of the last one.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+from decent.files import digests
+from decent.files.run_folder import RunFolder
+from decent.files.writing import folder_lock
+from decent.runtime.shared.checkpoint_files import Checkpoints
+from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.world import World
+
+POLL_S = 0.1
+ALIVE_S = 5.0
+"""how often a worker shows other machines that it is alive"""
+LOG_S = 30.0
+"""after this time the wait is logged, and again each time that it has passed"""
+
+
+def begin(world: World, number: int, workers: int) -> World:
+    """Return the `World` of the phase `number`, once the other workers have reached it too.
+
+    `workers` is the number of workers that exchange with each other. Nothing changes in the first
+    phase, and in a script that was not launched.
+    """
+    folder = world.folder
+    if number == 1 or folder is None:
+        return world
+    run = f"{world.run}/{number}"
+    world = replace(world, run=run, phase=number, span=None, rejoins=False, returns=False)
+    world.report({"phase": number, "state": "starting", "step": 0})
+    _move_own_files(folder, world.me, number - 1)
+    if workers > 1:
+        _wait_for_others(world, folder)
+    if not world.config.apart:
+        _move_merged_model(folder, number - 1)
+    return world
+
+
+def show_alive(world: World) -> None:
+    """Show the other machines, from now until the next phase begins, that this worker is alive.
+
+    Its communicator has ended, and its script may do other work for hours.
+    """
+    if world.folder is not None and 0 < len(world.here) < world.n:
+        path = RunFolder(world.folder).worker(world.me).alive
+        threading.Thread(target=_keep_showing, args=(world, path), daemon=True).start()
+
+
+def _keep_showing(world: World, path: Path) -> None:
+    phase = world.phases[-1]
+    for number in count(1):
+        with suppress(OSError):
+            path.write_text(str(number))
+        time.sleep(ALIVE_S)
+        if world.phases[-1] is not phase:
+            return
+
+
+def _move_own_files(folder: Path, me: int, before: int) -> None:
+    """Move the files of worker `me` to the folder of the phase `before`. Remove its checkpoints,
+    because only the first phase can be resumed."""
+    files = RunFolder(folder).worker(me)
+    home = RunFolder(folder).phase(before).worker(me).path
+    for path in files.of_training:
+        digests.move_with_digest(path, home)
+    Checkpoints(folder, me, 1).discard(0)
+    files.checkpoint_list.unlink(missing_ok=True)
+
+
+def _wait_for_others(world: World, folder: Path) -> None:
+    """Wait until the other workers have reached this phase or have ended.
+
+    If a worker ends, the supervisor of its machine publishes that. If the whole machine is lost,
+    the worker has shown no sign of life for `start_s`.
+    """
+    contacts = Contacts(folder, phase=world.phase)
+    contacts.publish(world.me, Contact(phase=world.phase))
+    signs = dict[int, str]()
+    logged_s = time.monotonic()
+    heard_s = dict.fromkeys(range(world.n), logged_s)
+    while True:
+        now_s = time.monotonic()
+        missing = list[int]()
+        for worker in range(world.n):
+            contact = contacts.find(worker)
+            if contact.phase >= world.phase or contact.gone:
+                continue
+            sign = _sign_of_life(folder, worker)
+            if sign != signs.get(worker):
+                signs[worker] = sign
+                heard_s[worker] = now_s
+            is_here = not world.here or worker in world.here
+            if is_here or now_s < heard_s[worker] + world.config.runtime.start_s:
+                missing.append(worker)
+        if not missing:
+            return
+        if now_s > logged_s + LOG_S:
+            logged_s = now_s
+            names = ", ".join(map(str, missing))
+            print(f"worker {world.me}: waiting for worker {names} to train again", flush=True)
+        world.stop.heed(_nothing, _nothing)
+        world.report({})  # raises RuntimeFault if the launcher has ended
+        time.sleep(POLL_S)
+
+
+def _sign_of_life(folder: Path, worker: int) -> str:
+    """Return what the worker has written last to show that it is alive."""
+    try:
+        return RunFolder(folder).worker(worker).alive.read_text()
+    except OSError:
+        return ""
+
+
+def _nothing() -> None:
+    """There is nothing to save between two trainings."""
+
+
+def _move_merged_model(folder: Path, before: int) -> None:
+    """Move the merged model to the folder of the phase `before`, unless another worker has."""
+    files = RunFolder(folder)
+    home = files.phase(before).path
+    lock = folder_lock(files.workers, wait=True) if files.workers.is_dir() else nullcontext()
+    with lock:
+        for path in (files.initial, *folder.glob("merged*.safetensors")):
+            if not (home / path.name).exists():
+                digests.move_with_digest(path, home)

@@ -1,0 +1,185 @@
+"""`decent.first`: one worker of a machine prepares what all workers there need.
+
+Before training, the first worker of each machine goes first, and the others wait for it. Each
+worker writes to `prepared.json` which of its calls have ended, and how. If the first worker fails
+or dies, the next one takes its place. Once `Gossip` exists, workers are at different steps and must
+not wait for each other to arrive, so they only take turns.
+
+Libraries have functions of their own for this purpose. They would do nothing in a worker, which
+they take for a single process, so they are replaced when their modules are imported.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import importlib.machinery
+import itertools
+import os
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from decent.config.script import IN_WORKER
+from decent.errors import DamagedFile
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json, write_stored
+from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.world import World, here
+
+POLL_S = 0.1
+LOG_S = 30.0
+"""after this time the wait is logged, and again each time that it has passed"""
+REPLACED = {
+    "accelerate.state": ("PartialState", "main_process_first", "local_main_process_first"),
+    "transformers.training_args": ("TrainingArguments", "main_process_first"),
+    "lightning.fabric.fabric": ("Fabric", "rank_zero_first"),
+    "lightning_fabric.fabric": ("Fabric", "rank_zero_first"),
+}
+"""methods of other libraries that do the same as `first`: module → class and methods"""
+
+_calls = itertools.count()
+_outcomes: dict[str, bool] = {}
+"""whether each call of this process has succeeded, by its number"""
+
+
+@contextmanager
+def first() -> Iterator[None]:
+    """Let one worker of each machine run the block before the others, which wait.
+
+        with decent.first():
+            if not path.exists():
+                download(path)
+
+    All workers run the block, so it has to check whether the work is done. If the first worker
+    fails, the next one goes first. A script that runs alone does not wait.
+    """
+    world = here()
+    folder = world.folder
+    if world.rank:  # rank 0 of the worker has the folder
+        folder = Path(os.environ[IN_WORKER])
+    if folder is None:
+        with _first_of_process_group():
+            yield
+    elif world.phases:
+        with _in_turn(folder):
+            yield
+    else:
+        with _in_order(folder, world):
+            yield
+
+
+@contextmanager
+def _in_order(folder: Path, world: World) -> Iterator[None]:
+    """Let the first worker run the block before the others."""
+    call = str(next(_calls))
+    workers = world.here or range(world.n)
+    earlier = [each for each in workers if each < world.me or (each == world.me and world.rank)]
+    _wait_for_one(folder, world, earlier, call)
+    succeeded = False
+    try:
+        yield
+        succeeded = True
+    finally:
+        _outcomes[call] = succeeded
+        if not world.rank:
+            write_stored(RunFolder(folder).worker(world.me).prepared, {"calls": _outcomes})
+
+
+def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str) -> None:
+    """Wait until one of these workers has succeeded with this call, or all have failed."""
+    logged_s = time.monotonic()
+    while True:
+        outcomes = [_outcome(folder, worker, call) for worker in workers]
+        if True in outcomes or None not in outcomes:
+            return
+        if time.monotonic() > logged_s + LOG_S:
+            logged_s = time.monotonic()
+            first = workers[outcomes.index(None)]
+            print(f"worker {world.me}: waiting for worker {first} in decent.first()", flush=True)
+        world.report({})  # raises RuntimeFault if the launcher has ended
+        time.sleep(POLL_S)
+
+
+def _outcome(folder: Path, worker: int, call: str) -> bool | None:
+    """Return whether a worker has succeeded with this call; None if it has not finished it."""
+    files = RunFolder(folder).worker(worker)
+    try:
+        found: bool | None = read_json(files.prepared)["calls"].get(call)
+    except (OSError, DamagedFile):
+        found = None
+    if found is None and (Contacts(folder).find(worker).gone or files.result.exists()):
+        return False
+    return found
+
+
+@contextmanager
+def _in_turn(folder: Path) -> Iterator[None]:
+    """Let one worker at a time run the block."""
+    lock = os.open(RunFolder(folder).workers, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+    finally:
+        fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if the block has forked
+        os.close(lock)
+
+
+@contextmanager
+def _first_of_process_group() -> Iterator[None]:
+    """Do the same under torchrun, if there is a process group."""
+    distributed: Any = sys.modules.get("torch.distributed")
+    if distributed is None or not (distributed.is_available() and distributed.is_initialized()):
+        yield
+        return
+    goes_first = os.environ.get("LOCAL_RANK", str(distributed.get_rank())) == "0"
+    if not goes_first:
+        distributed.barrier()
+    try:
+        yield
+    finally:
+        if goes_first:
+            distributed.barrier()
+
+
+# the same functions of other libraries
+
+
+def replace_in_libraries() -> None:
+    """Let the methods in REPLACED do the same as `first`, once their modules are imported."""
+    sys.meta_path.insert(0, _Replacer())
+
+
+class _Replacer(MetaPathFinder):
+    """Finds the modules in REPLACED like Python itself, and changes them after they were loaded."""
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        if name not in REPLACED:
+            return None
+        spec = importlib.machinery.PathFinder.find_spec(name, path, target)
+        if spec is None or spec.loader is None:
+            return None
+        load = spec.loader.exec_module
+
+        def load_and_replace(module: ModuleType) -> None:
+            load(module)
+            _replace(module, *REPLACED[name])
+
+        spec.loader.exec_module = load_and_replace  # type: ignore[method-assign]
+        return spec
+
+
+def _replace(module: ModuleType, class_name: str, *methods: str) -> None:
+    kind = getattr(module, class_name, None)
+    for name in methods:
+        if hasattr(kind, name):
+            setattr(kind, name, _method)
+
+
+def _method(self: object, *_: Any, **__: Any) -> AbstractContextManager[None]:
+    return first()

@@ -1,0 +1,340 @@
+"""The run's step in a training process (see `worker.progress`).
+
+Each local step advances it by 1, unless the data set the pace (see `division`). A loop that
+*follows* the run skips steps between two of its own: if this worker lags behind its peers, if the
+planned steps would not end by the deadline, or if a user has asked to finish.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from decent.learning.fingerprint import declared_fingerprint
+from decent.runtime.data.division import PATIENCE_S, Division
+from decent.runtime.data.leases import Neighbour, Owner
+from decent.runtime.shared.world import World
+from decent.runtime.training.schedulers import Schedulers
+from decent.runtime.training.session import Session
+from decent.worker.progress import Follower
+from decent.worker.wire import messages as m
+
+PAUSE_S = 0.02
+"""between two questions to the communicator, while this worker waits for samples"""
+WAIT_SHARE = 0.01
+"""the share of a step's time for which training waits for the communicator's answer"""
+MOST_LEASING = 32
+"""the largest run that divides epochs by speed: each worker tells all others its table"""
+
+
+class RunProgress:
+    """Counts the run's step for the worker of `world`, and lets its `schedulers` follow.
+
+    A step has `batch` samples, or 0 if that is unknown. `meanwhile` is called repeatedly while this
+    process waits.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        planned: int | None,
+        batch: int,
+        schedulers: Schedulers,
+        meanwhile: Callable[[], None],
+    ) -> None:
+        self.planned = planned
+        self.own_steps = 0
+        """as the communicator counts them"""
+        self.joined_after = 0
+        """how many of them are the steps of the peer whose model this worker began with"""
+        self.follows = False
+        """whether the script's loop asks for the run's step"""
+        self.target = 0
+        """the step at which such a loop continues"""
+        self.is_over = False
+        """whether the deadline has come, or a user has asked to finish"""
+        self._exact = 0.0
+        self._world = world
+        self._batch = batch
+        self._schedulers = schedulers
+        self._meanwhile = meanwhile
+        self._session: Session
+        self._is_shared = False
+        self._knows_all = False
+        self._may_lease = False
+        self._follower = Follower()
+        self._first: tuple[int, float] | None = None  # the step, and the time, after the first one
+        self._last_s = 0.0  # the time after the latest step
+        self._division: Division | None = None
+        self._stored_division: Mapping[str, Any] | None = None
+        self._has_stepped = False  # in this process
+        self._told: m.Training | None = None
+        self._own = m.Progress(m.Training())
+        self._neighbours: Mapping[int, Neighbour] = {}
+
+    @property
+    def step(self) -> int:
+        """The run's step."""
+        return int(self._exact + 1e-6)
+
+    @property
+    def is_done(self) -> bool:
+        """True if a loop that follows the run ends now."""
+        return self.is_over or self.step >= (self.planned or self.step + 1)
+
+    @property
+    def ends_by_itself(self) -> bool:
+        """True if the script's loop notices when the run is over."""
+        return self.follows or self._is_paced
+
+    @property
+    def _is_paced(self) -> bool:
+        return self._division is not None and self._division.epochs > 0
+
+    @property
+    def counts(self) -> tuple[float, int]:
+        """The arguments of `begin` for another process of this worker."""
+        return self._exact, self.own_steps
+
+    def share(self) -> float | None:
+        """Return the share of the planned steps that is done, or None without a plan."""
+        return self.step / self.planned if self.planned else None
+
+    def fields(self) -> dict[str, Any]:
+        """Return the counts of own steps for a status or a result."""
+        return {"own_steps": self.own_steps - self.joined_after, "joined_after": self.joined_after}
+
+    def begin(self, step: float, own_steps: int) -> None:
+        """Set both counts, before training."""
+        self._exact = step
+        self.target = self.step
+        self.own_steps = own_steps
+
+    def connect(self, session: Session, is_shared: bool, knows_all: bool) -> None:
+        """Use this `session`. With `is_shared`, all workers follow one progress; with `knows_all`,
+        all others are this worker's neighbours."""
+        self._session = session
+        self._is_shared = is_shared
+        self._knows_all = knows_all
+        self._may_lease = is_shared and knows_all and self._world.n <= MOST_LEASING
+        self.tell()
+
+    # between two local steps
+
+    def count_step(self) -> None:
+        """Note that a local step is done."""
+        self.own_steps += 1
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._choose_division()
+        before = self.step
+        self._exact += 1.0 if self._division is None else self._division.on_step(self._exact)
+        self._move_schedulers(self.step - before - 1)
+
+    def find_target(self) -> None:
+        """Decide at which step a loop that follows the run continues, and whether it is over."""
+        now_s = time.monotonic()
+        step_s = now_s - self._last_s if self._first else 0.0
+        self._last_s = now_s
+        self._first = self._first or (self.step, now_s)
+        self.target = self.step
+        planned = self.planned or 0
+        if self._is_shared:
+            self.target = self._follower.next_step(self.step, planned, self._session.lead, now_s)
+        left_s = self._left_s()
+        if left_s is not None:
+            first, first_s = self._first
+            share = (now_s - first_s) / max(1e-9, now_s - first_s + left_s)
+            self.target = max(self.target, min(planned, int(first + share * (planned - first))))
+            mean_s = (now_s - first_s) / max(1, self.step - first)
+            if left_s <= min(step_s, mean_s):
+                self.target = max(self.target, planned)
+                self.is_over = True
+        self._look_for_end()
+
+    def _left_s(self) -> float | None:
+        """Return the time until the deadline, if there is one."""
+        until = self._world.config.work.until
+        return None if until is None else max(0.0, until.timestamp() - time.time())
+
+    def _look_for_end(self) -> None:
+        self.is_over |= self._session.is_finishing or self._left_s() == 0
+
+    def skip(self) -> bool:
+        """Continue at the `target`. Return whether that is a later step."""
+        before = self.step
+        self.skip_to(self.target)
+        return self.step > before
+
+    def skip_to(self, step: int) -> None:
+        """Continue at this step, unless the run is further."""
+        skipped = step - self.step
+        if skipped > 0:
+            self._exact = step
+            self._world.readers.steps = step
+            self._move_schedulers(skipped)
+
+    def skip_number(self, step: int) -> None:
+        """Continue after `step`, if the script has made none with this number. Its schedulers then
+        count other steps than the run does."""
+        self._exact = max(self._exact, step + 1)
+
+    def end(self) -> None:
+        """Note that training is over."""
+        self._schedulers.follow(self.step, 0)
+        self.tell(at_once=self._division is not None or bool(self._world.readers.shares))
+
+    def _move_schedulers(self, by: int) -> None:
+        # After the planned steps, a worker may yet inherit samples. Some schedulers would refuse.
+        last = (self.planned or 0) - 1 if self._is_paced else None
+        self._schedulers.follow(self.step, by, last)
+
+    # the data
+
+    def before_pass(self, division: Division) -> None:
+        """Let a process that has not begun with the run continue in the epochs of the others."""
+        if self._has_stepped or not (self._may_lease and self.planned) or division.is_leased:
+            return
+        stored = self._stored_division
+        if stored is not None and stored["fingerprint"] == division.data.fingerprint:
+            self._begin_division(division)
+            division.restore(stored)
+        elif self._world.rejoins:
+            self._wait_for_first_steps()
+            if any(each.reading and each.reading.leases for each in self._others()):
+                self._begin_division(division)
+                for reading in self._readings_with(self._fingerprint(division.data.fingerprint)):
+                    if reading.leases:
+                        division.epochs, division.first = reading.epochs, reading.first
+
+    def _wait_for_first_steps(self) -> None:
+        """Wait until an older worker has made a step, and so has said how it reads its data."""
+        end_s = time.monotonic() + PATIENCE_S
+        self._ask(wait_s=None)
+        while time.monotonic() < end_s and not self.is_over:
+            reports = [each.progress for each in self._neighbours.values() if not each.dead]
+            older = [each for each in reports if each and each.since < self._own.since]
+            if not older or any(each.training.reading is not None for each in older):
+                return
+            self.wait_for_peers()
+
+    def _others(self) -> list[m.Training]:
+        return [each.progress.training for each in self._neighbours.values() if each.progress]
+
+    def _readings_with(self, fingerprint: int) -> list[m.Reading]:
+        """Return the readings of the peers whose data have this fingerprint."""
+        return [
+            each.reading for each in self._others() if each.data == fingerprint and each.reading
+        ]
+
+    def _choose_division(self) -> None:
+        """Divide the data by speed, if the first step has come from exactly one loader."""
+        fed = [each for each in self._world.readers.divisions if each.unused]
+        division = fed[0] if len(fed) == 1 else None
+        if self._division is not None and self._division is not division:
+            self._division.is_leased = False
+            self._division = None
+        if division is None or not (self._may_lease and self.planned):
+            return
+        epochs = 0 if self.follows else division.epochs or division.epochs_in(self.planned)
+        if not division.is_leased and self.own_steps == 1 and (epochs or self.follows):
+            self._begin_division(division)
+        if division.is_leased:
+            division.epochs = epochs
+
+    def _begin_division(self, division: Division) -> None:
+        if self._division is not None:
+            self._division.is_leased = False
+        since = 0
+        if self._world.rejoins or self._world.span is not None:
+            self._ask(wait_s=None)
+            since = self._own.since
+        division.begin(self, Owner(since, self._world.me))
+        self._division = division
+
+    def data_seen(self) -> dict[str, float]:
+        """Return the fields `data_seen` and `data_planned` of this worker's result, if they are
+        known."""
+        share = self._world.readers.training_share()
+        if share is None or not self._knows_all:
+            return {}
+        self._ask(wait_s=None)
+        own = self._training()
+        readings = [own.reading or m.Reading(), *self._readings_with(own.data)]
+        if self._division is not None:
+            seen = self._division.leases.used() - sum(each.skipped for each in readings)
+        else:
+            seen = sum(min(each.read, each.share) for each in readings)
+            if seen >= share.samples and not (share.read() or own.batch):
+                return {}  # no share is missing, but the script may not have read all of its own
+        planned = own.planned * own.batch / share.own if own.planned and own.batch else 1.0
+        return {
+            "data_seen": min(1.0, max(0, seen) / share.samples),
+            "data_planned": min(1.0, planned),
+        }
+
+    # the communicator
+
+    def _fingerprint(self, found: int) -> int:
+        return declared_fingerprint(self._world.config, self._world.me) or found
+
+    def _training(self) -> m.Training:
+        batch = self._batch
+        share = self._world.readers.training_share()
+        found = 0 if share is None else share.fingerprint
+        reading = None
+        if self._division is not None:
+            batch = batch or self._division.samples_in_step
+            found = self._division.data.fingerprint
+            reading = self._division.reading()
+        elif self._has_stepped:
+            reading = m.Reading()
+            if share is not None:
+                reading = m.Reading(share.own, share.read() or self.own_steps * batch or share.own)
+        ahead = self.step - self.own_steps
+        return m.Training(self.planned or 0, ahead, batch, self._fingerprint(found), reading)
+
+    def tell(self, at_once: bool = False) -> None:
+        """Tell the communicator what has changed. With `at_once`, it tells the peers before its
+        next heartbeat."""
+        training = self._training()
+        if training != self._told and self._session.tell_progress(training, at_once):
+            self._told = training
+
+    def exchange(self) -> None:
+        """Take what the communicator knows of the peers' data, and tell it what has changed."""
+        if self._division is not None:
+            self._ask(wait_s=WAIT_SHARE * self._own.step_s)
+        self.tell()
+
+    def wait_for_peers(self) -> Mapping[int, Neighbour]:
+        """Do the same while this worker has no samples, and wait a moment."""
+        self.tell(at_once=True)
+        self._meanwhile()
+        time.sleep(PAUSE_S)
+        self._ask(wait_s=None)
+        self._look_for_end()
+        return self._neighbours
+
+    def _ask(self, wait_s: float | None) -> None:
+        answer = self._session.neighbours(wait_s)
+        if answer is None:
+            return
+        own, self._neighbours = answer
+        self._own = m.Progress(self._training(), own.steps, own.step_s, own.since)
+        if self._division is not None:
+            self._division.update(self._own, self._neighbours)
+
+    # checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return what `restore` needs."""
+        division = self._stored_division if self._division is None else self._division.state()
+        return {"step": self._exact, "joined_after": self.joined_after, "division": division}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint."""
+        self.begin(state["step"], self.own_steps)
+        self.joined_after = state["joined_after"]
+        self._stored_division = state["division"]

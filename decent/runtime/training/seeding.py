@@ -1,0 +1,81 @@
+"""Let all workers of a script begin with the same parameters, but with different random numbers.
+
+Before a script starts, the random generators have the same seed at all workers, so a model that is
+built without a seed is the same everywhere. (With `init = "own"` each worker has its own seed.)
+When `Gossip` is created, each worker gets new seeds, which depend on its number and on what the
+generators would have returned next. So a run can be repeated, and yet every worker shuffles, drops
+and augments in its own way.
+
+A script may prevent both. If it sets different seeds before it builds the model, the model of
+worker 0 counts (see `first_model`). If its data loader returns the same batches at all workers, the
+user is warned at the end of the run; for that, each worker reports a digest of its first batch (see
+`first_batch`).
+"""
+
+from __future__ import annotations
+
+import random
+
+import numpy as np
+import torch
+from torch import nn
+
+from decent.config import Config
+from decent.files.run_folder import RunFolder
+from decent.model.frozen import FrozenParameters
+from decent.model.model_file import save_run_model
+from decent.runtime.shared.world import World
+from decent.schedule import stream
+
+
+def seed_script(config: Config, me: int) -> None:
+    """Seed all generators before a script starts: alike at all workers, unless `init` is "own"."""
+    own = [me] if config.init == "own" else []
+    seed = int(stream(config.seed, "script", *own).integers(2**32))
+    _seed(seed, seed, seed)
+
+
+def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> None:
+    """Seed all generators for this worker alone, if a script runs; print that.
+
+    `planned` is the script's number of steps, which may differ from the configuration's. `begun` is
+    the number of steps done before, whose random numbers must not be repeated.
+    """
+    if planned and world.steps and planned != world.steps:
+        print(
+            f"the script plans {planned} steps and the configuration {world.steps}: {planned} are "
+            "used"
+        )
+    if world.n == 1 or (world.folder is not None and not world.config.script.is_set):
+        return
+    if world.span is None and not world.rejoins and not world.rank:
+        shared = world.config.init == "common"
+        parameters = "the same parameters as all workers" if shared else "its own parameters"
+        print(
+            f"worker {world.me} of {world.n} starts with {parameters} "
+            f'(init = "{world.config.init}"); '
+            "torch, NumPy and random now return different numbers at each worker",
+            flush=True,
+        )
+    names: list[str | int] = ["worker", world.me]
+    if world.rank:
+        names += [world.rank, begun]
+    drawn = (
+        random.getrandbits(32),
+        int(np.random.randint(2**32)),
+        int(torch.randint(2**32, (), device="cpu")),
+    )
+    _seed(*(int(stream(each, *names).integers(2**32)) for each in drawn))
+
+
+def _seed(for_python: int, for_numpy: int, for_torch: int) -> None:
+    random.seed(for_python)
+    np.random.seed(for_numpy)
+    torch.manual_seed(for_torch)
+
+
+def save_initial_model(world: World, model: nn.Module, steps: int) -> None:
+    """Save the initial model if the merge needs it; `steps` local steps were done so far."""
+    if world.config.merge.base and world.folder and world.me == 0 and not steps:
+        frozen = FrozenParameters(model).unchanged()
+        save_run_model(RunFolder(world.folder).initial, model, without=frozen)

@@ -1,0 +1,613 @@
+"""How a training process takes part in a run: alone, in a process group, or with peers.
+
+`Session` is for a worker without peers, which costs nothing, and for the ranks of an existing
+process group of torch.distributed, over which it takes means. `PeerSession` is for a worker that
+exchanges with peers through a communicator process.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, TypeVar, cast
+
+import msgspec
+import numpy as np
+import torch
+from torch import distributed, nn
+from torch.optim import Optimizer
+
+from decent.dynamics import system_on, with_schedule
+from decent.dynamics.outer import ANCHOR
+from decent.errors import ConfigError, ModelError, RuntimeFault
+from decent.files.records import Status
+from decent.learning.optimizer import check_step_size
+from decent.model.run_adapters import has_adapters, merge_adapters
+from decent.model.vector import Layout, load_vector, to_vector
+from decent.runtime.data.leases import Neighbour
+from decent.runtime.shared.communicator_process import CommunicatorProcess, Spec
+from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.locks import TrainingLock, TurnCounter
+from decent.runtime.shared.world import World
+from decent.runtime.training import async_model_sync, common_start
+from decent.runtime.training.async_model_sync import AsyncModelSync
+from decent.runtime.training.method import Method
+from decent.runtime.training.model_sync import ModelSync, ParameterAccess
+from decent.runtime.training.optimizer_hooks import OptimizerHooks
+from decent.schedule import Continuous
+from decent.topology import Topology
+from decent.transport import configured
+from decent.worker import Span
+from decent.worker.ledger.probes import Probes, StepMeter
+from decent.worker.wire import messages as m
+
+Vector = np.ndarray[Any, Any]
+T = TypeVar("T")
+ANSWER_S = 30.0
+"""how long the communicator may take to answer, beyond what it waits for itself"""
+PUBLISHED_S = 3.0
+"""within this time all machines know that a worker has failed"""
+MANY_STEPS = 20
+"""local steps after which a worker is expected to have changed its model, and to have sent that"""
+COPY_S = 5.0
+"""time in which the parameters of any model reach the communicator"""
+
+
+class Session:
+    """A worker without peers.
+
+    Means are taken over the process group of torch.distributed, if there is one and this worker
+    `uses_process_group`.
+    """
+
+    joined = False
+    """whether a communicator exchanges the parameters with peers"""
+    waits_s: Iterable[float] = ()
+    """how long each of the latest steps waited for the communicator"""
+    wait_ms: Callable[[], dict[str, float]] = dict
+    notes: Sequence[str] = ()
+    """warnings about parameters and optimizers"""
+    pid: int | None = None
+    """the process id of the communicator"""
+    factors_off: float | None = None
+    """how far the mean factors of low-rank adapters were off (see `run_adapters`)"""
+    saves_own_model = True
+    """whether this worker's own model is saved before the merge"""
+    merged_weight: float | None = None
+    """this worker's weight in the merge, if a communicator has decided it"""
+    joined_at = 0
+    """the run's step when this worker was ready"""
+
+    def __init__(self, world: World, model: nn.Module, uses_process_group: bool = True) -> None:
+        self._model = model
+        self._me = world.me
+        self._is_finishing = False
+        self._unmerged: dict[str, Any] | None = None
+        exists = distributed.is_available() and distributed.is_initialized()
+        self._grouped = uses_process_group and exists
+        if self._grouped and world.n > 1:  # all begin with the parameters of rank 0
+            load_vector(model, self.mean(to_vector(model), float(world.me == 0)))
+
+    @property
+    def lr_factor(self) -> float:
+        """The factor for the learning rates in the next step."""
+        return 1.0
+
+    @property
+    def lead(self) -> float:
+        """The share of its plan that the foremost peer has done."""
+        return 0.0
+
+    @property
+    def is_finishing(self) -> bool:
+        """Whether a user has asked to end the run now, at any worker."""
+        return self._is_finishing
+
+    def finish(self) -> None:
+        """Ask all workers to end their training now."""
+        self._is_finishing = True
+
+    def tell_progress(self, training: m.Training, at_once: bool) -> bool:
+        """Pass on what training knows, unless that would have to wait. Return whether it did."""
+        return True
+
+    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
+        """Return this worker's report, and what is known of its peers. If the answer takes longer
+        than `wait_s`, return None; then a later call has it."""
+        return None
+
+    def step(self, thorough: bool) -> None:
+        """Count a local step. With `thorough`, check model and communicator too."""
+
+    def sync(self) -> None:
+        """Make the vector that peers see equal to the model."""
+
+    def end_training(self) -> dict[str, Any]:
+        """Do the same after the last step. Return fields for result.json if this worker has not
+        sent what it has learned, or has learned nothing."""
+        return {}
+
+    def checkpoint_step(self, last: int, every: int) -> float:
+        """Return the step after which the next checkpoint is due, given the `last` one."""
+        return last + every if every else math.inf
+
+    def checkpoint(self, copy: Callable[[], T], last: Span) -> tuple[T, Span | None]:
+        """Call `copy` while the communicator copies its part of a checkpoint.
+
+        Return what `copy` returns, and the name of the checkpoint. The name is None, and there is
+        no checkpoint, if the merge has begun.
+        """
+        return copy(), Span(last.cut, last.cut + 1)
+
+    def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
+        """Replace the model by the weighted mean over all workers; return their ids.
+
+        `keep_own` is called when the model is what this worker contributes.
+        """
+        if not self._grouped:
+            return [self._me]
+        own = to_vector(self._model)
+        merged = self._with_adapters(Layout.of(self._model), self.mean(own, weight), own, weight)
+        load_vector(self._model, merged)
+        return list(range(distributed.get_world_size()))
+
+    def _with_adapters(self, layout: Layout, merged: Vector, own: Vector, weight: float) -> Vector:
+        """Return the `merged` vector with the mean changes of low-rank adapters, if it has any.
+
+        `own` is what this worker has contributed to it.
+        """
+
+        def mean(vectors: Sequence[Vector]) -> Vector:
+            [vector] = vectors
+            return self.rough_mean(vector, weight)
+
+        merged, self.factors_off = merge_adapters(layout, merged, [own], mean)
+        return merged
+
+    def leave(self, within_s: float) -> list[int]:
+        """Exchange once more with each neighbour, because this worker leaves before the merge.
+
+        Return the neighbours that were reached within this time.
+        """
+        return []
+
+    def remember_model(self) -> None:
+        """Keep a copy of the model for `restore_model`."""
+        if self._grouped:  # otherwise a merge does not change the parameters
+            self._unmerged = copy.deepcopy(self._model.state_dict())
+
+    def restore_model(self) -> None:
+        """Restore the model from before the merge, so that it can be merged with other weights.
+
+        Raises ModelError if a communicator has done the merge, because it has ended.
+        """
+        if self._unmerged is not None:
+            self._model.load_state_dict(self._unmerged)
+            self._unmerged = None
+
+    def check_complete_mean(self) -> None:
+        """Raise RuntimeFault if the last mean lacks a worker that has ended without taking part."""
+
+    def mean(self, vector: Vector, weight: float) -> Vector:
+        """Return the weighted mean of `vector` over all merged workers."""
+        if not self._grouped:
+            return vector
+        total = torch.cat([torch.from_numpy(vector) * weight, torch.tensor([weight], device="cpu")])
+        if distributed.get_backend() == "nccl":  # which needs GPU memory
+            total = total.cuda()
+        distributed.all_reduce(total)
+        result: Vector = (total[:-1] / total[-1]).cpu().numpy()
+        return result
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Let the model have the result of the last outer step; see `Gossip.averaged`."""
+        yield
+
+    def rough_mean(self, vector: Vector, weight: float) -> Vector:
+        """Return the mean in the precision of the model, which takes half as much traffic."""
+        return self.mean(vector, weight)
+
+    def status(self) -> Status:
+        """Return what the communicator has done so far."""
+        return {}
+
+    def close(self) -> dict[str, Any]:
+        """End the communicator; return its final statistics."""
+        return {}
+
+
+class PeerSession(Session):
+    """A worker that exchanges with the neighbours in `spec`, after `steps` local steps so far.
+
+    `meanwhile` is called repeatedly while this process waits. `access` is described in `ModelSync`.
+    """
+
+    joined = True
+
+    def __init__(
+        self,
+        world: World,
+        spec: Spec,
+        model: nn.Module,
+        optimizers: list[Optimizer],
+        steps: int,
+        meanwhile: Callable[[], None],
+        access: ParameterAccess | None = None,
+    ) -> None:
+        check_step_size(spec.dynamics, optimizers)
+        system = system_on(with_schedule(spec.dynamics, spec.schedule), spec.topology)
+        has_residual = bool(system.residual.any())
+        if has_residual and access is not None:
+            raise ConfigError(
+                f"dynamics {spec.dynamics.name!r} changes gradients, which is not possible if "
+                "several processes train a worker",
+                remedy="use other dynamics, such as a2cid2",
+            )
+        self._world = world
+        self._model = model
+        self._is_finishing = False
+        self._has_asked = False
+        """whether an answer about the neighbours is under way"""
+        self._rounds = 0
+        """the number of means that were requested"""
+        self._merged = set[int]()
+        """the workers in the merge"""
+        self._began_s = 0.0
+        """when training began, in seconds of the trace"""
+        self._first_step = steps
+        """the local steps before it began in this process"""
+        self._averaged = set[int]()
+        """the workers in the last mean"""
+        self._shared = shared = spec.shared_state()
+        self._strides: StepMeter | None = None
+        if spec.kept is not None:
+            self._strides = StepMeter(
+                shared.state[0], spec.limits.chunk, spec.kept, Probes(spec.seed), shared.step_sums
+            )
+        inside = TurnCounter(shared) if spec.record else self._strides
+        self._lock = TrainingLock(shared.fd, inside)
+        every_step = spec.record or has_residual
+        self._model_sync = self._make_model_sync(model, access, every_step)
+        self._is_continuous = isinstance(spec.schedule, Continuous)
+        # With continuous means it is nearly the merged model, and a large one takes long to write.
+        is_large = shared.state[0].nbytes > configured.WHOLE_MERGE_BYTES[False]
+        self.saves_own_model = not (self._is_continuous and is_large)
+        uses_writes = system.at_means or self._is_continuous
+        if uses_writes and not spec.record:  # a replay could not repeat when they are seen
+            self._model_sync.watch_writes()
+        self._hooks = OptimizerHooks(
+            model, optimizers, self._model_sync, shared, self._lock, has_residual
+        )
+        self.waits_s = self._lock.waits_s
+        self.wait_ms = self._lock.wait_ms
+        self.notes = self._hooks.notes
+
+        adopts = common_start.must_adopt(world, model, shared, meanwhile)
+        self._spec = spec = replace(spec, adopts=adopts)
+        shared.state[1:] = spec.dynamics.initial(shared.state[0])[1:]
+        shared.begin(steps)
+        self._communicator = CommunicatorProcess(spec, shared, meanwhile, world.lock)
+        self.pid = self._communicator.pid
+        self._hooks.register()
+
+    def _make_model_sync(
+        self, model: nn.Module, access: ParameterAccess | None, every_step: bool
+    ) -> ModelSync:
+        copies = async_model_sync.copies_for(model, access is not None)
+        if copies is None:
+            return ModelSync(model, self._shared, self._lock_part, access, every_step)
+        return AsyncModelSync(model, self._shared, self._lock_part, copies, access)
+
+    @contextmanager
+    def _lock_part(self, span: slice) -> Iterator[None]:
+        """Hold the lock while only this part of the vector changes."""
+        if self._strides is None:
+            with self._lock:
+                yield
+        else:
+            with self._lock.without_inside(), self._strides.within(span):
+                yield
+
+    def _copy_to_model(self) -> None:
+        """Copy the vector, which the communicator has changed, to the model."""
+        with self._lock.without_inside():
+            self._model_sync.copy_to_model()
+
+    def start(self) -> int:
+        """Wait for the neighbours; return the number of local steps done so far.
+
+        A worker that rejoins without a checkpoint takes that number from a neighbour.
+        """
+        patience_s = self._spec.limits.start_s + ANSWER_S
+        if self._spec.rejoins or self._spec.adopts:  # a large model may take long to arrive
+            patience_s = math.inf
+        ready = self._communicator.wait_for("ready", patience_s)
+        steps: int = ready["steps"]
+        self.joined_at = ready["step"]
+        self._began_s = self._now_s()
+        self._first_step = steps
+        self._shared.begin(steps)
+        if self._world.span is not None or self._world.rejoins or self._spec.adopts:
+            self._copy_to_model()
+        if self._spec.adopts:
+            print(
+                f"worker {self._world.me}: its initial parameters differed from worker 0's, which "
+                'replace them (init = "own" keeps each worker\'s)'
+            )
+        return steps
+
+    @property
+    def lr_factor(self) -> float:
+        return self._model_sync.lr_factor
+
+    @property
+    def lead(self) -> float:
+        return self._shared.lead
+
+    @property
+    def is_finishing(self) -> bool:
+        return self._is_finishing or bool(self._shared.finishing)
+
+    def finish(self) -> None:
+        self._is_finishing = True
+        self._communicator.send(do="finish")
+
+    def tell_progress(self, training: m.Training, at_once: bool) -> bool:
+        return self._communicator.send_if_room(do="progress", training=training, at_once=at_once)
+
+    def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
+        communicator = self._communicator
+        if self._has_asked and wait_s is None:  # that answer may be old
+            communicator.wait_for("peers")
+            self._has_asked = False
+        answer: dict[str, Any] | None
+        if wait_s is None:
+            communicator.send(do="peers")
+            answer = communicator.wait_for("peers")
+        else:
+            self._has_asked = self._has_asked or communicator.send_if_room(do="peers")
+            answer = communicator.take("peers", wait_s)
+        if answer is None:
+            return None
+        self._has_asked = False
+        return msgspec.convert(
+            (answer["own"], answer["peers"]), tuple[m.Progress, dict[int, Neighbour]]
+        )
+
+    def step(self, thorough: bool) -> None:
+        self._model_sync.step(thorough)
+        self._hooks.count_step()
+        if self._shared.count_step(self._now_s()):
+            self._communicator.wake()
+        if thorough:
+            self._communicator.check()
+
+    def sync(self) -> None:
+        self._model_sync.sync()
+
+    def end_training(self) -> dict[str, Any]:
+        steps = self._shared.steps - self._first_step
+        copied = max(0, self._model_sync.copied_step - self._first_step)
+        shared = self._shared.counters()["shared_steps"] - self._first_step
+        self._model_sync.sync()
+        if not self._model_sync.model_changed:
+            is_expected = steps >= MANY_STEPS and self._world.config.script.is_set
+            return {"unchanged": True} if is_expected else {}
+        lacking_s = (self._now_s() - self._began_s) * (shared - copied) / max(1, steps)
+        if shared - copied > max(MANY_STEPS, steps / 2) and lacking_s > COPY_S:
+            return {"stale_since": copied and copied + self._first_step}
+        return {}
+
+    def checkpoint_step(self, last: int, every: int) -> float:
+        return self._shared.cut_step
+
+    def checkpoint(self, copy: Callable[[], T], last: Span) -> tuple[T, Span | None]:
+        self._communicator.send(do="cut")
+        copied = copy()
+        agreed = self._communicator.wait_for("cut", ANSWER_S)["cut"]
+        return copied, None if agreed is None else Span(*agreed)
+
+    def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
+        self._hooks.check_trained()
+        if not self._spec.record:  # a replay repeats each synchronisation
+            self._model_sync.follow()
+        self._request_mean(None, weight, show=True)
+        # until it is fixed, peers that still trained have changed the vector
+        self._communicator.wait_for("fixed")
+        self._copy_to_model()
+        vector = self._shared.state[0]
+        layout = self._model_sync.layout
+        own = vector.copy() if has_adapters(layout) else vector
+        self._communicator.send(do="taken")
+        keep_own()
+        answer = self._communicator.wait_for("merged")
+        among: list[int] = answer["among"]
+        weight = answer["weight"]
+        self.merged_weight = weight
+        self._merged = set(among)
+        self._model_sync.replace(self._with_adapters(layout, vector, own, weight))
+        self._stop_sync()
+        return among
+
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        if self._merged:  # the model is the mean of all
+            yield
+            return
+        common = self._common_model()
+        own = to_vector(self._model)
+        with self._model_sync.changing_model():
+            load_vector(self._model, common)
+        try:
+            yield
+        finally:
+            with self._model_sync.changing_model():
+                load_vector(self._model, own)
+
+    def _common_model(self) -> Vector:
+        """Return the common model of continuous means, or the result of the last outer step."""
+        if self._is_continuous:
+            self._communicator.send(do="common")
+            values = self._communicator.wait_for("common")["common"]
+            return np.frombuffer(values, self._shared.state.dtype).copy()
+        slots = system_on(self._spec.dynamics, self._spec.topology).slots
+        if ANCHOR not in slots:
+            raise ConfigError(
+                f"dynamics {self._spec.dynamics.name!r} make no outer steps, so there is no "
+                "averaged model",
+                remedy='use the dynamics "diloco"',
+            )
+        with self._lock.without_inside():
+            anchor: Vector = self._shared.state[slots.index(ANCHOR)].copy()
+        return anchor
+
+    def leave(self, within_s: float) -> list[int]:
+        self._model_sync.sync()
+        self._communicator.send(do="leave", within_s=within_s)
+        reached: list[int] = self._communicator.wait_for("left", within_s + ANSWER_S)["left"]
+        self._copy_to_model()
+        self._stop_sync()
+        return reached
+
+    def remember_model(self) -> None: ...
+
+    def restore_model(self) -> None:
+        raise ModelError(
+            "merge() was called with samples or batches after the end of the with block, which has "
+            "merged already",
+            remedy="call it in the last line of the block",
+        )
+
+    def mean(self, vector: Vector, weight: float) -> Vector:
+        """Return the weighted mean over all merged workers, in two rounds.
+
+        Messages have the precision of the model. The second round averages what was rounded off, so
+        the error is relative to the differences between workers, not to the values themselves.
+        """
+        rough = self.rough_mean(vector, weight)
+        rest = np.subtract(vector, rough, where=np.isfinite(rough), out=np.zeros_like(rough))
+        return rough + self.rough_mean(rest, weight)
+
+    def rough_mean(self, vector: Vector, weight: float) -> Vector:
+        dtype = self._shared.state.dtype
+        self._request_mean(np.ascontiguousarray(vector, dtype).tobytes(), weight)
+        answer = self._communicator.wait_for("merged")
+        self._averaged = set(answer["among"])
+        mean = np.frombuffer(answer["vector"], dtype)
+        return mean.reshape(vector.shape).astype(np.float64)
+
+    def check_complete_mean(self) -> None:
+        """Raise RuntimeFault if the last mean lacks a worker that has ended without taking part.
+
+        A worker that has failed may be missing. Its supervisor publishes that, soon after peers
+        have noticed.
+        """
+        assert self._world.folder is not None
+        contacts = Contacts(self._world.folder, phase=self._world.phase)
+        missing = self._merged - self._averaged
+        end_s = time.monotonic() + PUBLISHED_S
+        while missing and time.monotonic() < end_s:
+            missing = {worker for worker in missing if not contacts.find(worker).gone}
+            time.sleep(0.1)
+        if missing:
+            names = " and ".join(map(str, sorted(missing)))
+            raise RuntimeFault(
+                f"worker {names} ended without calling gossip.mean(), so there is no mean over all "
+                "merged workers. All workers have to call it"
+            )
+
+    def _request_mean(self, vector: bytes | None, weight: float, show: bool = False) -> None:
+        """Ask the communicator for a mean over all workers; of the parameters if `vector` is None.
+
+        With `show`, it says when the parameters are what this worker contributes.
+        """
+        self._communicator.send(
+            do="merge", round=self._rounds, weight=weight, vector=vector, show=show
+        )
+        self._rounds += 1
+
+    def status(self) -> Status:
+        counters = self._shared.counters()
+        exchanges = round(counters["started"] + counters["answered"] + counters["means"])
+        zero = time.time() - self._now_s()
+        exchanged_at = {
+            peer: round(zero + max(exchanged_s, self._began_s), 3)
+            for peer, exchanged_s in self._shared.exchanged_s().items()
+        }
+        return {
+            **cast(Status, counters),
+            "exchanges": exchanges,
+            "exchanged_at": exchanged_at,
+            "waited_s": self._lock.waited_s,
+            "unfinished_s": self._shared.unfinished_s(),
+        }
+
+    def _now_s(self) -> float:
+        """Return the time in seconds of the trace."""
+        return time.monotonic() - self._world.origin_s
+
+    def close(self) -> dict[str, Any]:
+        self._stop_sync()
+        return self._communicator.close()
+
+    def _stop_sync(self) -> None:
+        self._hooks.close()
+        self._model_sync.close()
+
+
+def spec_of(
+    world: World,
+    topology: Topology,
+    method: Method,
+    layout: Layout,
+    steps: int | None,
+    weight: float,
+    lr_power: float = 0.0,
+) -> Spec:
+    """Return everything that this worker's communicator has to know."""
+    config = world.config
+    runtime = config.runtime
+    if world.folder is None:
+        raise ConfigError(
+            "a run of several workers needs a folder for its files", remedy="use World(folder=…)"
+        )
+    apart = not configured.on_one_machine(config, topology)
+    announced = configured.announced_address(config, world.me, world.here or [world.me])
+    return Spec(
+        me=world.me,
+        topology=topology,
+        dynamics=method.dynamics,
+        schedule=method.schedule,
+        limits=configured.limits(config, layout.numel, np.dtype(layout.dtype).itemsize, apart),
+        values=layout.numel,
+        dtype=layout.dtype,
+        digest=layout.digest,
+        run=world.run,
+        phase=world.phase,
+        seed=config.seed,
+        steps=steps,
+        weight=weight,
+        lr_power=lr_power,
+        origin_s=world.origin_s,
+        folder=str(world.folder),
+        address=configured.address_of(config, topology, world.me, announced),
+        announced=announced,
+        shared_memory=runtime.shared_memory and not runtime.record,
+        encrypt=configured.uses_encryption(config, topology),
+        codec=method.codec,
+        key_file=configured.find_key_file(config, topology, world.me),
+        at_rest=config.merge.of == "rest",
+        ledger=False if runtime.record else runtime.ledger,
+        record=runtime.record,
+        trace=runtime.trace,
+        checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
+        span=world.span,
+        rejoins=world.rejoins,
+        here=world.here,
+        returns=world.returns,
+    )

@@ -1,0 +1,345 @@
+"""`decent.shard`: this worker's share of the data.
+
+A share has the type of the data wherever possible, so that a script can go on to use it in the same
+way: a data set of Hugging Face's `datasets` still has `map`, and a stream its length and
+`set_epoch`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from dataclasses import replace
+from functools import lru_cache, partial
+from inspect import signature
+from itertools import islice
+from typing import Any, cast
+
+import torch
+from torch.utils import data as sets
+from torch.utils.data import DataLoader, IterableDataset
+
+from decent.errors import TaskError
+from decent.learning.fingerprint import fingerprint
+from decent.runtime.data.division import Division, LoaderData
+from decent.runtime.data.readers import Reader, Share
+from decent.runtime.shared.world import World, here
+from decent.schedule import stream
+
+REPLACED = ("dataset", "shuffle", "sampler", "batch_sampler")
+"""arguments of a DataLoader that `shard` does not copy"""
+
+
+def shard(data: Any) -> Any:
+    """Return this worker's share of a data set, of a DataLoader's data, or of any iterable.
+
+    Call it at every worker with the same data. A single worker gets all data. If several processes
+    train one worker, each gets a share of its own.
+
+    Loaders and streams continue where training stopped if the worker is restarted, or the run
+    resumed (see `readers`).
+
+    Data with a length is divided by a random permutation, which all workers derive from the run's
+    seed: shares are disjoint, and their sizes differ by at most one. Streams, and loaders that do
+    not shuffle, give every n-th sample to a worker. A loader that shuffles divides the data again
+    in each epoch, and repeats a few samples so that all workers get equally many.
+
+    If `Gossip` knows the planned steps, the loader that is trained on gives fast workers more of an
+    epoch, and leaves out none of it (see `division`). With `work.data = "private"`, workers have
+    data of their own, and each keeps all of them.
+
+    Raises TaskError for fewer samples than workers, and for a loader with its own sampler.
+    """
+    world = here()
+    if world.config.work.data == "private":
+        world = replace(world, me=0, n=1)
+    world = replace(world, me=world.me * world.ranks + world.rank, n=world.n * world.ranks)
+    if world.n == 1 and world.folder is None:
+        return data
+    if isinstance(data, DataLoader):
+        return _shard_loader(data, world)
+    is_stream = isinstance(data, IterableDataset) or not hasattr(data, "__getitem__")
+    if world.n == 1 and (not is_stream or _is_from(data, "datasets", "IterableDataset")):
+        return data
+    if _is_from(data, "datasets", "DatasetDict", "IterableDatasetDict"):
+        return type(data)({split: shard(part) for split, part in data.items()})
+    if _is_from(data, "datasets", "IterableDataset"):
+        from datasets.distributed import split_dataset_by_node
+
+        return split_dataset_by_node(data, world.me, world.n)
+    if is_stream:
+        return _every(data, world)
+    _check_size(len(data), world)
+    order = stream(world.config.seed, "shard").permutation(len(data))
+    own = sorted(order[world.me :: world.n].tolist())
+    _note_share(data, world)
+    if _is_from(data, "datasets", "Dataset"):
+        return data.select(own)
+    if _is_from(data, "pandas", "DataFrame", "Series"):
+        return data.iloc[own]
+    return sets.Subset(data, own)
+
+
+def _note_share(data: Any, world: World, reader: Reader | None = None, batch_size: int = 1) -> int:
+    """Remember that these data are divided, and return their fingerprint."""
+    workers = world.n // world.ranks
+    own = len(range(world.me // world.ranks, len(data), workers))
+    share = Share(len(data), own, fingerprint(data), reader, batch_size * world.ranks)
+    if world.folder is not None:
+        world.readers.shares.append(share)
+    return share.fingerprint
+
+
+def _is_from(data: Any, package: str, *names: str) -> bool:
+    """Return whether `data` is an instance of such a class, without importing its package."""
+    return any(
+        kind.__module__.partition(".")[0] == package and kind.__name__ in names
+        for kind in type(data).__mro__
+    )
+
+
+class Every(IterableDataset[Any]):
+    """The items `first`, `first` + `n`, … of the stream `data`. It has the other attributes of
+    `data` too, such as `set_epoch`."""
+
+    def __init__(self, data: Iterable[Any], first: int, n: int) -> None:
+        self.data = data
+        self.first = first
+        self.n = n
+        self.reader: Reader | None = None
+        """continues after a restart"""
+        self.in_loader = False
+        """whether a `Loader` counts what is read"""
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.reader is None or self.in_loader:
+            return self._items(0, 0)
+        return self.reader.read(self._items)
+
+    def _items(self, epoch: int, skipped: int) -> Iterator[Any]:
+        return islice(iter(self.data), self.first + skipped * self.n, None, self.n)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name == "data":  # as when it is copied or unpickled
+            raise AttributeError(name)
+        found = getattr(self.data, name)
+        if name == "set_epoch" and self.reader is not None:
+            return partial(_set_epoch, found, self.reader)
+        return found
+
+
+def _set_epoch(set_epoch: Callable[[int], object], reader: Reader, number: int) -> None:
+    """Set the epoch of a stream, which after a restart is not the one that the script says."""
+    reader.number = number
+    set_epoch(reader.epoch(number))
+
+
+class SizedEvery(Every):
+    """The same for a stream that knows its length."""
+
+    def __len__(self) -> int:
+        return len(range(self.first, len(self.data), self.n))  # type: ignore[arg-type]
+
+
+def _every(data: Iterable[Any], world: World) -> Every:
+    kind = SizedEvery if isinstance(data, Sized) else Every
+    share = kind(data, world.me, world.n)
+    if world.folder is not None:
+        share.reader = world.readers.add(partial(_length, share))
+    return share
+
+
+def _length(data: Any) -> int | None:
+    """Return the length of a stream or loader, or None if it has none."""
+    try:
+        return len(data)
+    except TypeError:
+        return None
+
+
+# loaders
+
+
+class Loader(DataLoader[Any]):
+    """A loader that continues where training stopped, if this worker is restarted."""
+
+    reader: Reader | None = None
+    division: Division | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy is not read for training."""
+        return vars(self) | {"division": None}
+
+    def __iter__(self) -> Any:
+        if self.reader is None:
+            return super().__iter__()
+        return self.reader.read(self._batches)
+
+    def _batches(self, epoch: int, skipped: int) -> Iterator[Any]:
+        division = self.division
+        assert self.reader is not None
+        if division is None or division.is_open or not self.reader.is_training_pass:
+            return self._read(epoch, skipped, None)
+        self.reader.before_pass(division)
+        return division.read(epoch, partial(self._read, epoch, skipped))
+
+    def _read(self, epoch: int, skipped: int, division: Division | None) -> Iterator[Any]:
+        if isinstance(self.sampler, Epochs | EveryIndex):
+            self.sampler.begin(epoch, skipped * (self.batch_size or 1), division)
+            skipped = 0
+        return islice(super().__iter__(), skipped, None)
+
+
+class Epochs(sets.DistributedSampler[Any]):
+    """A sampler that begins a new epoch, with another order, each time it is iterated."""
+
+    reader: Reader | None = None
+    _skipped = 0
+    _division: Division | None = None
+
+    def begin(self, epoch: int, skipped: int, division: Division | None) -> None:
+        """Begin the next iteration in this epoch, without its first samples. A `division` may
+        replace them."""
+        self.epoch = epoch
+        self._skipped = skipped
+        self._division = division
+
+    def order(self, epoch: int) -> Sequence[int]:
+        """Return the indices of all workers' samples in an epoch, as the base class draws them."""
+        return _permutation(len(self.dataset), self.seed + epoch)  # type: ignore[arg-type]
+
+    def set_epoch(self, epoch: int) -> None:
+        super().set_epoch(epoch)
+        if self.reader is not None:
+            self.reader.number = epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        found = islice(super().__iter__(), self._skipped, None)
+        division = self._division
+        self.begin(self.epoch + 1, 0, None)
+        return found if division is None else division.indices(found)
+
+
+@lru_cache(maxsize=3)
+def _permutation(samples: int, seed: int) -> Sequence[int]:
+    generator = torch.Generator().manual_seed(seed)
+    order: Any = torch.randperm(samples, generator=generator, device="cpu").numpy()
+    return cast(Sequence[int], order)
+
+
+class EveryIndex(sets.Sampler[int]):
+    """The indices `first`, `first` + `n`, … of `samples`: none is missing at all workers together,
+    and none is counted twice."""
+
+    def __init__(self, samples: int, first: int, n: int) -> None:
+        self._own = range(first, samples, n)
+        self._skipped = 0
+        self._division: Division | None = None
+
+    def begin(self, epoch: int, skipped: int, division: Division | None) -> None:
+        """Begin the next iteration without the first samples; all epochs are alike. A `division`
+        may replace them."""
+        self._skipped = skipped
+        self._division = division
+
+    def order(self, epoch: int) -> Sequence[int]:
+        """Return the indices of all workers' samples in an epoch."""
+        return range(self._own.stop)
+
+    def __iter__(self) -> Iterator[int]:
+        found = iter(self._own[self._skipped :])
+        division = self._division
+        self.begin(0, 0, None)
+        return found if division is None else division.indices(found)
+
+    def __len__(self) -> int:
+        return len(self._own)
+
+
+def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
+    names = [name for name in signature(DataLoader).parameters if name not in REPLACED]
+    settings: Any = {name: getattr(loader, name) for name in names if hasattr(loader, name)}
+    data: Any = loader.dataset
+    if isinstance(data, IterableDataset):
+        stream = _every(data, world)
+        stream.in_loader = True
+        share = Loader(stream, **settings)
+        if stream.reader is not None:
+            stream.reader.length = partial(_length, share)
+        share.reader = stream.reader
+        return share
+    if world.n == 1 and not _can_replace_sampler(loader):
+        share = _with_own_sampler(loader, settings)
+    else:
+        _check_sampler(loader)
+        _check_size(len(data), world)
+        share = Loader(data, sampler=_sampler(loader, world), **settings)
+    if world.folder is not None:
+        share.reader = world.readers.add(partial(_length, share))
+        if isinstance(share.sampler, Epochs):
+            share.sampler.reader = share.reader
+        if isinstance(share.sampler, Epochs | EveryIndex):
+            size = share.batch_size
+            found = _note_share(data, world, share.reader, size or 1)
+            if size and world.ranks == 1:
+                order = share.sampler.order
+                share.division = Division(
+                    LoaderData(len(data), found, world.n, size, len(share), order)
+                )
+                world.readers.divisions.append(share.division)
+    return share
+
+
+def _sampler(loader: DataLoader[Any], world: World) -> sets.Sampler[Any]:
+    """Return the sampler of this worker's share."""
+    data: Any = loader.dataset
+    shuffles = type(loader.sampler) is sets.RandomSampler
+    if shuffles or world.ranks > 1:  # processes of one worker have to run equally many batches
+        seed = world.config.seed
+        return Epochs(data, world.n, world.me, shuffles, seed, loader.drop_last)
+    return EveryIndex(len(data), world.me, world.n)
+
+
+def _can_replace_sampler(loader: DataLoader[Any]) -> bool:
+    """Return whether a sampler of decent can read the same samples as that of the loader."""
+    sampler = loader.sampler
+    if type(loader.batch_sampler) not in (sets.BatchSampler, type(None)):
+        return False
+    if type(sampler) is sets.RandomSampler:
+        return not sampler.replacement and sampler.num_samples == len(loader.dataset)  # type: ignore[arg-type]
+    return type(sampler) is sets.SequentialSampler
+
+
+def _with_own_sampler(loader: DataLoader[Any], settings: dict[str, Any]) -> Loader:
+    """Return a loader of all data that keeps the sampler of the user's."""
+    if type(loader.batch_sampler) is sets.BatchSampler or loader.batch_sampler is None:
+        return Loader(loader.dataset, sampler=loader.sampler, **settings)
+    settings = {
+        name: each for name, each in settings.items() if name not in ("batch_size", "drop_last")
+    }
+    return Loader(loader.dataset, batch_sampler=loader.batch_sampler, **settings)
+
+
+def _check_sampler(loader: DataLoader[Any]) -> None:
+    """Raise TaskError for a loader with a sampler of the user's."""
+    if type(loader.sampler) not in (sets.RandomSampler, sets.SequentialSampler):
+        sampler: Any = loader.sampler
+    elif type(loader.batch_sampler) not in (sets.BatchSampler, type(None)):
+        sampler = loader.batch_sampler
+    else:
+        return
+    raise TaskError(
+        f"shard() cannot divide a loader that has its own sampler ({type(sampler).__name__})",
+        remedy="create the loader on decent.shard(dataset), or let the sampler use decent.world()",
+    )
+
+
+def _check_size(samples: int, world: World) -> None:
+    if not samples:
+        raise TaskError(
+            "the data set has no samples", remedy="check the path of this machine's data"
+        )
+    if samples < world.n:
+        raise TaskError(
+            f"{samples} samples are not enough for {world.n} workers",
+            remedy=f"use at most {max(samples, 1)} workers, or give all samples to each worker",
+        )

@@ -1,0 +1,317 @@
+"""Several processes that train one worker together, for example on the GPUs of one machine.
+
+They are the ranks of a process group of torch.distributed. Over it, the script averages gradients
+with DistributedDataParallel, or shards the parameters with `fully_shard`. Rank 0 represents the
+worker: it has the communicator, the vector that peers see, and the files.
+
+When all ranks have to take part in something, rank 0 sends them a command. They execute commands in
+`Gossip.step()` and in the merge. So peers see an ordinary worker, and the changes of peers reach
+all ranks in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, distributed, nn
+from torch.optim import Optimizer
+
+from decent.errors import ConfigError
+from decent.model.memory import local_part
+from decent.model.vector import Layout, learnable
+from decent.runtime.shared.world import World
+from decent.runtime.training.model_sync import READ, SET, ParameterAccess, access_tensors
+
+CONTINUE, ACCESS, MODEL_STATE, OPTIMIZER_STATE, LOAD_OPTIMIZER = range(5)
+"""the commands of rank 0"""
+FACTOR_UNITS = 1 << 16
+"""commands are integers, so the factor of the learning rates is sent as a multiple of 1/this"""
+
+
+class SingleProcess:
+    """A process that trains a worker alone: a group of one."""
+
+    lr_factor = 1.0
+    """for the learning rates; rank 0 sets it, and `let_continue` passes it on"""
+    target = 0
+    is_over = False
+    """the same for these two fields of `RunProgress`"""
+    is_first = True
+    """whether this is rank 0"""
+    access: ParameterAccess | None = None
+    """how to access the parameters of all ranks; None: `ModelSync` does it"""
+
+    def whole_model(self, model: nn.Module) -> nn.Module:
+        """Return the model with whole parameters, to be saved in a file."""
+        return model
+
+    def whole_optimizers(self, optimizers: Sequence[Optimizer]) -> list[Any]:
+        """Return the optimizers with the states of all ranks, to be saved in a checkpoint."""
+        return [*optimizers]
+
+    def follow(self) -> None:
+        """Execute the commands of rank 0 until it lets this rank continue."""
+
+    def let_continue(self) -> None:
+        """Let the other ranks continue with the script."""
+
+    def broadcast(self, value: Any = None) -> Any:
+        """Copy the buffers and frozen parameters of rank 0 to all ranks; return its `value`."""
+        return value
+
+    def broadcast_states(self, objects: Mapping[str, Any]) -> None:
+        """Copy the states of these objects from rank 0 to all ranks."""
+
+
+def group_of(world: World, model: nn.Module, optimizers: Sequence[Optimizer]) -> SingleProcess:
+    """Return the group of processes that trains this worker.
+
+    Raises ConfigError if there are several and torch.distributed is not initialised.
+    """
+    if world.ranks > 1:
+        return WorkerGroup(world, model, optimizers)
+    return SingleProcess()
+
+
+class WorkerGroup(SingleProcess):
+    """The group, as one of its ranks uses it."""
+
+    def __init__(self, world: World, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+        _check_process_group(world.ranks)
+        self.is_first = world.rank == 0
+        self._commands = distributed.new_group(backend="gloo")
+        self._model = model
+        self._optimizers = optimizers
+        self._wide = getattr(torch, Layout.of(model).dtype)
+
+        self._sharded = any(_is_sharded(each) for each in model.parameters())
+        trained = list(learnable(model).values())
+        ids = {*map(id, trained)}
+        frozen = [each for each in model.parameters() if id(each) not in ids]
+        self._parameters = trained + [each for each in frozen if _is_sharded(each)]
+        """all that `access` can reach: the learnable ones first, in the order of the vector"""
+        self._whole_frozen = [each for each in frozen if not _is_sharded(each)]
+        self._gathered: dict[int, Tensor] = {}
+        """copies of frozen parameters that are sharded, by number"""
+
+    # commands, as rank 0 gives them
+
+    def access(self, numbers: range, action: int, values: Tensor | None = None) -> Tensor:
+        """Access these parameters at all ranks (see `model_sync.access_tensors`)."""
+        self._send(ACCESS, numbers.start, numbers.stop, action)
+        return self._access(numbers, action, values)
+
+    def model_state(self) -> dict[str, Any]:
+        """Return the whole state of the model, in CPU memory."""
+        self._write_back()
+        self._send(MODEL_STATE)
+        return self._model_state()
+
+    def optimizer_state(self, number: int) -> dict[str, Any]:
+        """Return the whole state of an optimizer, in CPU memory."""
+        self._send(OPTIMIZER_STATE, number)
+        return self._optimizer_state(number)
+
+    def load_optimizer(self, number: int, state: dict[str, Any]) -> None:
+        """Load the whole state of an optimizer at all ranks."""
+        self._send(LOAD_OPTIMIZER, number)
+        self._load_optimizer(number, state)
+
+    def let_continue(self) -> None:
+        self._write_back()
+        self._send(CONTINUE, round(self.lr_factor * FACTOR_UNITS), self.target, self.is_over)
+        self.lr_factor = round(self.lr_factor * FACTOR_UNITS) / FACTOR_UNITS
+
+    def gather(self, parameter: nn.Parameter) -> Tensor:
+        """Return a parameter that can be read and written as a whole.
+
+        For a frozen parameter that is sharded this is a copy. Changes to it reach all ranks before
+        they continue.
+        """
+        if parameter.requires_grad or not _is_sharded(parameter):
+            return parameter
+        number = next(k for k, each in enumerate(self._parameters) if each is parameter)
+        if number not in self._gathered:
+            values = self.access(range(number, number + 1), READ)
+            self._gathered[number] = values.view(parameter.shape).to("cpu", parameter.dtype)
+        return self._gathered[number]
+
+    def _write_back(self) -> None:
+        """Copy the gathered parameters back into their shards."""
+        for number, values in self._gathered.items():
+            self.access(range(number, number + 1), SET, values.reshape(-1).to(self._wide))
+        self._gathered.clear()
+
+    def whole_model(self, model: nn.Module) -> nn.Module:
+        return GatheredModel(self, model) if self._sharded else model
+
+    def whole_optimizers(self, optimizers: Sequence[Optimizer]) -> list[Any]:
+        return [GatheredOptimizer(self, number, each) for number, each in enumerate(optimizers)]
+
+    def _send(self, *command: int) -> None:
+        message = torch.zeros(4, dtype=torch.int64)
+        message[: len(command)] = torch.tensor(command)
+        distributed.broadcast(message, 0, group=self._commands)
+
+    # commands, as the other ranks execute them
+
+    def follow(self) -> None:
+        while True:
+            command, *arguments = self._receive()
+            if command == CONTINUE:
+                self.lr_factor = arguments[0] / FACTOR_UNITS
+                self.target = arguments[1]
+                self.is_over = bool(arguments[2])
+                return
+            if command == ACCESS:
+                start, stop, action = arguments
+                self._access(range(start, stop), action, None)
+            elif command == MODEL_STATE:
+                self._model_state()
+            elif command == OPTIMIZER_STATE:
+                self._optimizer_state(arguments[0])
+            else:
+                self._load_optimizer(arguments[0], {})
+
+    def _receive(self) -> list[int]:
+        message = torch.zeros(4, dtype=torch.int64)
+        distributed.broadcast(message, 0, group=self._commands)
+        command: list[int] = message.tolist()
+        return command
+
+    # collective operations: all ranks call them, in the same order
+
+    def broadcast(self, value: Any = None) -> Any:
+        for each in (*self._model.buffers(), *self._whole_frozen):
+            distributed.broadcast(each.data, 0)
+        values = [value]
+        distributed.broadcast_object_list(values, 0, group=self._commands)
+        return values[0]
+
+    def broadcast_states(self, objects: Mapping[str, Any]) -> None:
+        states = self.broadcast({name: each.state_dict() for name, each in objects.items()})
+        if self.is_first:
+            return
+        for name, each in objects.items():
+            each.load_state_dict(states[name])
+
+    def _access(self, numbers: range, action: int, values: Tensor | None) -> Tensor:
+        parameters = [self._parameters[k].data for k in numbers]
+        sizes = [each.numel() for each in parameters]
+        if action != READ:
+            if values is None:  # rank 0 has them
+                values = torch.empty(sum(sizes), dtype=self._wide, device=parameters[0].device)
+            distributed.broadcast(values, 0)
+        if not self._sharded:
+            return access_tensors(parameters, action, values)
+
+        shards = [local_part(each) for each in parameters]
+        own_values = None
+        if values is not None:
+            parts = map(_shard_of, parameters, torch.split(values, sizes))
+            own_values = torch.cat([each.reshape(-1) for each in parts])
+        result = access_tensors(shards, action, own_values)
+        results = torch.split(result, [each.numel() for each in shards])
+        return torch.cat([*map(_gather_shards, parameters, shards, results)])
+
+    def _model_state(self) -> dict[str, Any]:
+        from torch.distributed.checkpoint import state_dict as states
+
+        return states.get_model_state_dict(self._model, options=_whole_on_cpu())
+
+    def _optimizer_state(self, number: int) -> dict[str, Any]:
+        from torch.distributed.checkpoint import state_dict as states
+
+        optimizer = self._optimizers[number]
+        return states.get_optimizer_state_dict(self._model, optimizer, options=_whole_on_cpu())
+
+    def _load_optimizer(self, number: int, state: dict[str, Any]) -> None:
+        from torch.distributed.checkpoint import state_dict as states
+
+        states.set_optimizer_state_dict(
+            self._model,
+            self._optimizers[number],
+            optim_state_dict=state,
+            options=states.StateDictOptions(full_state_dict=True, broadcast_from_rank0=True),
+        )
+
+
+def _check_process_group(ranks: int) -> None:
+    """Raise ConfigError unless torch.distributed is initialised for the ranks of one worker."""
+    remedy = (
+        "call torch.distributed.init_process_group() before Gossip, and train in "
+        "DistributedDataParallel"
+    )
+    if not distributed.is_initialized():
+        raise ConfigError(
+            f"gpus_per_worker = {ranks}, but torch.distributed is not initialised", remedy=remedy
+        )
+    size = distributed.get_world_size()
+    if size != ranks:
+        raise ConfigError(
+            f"gpus_per_worker = {ranks}, but the process group has {size} processes", remedy=remedy
+        )
+
+
+def _is_sharded(parameter: Tensor) -> bool:
+    return local_part(parameter) is not parameter
+
+
+def _whole_on_cpu() -> Any:
+    from torch.distributed.checkpoint.state_dict import StateDictOptions  # importing it takes 0.5 s
+
+    return StateDictOptions(full_state_dict=True, cpu_offload=True)
+
+
+def _shard_of(parameter: Any, values: Tensor) -> Tensor:
+    """Return this rank's shard of `values`, which are distributed like `parameter`."""
+    from torch.distributed.tensor import distribute_tensor
+
+    mesh, placements = parameter.device_mesh, parameter.placements
+    whole = values.view(parameter.shape)
+    return distribute_tensor(whole, mesh, placements, src_data_rank=None).to_local()
+
+
+def _gather_shards(parameter: Any, shard: Tensor, values: Tensor) -> Tensor:
+    """Return the whole of what each rank has as `values` for its `shard`, as a 1-D tensor."""
+    from torch.distributed.tensor import DTensor
+
+    distributed_values = DTensor.from_local(
+        values.view(shard.shape),
+        parameter.device_mesh,
+        parameter.placements,
+        run_check=False,
+        shape=parameter.shape,
+        stride=parameter.stride(),
+    )
+    return distributed_values.full_tensor().reshape(-1)
+
+
+class GatheredOptimizer:
+    """An optimizer whose saved state contains the states of all ranks."""
+
+    def __init__(self, group: WorkerGroup, number: int, optimizer: Optimizer) -> None:
+        # checkpoints record the names of optimizer classes
+        self.__class__ = type(type(optimizer).__name__, (GatheredOptimizer,), {})
+        self.state_dict: Callable[[], dict[str, Any]] = lambda: group.optimizer_state(number)
+        self.load_state_dict = lambda state: group.load_optimizer(number, state)
+
+
+class GatheredModel(nn.Module):
+    """A sharded model that can be saved like any other."""
+
+    def __init__(self, group: WorkerGroup, model: nn.Module) -> None:
+        super().__init__()
+        self._group = group
+        self._model = [model]  # in a list, so that it is no submodule
+        self.modules = model.modules  # type: ignore[method-assign]
+        self.named_buffers = model.named_buffers  # type: ignore[method-assign]
+
+    def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        for name, each in self._model[0].named_parameters(*args, **kwargs):
+            yield name, self._group.gather(each)
+
+    def state_dict(self, *_: Any, **__: Any) -> dict[str, Any]:  # type: ignore[override]
+        return self._group.model_state()
