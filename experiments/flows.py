@@ -43,19 +43,20 @@ from torch.nn.functional import cross_entropy
 
 from decent import experts as package
 from decent.errors import RuntimeFault
-from decent.experts import manifest, sources, store
-from decent.experts.ensemble import Ensemble
-from decent.experts.evaluation import PairedLoss, frechet_distance
-from decent.experts.flow import Model
-from decent.experts.partition import open_partition, partition
-from decent.experts.sampling import sample
-from decent.experts.settings import FILE, PartitionTable, Settings
-from decent.experts.sources import Data
-from decent.experts.store import Pipeline
+from decent.experts.data import sources
+from decent.experts.data.sources import Data
+from decent.experts.folder import manifest, store
+from decent.experts.folder.partition import open_partition, partition
+from decent.experts.folder.store import Pipeline
+from decent.experts.launch import parallel
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.flow import Model
+from decent.experts.model.sampling import sample
+from decent.experts.model.settings import FILE, PartitionTable, Settings
+from decent.experts.training.evaluation import PairedLoss, frechet_distance
 from decent.files.records import Status
 from decent.files.writing import write_atomic
 from decent.inputs.validation import convert
-from decent.launcher import expert_training
 from decent.model.model_file import load_state, save_model
 from decent.reproduce.run import Progress
 
@@ -156,7 +157,7 @@ def train_networks(
         tell(sum(shares) / max(len(shares), 1))
 
     cores = len(os.sched_getaffinity(0))
-    for status in expert_training.train(folder, names, cores, on_status=report, **options):
+    for status in parallel.train(folder, names, cores, on_status=report, **options):
         if status["state"] != "done":
             raise RuntimeFault(f"{status['name']} was not trained: {status.get('what')}")
 

@@ -20,7 +20,7 @@ from torch import Tensor, distributed, nn
 from torch.nn.functional import cross_entropy
 
 import decent
-from decent.experts import sources
+from decent.experts.data import sources
 
 TEST_IMAGES = 2000
 Synchronise = Callable[[int], object]

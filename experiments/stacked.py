@@ -26,14 +26,15 @@ from flows import TRAINING_SHARE, Evaluator, Measure, T, Tell
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from decent.experts import flow, manifest, store
-from decent.experts import settings as reading
-from decent.experts.evaluation import PairedLoss, multiply_adds
-from decent.experts.flow import Model
-from decent.experts.manifest import Manifest
-from decent.experts.partition import open_partition
-from decent.experts.settings import Settings, TrainingTable
-from decent.experts.store import ROUTER, Record
+from decent.experts.folder import manifest, store
+from decent.experts.folder.manifest import Manifest
+from decent.experts.folder.partition import open_partition
+from decent.experts.folder.store import ROUTER, Record
+from decent.experts.model import flow
+from decent.experts.model import settings as reading
+from decent.experts.model.flow import Model
+from decent.experts.model.settings import Settings, TrainingTable
+from decent.experts.training.evaluation import PairedLoss, multiply_adds
 from decent.learning.recipe import WeightAverage, learning_rate_factor
 from decent.model.vector import Layout, load_vector, to_vector
 from decent.reproduce import Progress

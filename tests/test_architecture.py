@@ -29,9 +29,8 @@ LAYERS = [
     {"learning", "merging"},
     {"tasks"},
     {"runtime", "simulation"},
-    {"experts", "integrations"},
-    {"launcher", "observe"},
-    {"execution"},
+    {"integrations", "launcher", "observe"},
+    {"execution", "experts"},
     {"bench", "chaos", "reproduce", "testbed"},
     {"cli"},
 ]
@@ -196,6 +195,6 @@ def test_listing_an_ensemble_needs_no_torch() -> None:
 
 
 def test_scikit_learn_is_imported_only_to_cluster() -> None:
-    loaded = _loaded_after("import decent.experts.store, decent.experts.partition")
+    loaded = _loaded_after("import decent.experts.folder.store, decent.experts.folder.partition")
     assert "torch" in loaded
     assert not loaded & {"sklearn", "pandas"}

@@ -18,8 +18,8 @@ import tables
 from decent.cli import main
 from decent.cli.declarations import settings
 from decent.config import Config, from_dict, load
-from decent.experts import settings as experts
-from decent.experts.settings import Settings
+from decent.experts.model import settings as experts
+from decent.experts.model.settings import Settings
 from decent.learning.task import option_names
 from decent.observe import summarise
 from decent.topology import family

@@ -28,7 +28,8 @@ def measurement(name: str, text: str, *options: click.Option, progress: bool = F
     """Add a command. With `progress`, the function's last argument prints what it is doing."""
 
     def measure(as_json: bool, **given: Any) -> None:
-        function = getattr(importlib.import_module(f"decent.bench.{name}"), f"bench_{name}")
+        module = "decent.experts.benchmark" if name == "experts" else f"decent.bench.{name}"
+        function = getattr(importlib.import_module(module), f"bench_{name}")
         arguments = [given[str(option.name)] for option in options]
         if progress:
             arguments.append(partial(click.echo, err=True))

@@ -20,8 +20,8 @@ from decent.cli.serve import serve
 from decent.files.outputs import explaining_write_errors, new_folder
 
 if TYPE_CHECKING:
-    from decent.experts.records import Record
-    from decent.experts.settings import Settings
+    from decent.experts.model.records import Record
+    from decent.experts.model.settings import Settings
 
 ENOUGH_VARIANCE = 0.85
 """share of the data's variance below which a latent space is called too small"""
@@ -46,8 +46,9 @@ def partition(source: str, out: Path | None, settings: tuple[str, ...], as_json:
       decent experts partition photos -o ensemble --set data.options.size=32
     """
     from decent import observe
-    from decent.experts import partition as dividing
-    from decent.experts import settings as reading
+    from decent.experts.folder import partition as dividing
+    from decent.experts.model import settings as reading
+    from decent.experts.output import tables
     from decent.observe.console import make_console
 
     former = Path(source).parent
@@ -71,15 +72,16 @@ def partition(source: str, out: Path | None, settings: tuple[str, ...], as_json:
                 click.echo(f"the data encoded so far is kept: {remedy}", err=True)
             raise
         folder.keep = True
-    _print(manifest.summary(), as_json, observe.render_clusters)
+    _print(manifest.summary(), as_json, tables.render_clusters)
     if not as_json:
         click.echo(f"\n{folder.path}: {manifest.count:,} samples of {manifest.source}")
 
 
 def _tell_loss_of_latents(folder: Path, settings: Settings, tell: Callable[..., object]) -> None:
     """Say how much of the data the latent space keeps, and what to do if it is little."""
-    from decent.experts import latent, store
-    from decent.experts.partition import read_data
+    from decent.experts.encoding import latent
+    from decent.experts.folder import store
+    from decent.experts.folder.partition import read_data
 
     name = settings.data.latent
     if name == "none" or name.startswith("diffusers:"):
@@ -104,15 +106,15 @@ def _tell_loss_of_latents(folder: Path, settings: Settings, tell: Callable[..., 
 @options.as_json
 def show(folder: Path, as_json: bool) -> None:
     """Show the clusters of the ensemble in DIR, and which experts and router are trained."""
-    from decent import observe
-    from decent.experts import manifest as reading
-    from decent.experts import records
+    from decent.experts.folder import manifest as reading
+    from decent.experts.model import records
+    from decent.experts.output import tables
 
     manifest = reading.read(folder)
     trained = records.trained_networks(folder, manifest.experts)
     needed = [*map(records.expert_name, range(manifest.experts)), records.ROUTER]
     entries = modules(dict.fromkeys([*needed, *trained]), trained)
-    _print(manifest.summary() | {"modules": entries}, as_json, observe.ensemble)
+    _print(manifest.summary() | {"modules": entries}, as_json, tables.ensemble)
 
 
 def modules(names: Iterable[str], trained: Mapping[str, Record]) -> list[dict[str, Any]]:
@@ -178,7 +180,7 @@ def train(folder: Path, chosen: tuple[int, ...], dense: bool, **given: Any) -> N
       decent experts train ensemble --dense --device cuda
     """
     from decent.errors import ConfigError
-    from decent.experts import manifest, store
+    from decent.experts.folder import manifest, store
 
     count = manifest.read(folder).experts
     if dense and chosen:
@@ -209,15 +211,15 @@ def train(folder: Path, chosen: tuple[int, ...], dense: bool, **given: Any) -> N
 def router(folder: Path, from_experts: int | None, device: str, as_json: bool, again: bool) -> None:
     """Train the router of the ensemble in DIR, which chooses the experts for a sample. Then show
     how accurate and how certain it is at each noise level."""
-    from decent import observe
-    from decent.experts import store
-    from decent.experts.evaluation import router_report
+    from decent.experts.folder import store
+    from decent.experts.output import tables
+    from decent.experts.training.evaluation import router_report
     from decent.model.devices import find_device
 
     checked = str(find_device(device))
     _train(folder, [store.ROUTER], again=again, device=checked, from_experts=from_experts or 0)
     if from_experts is None:
-        _print(router_report(folder, device), as_json, observe.render_calibration)
+        _print(router_report(folder, device), as_json, tables.render_calibration)
 
 
 experts.add_command(sample)
@@ -233,7 +235,7 @@ experts.add_command(serve)
 def distil(folder: Path, **given: Any) -> None:
     """Distil the ensemble in DIR into one dense model (the student). It learns from the outputs of
     the experts, each on the samples of its own cluster."""
-    from decent.experts import store
+    from decent.experts.folder import store
 
     _train(folder, [store.STUDENT], **given)
 
@@ -241,13 +243,15 @@ def distil(folder: Path, **given: Any) -> None:
 def _train(folder: Path, names: Sequence[str], parallel: int | None = 1, **given: Any) -> None:
     """Train these modules and show the progress. Exits with 1 if some could not be finished.
 
-    `given` are further arguments of `launcher.expert_training.train`.
+    `given` are further arguments of `experts.launch.parallel.train`.
     """
-    from decent import observe
-    from decent.experts import manifest, preview_page, previews, store
-    from decent.experts.settings import read_settings
+    from decent.experts.folder import manifest, preview_page, store
+    from decent.experts.launch.live import TrainingsView
+    from decent.experts.launch.parallel import run_folder, train
+    from decent.experts.model.settings import read_settings
+    from decent.experts.output import tables
+    from decent.experts.training import previews
     from decent.formats import unfinished
-    from decent.launcher import expert_training
     from decent.model.devices import find_devices
     from decent.observe.console import make_console
 
@@ -255,8 +259,7 @@ def _train(folder: Path, names: Sequence[str], parallel: int | None = 1, **given
     new = [
         name
         for name in names
-        if not store.is_trained(folder, name)
-        and not expert_training.run_folder(folder, name).exists()
+        if not store.is_trained(folder, name) and not run_folder(folder, name).exists()
     ]
     for checkpoint in unfinished.find_old_checkpoints(folder, new):
         click.echo(
@@ -274,8 +277,8 @@ def _train(folder: Path, names: Sequence[str], parallel: int | None = 1, **given
     if shows_images:
         preview_page.update_page(folder)
         click.echo(f"samples during the training: {preview_page.page_file(folder)}", err=True)
-    with observe.TrainingsView(console, f"experts of {folder}") as view:
-        statuses = expert_training.train(folder, names, parallel, on_status=view, **given)
+    with TrainingsView(console, f"experts of {folder}") as view:
+        statuses = train(folder, names, parallel, on_status=view, **given)
     if shows_images and statuses:
         try:
             previews.draw_ensemble(folder, devices[0])
@@ -284,7 +287,7 @@ def _train(folder: Path, names: Sequence[str], parallel: int | None = 1, **given
     failed = [each for each in statuses if each["state"] == "failed"]
     for each in failed:
         click.echo(f"decent: error: {each['name']} {each['what']}", err=True)
-    console.print(observe.render_modules(modules(names, store.trained_networks(folder, count))))
+    console.print(tables.render_modules(modules(names, store.trained_networks(folder, count))))
     if failed:
         unfinished_names = ", ".join(each["name"] for each in failed)
         message = f"not finished: {unfinished_names}. Repeat the command to continue"
@@ -346,8 +349,9 @@ def evaluate(
       decent experts evaluate ensemble --drawn 5000 --features transformers:facebook/dinov2-small
     """
     from decent import observe
-    from decent.experts import latent
-    from decent.experts.evaluation import COUNT, evaluate
+    from decent.experts.encoding import latent
+    from decent.experts.output import tables
+    from decent.experts.training.evaluation import COUNT, evaluate
     from decent.observe.console import make_console
 
     if features is not None:
@@ -359,7 +363,7 @@ def evaluate(
         report = evaluate(
             folder, strategies, count or COUNT, device, bits or 0, drawn, features or "", tell
         )
-    _print(report, as_json, observe.render_losses)
+    _print(report, as_json, tables.render_losses)
 
 
 @experts.command(short_help="Export a model for diffusers.")

@@ -15,9 +15,9 @@ from decent.cli import options
 from decent.errors import ConfigError
 
 if TYPE_CHECKING:
-    from decent.experts.flow import Model
-    from decent.experts.sampling import Samples
-    from decent.experts.store import Pipeline
+    from decent.experts.folder.store import Pipeline
+    from decent.experts.model.flow import Model
+    from decent.experts.model.sampling import Samples
 
 
 @click.command(short_help="Draw samples from an ensemble.")
@@ -96,19 +96,19 @@ def sample(
       decent experts sample runs/clothes -n 5000 -o images/
       decent experts sample runs/clothes --student
     """
-    from decent.experts import image_folder, pictures
-    from decent.experts.sampling import sample as draw
-    from decent.experts.single import open_single_model
-    from decent.experts.store import open_pipeline
+    from decent.experts.folder.single import open_single_model
+    from decent.experts.folder.store import open_pipeline
+    from decent.experts.model.sampling import sample as draw
+    from decent.experts.output import image_files, picture_grid
 
     single = _single_model(hosts is not None, report, given)
-    in_folder = image_folder.is_folder(out)
+    in_folder = image_files.is_folder(out)
     if in_folder and report:
         raise click.UsageError("--report needs a file as output: give one with -o")
     lazy = hosts is not None or single is not None
     pipeline = open_pipeline(folder, given["device"], lazy=lazy)
     if not in_folder:
-        pictures.check(Path(out), pipeline.latent.data_shape)
+        picture_grid.check(Path(out), pipeline.latent.data_shape)
     condition, rows = _conditions(folder, pipeline, count, given)
     chosen = {
         name: getattr(pipeline.settings.sampling, name) if given[name] is None else given[name]
@@ -181,14 +181,16 @@ def _conditions(
     folder: Path, pipeline: Pipeline, count: int, given: dict[str, Any]
 ) -> tuple[Any, list[dict[str, str]]]:
     """Return the condition of each sample, and how it is written."""
-    from decent.experts import pictures, store, texts
+    from decent.experts.encoding import texts
+    from decent.experts.folder import store
+    from decent.experts.output import picture_grid
 
     label = given["label"]
     text = given["text"]
     if label is None and text is None and given["guidance"] not in (None, 1.0):
         message = f"--guidance {given['guidance']:g} has no effect without a label or text"
         raise ConfigError(message, remedy="give --label or --text")
-    labels = pictures.labels(label, count, pipeline.labels)
+    labels = picture_grid.labels(label, count, pipeline.labels)
     if text is not None:
         encoder = texts.load(folder / store.TEXT, pipeline.manifest.text)
         caption = encoder([text])
@@ -204,8 +206,8 @@ def _write_images(drawing: Drawing, out: Path, count: int, batch: int | None) ->
     import time
 
     from decent import observe
-    from decent.experts.image_folder import ImageFolder, batch_size
-    from decent.experts.records import DENSE, STUDENT
+    from decent.experts.model.records import DENSE, STUDENT
+    from decent.experts.output.image_files import ImageFolder, batch_size
     from decent.observe.console import make_console
     from decent.runtime.shared.waiting import format_duration
 
@@ -251,12 +253,11 @@ def _write_file(
     import time
 
     from decent import observe
-    from decent.experts import pictures
-    from decent.experts.ensemble import Ensemble
-    from decent.experts.usage import Usage
+    from decent.experts.model.ensemble import Ensemble
+    from decent.experts.output import picture_grid, samples_page
+    from decent.experts.output.usage import Usage
     from decent.files.writing import write_atomic
     from decent.observe.console import make_console
-    from decent.observe.report import samples
 
     pipeline = drawing.pipeline
     start_s = time.monotonic()
@@ -273,12 +274,12 @@ def _write_file(
     metadata = {"ensemble": str(folder), **drawing.facts, **drawn.metadata}
     x = pipeline.latent.decode(drawn.x)
     labels = None if drawing.facts["label"] is None else drawing.condition
-    pictures.write(out, x, metadata, labels)
+    picture_grid.write(out, x, metadata, labels)
     description = _describe(out, metadata)
     click.echo(description)
     if usage is not None:
         figures = metadata | {"seconds": f"{time.monotonic() - start_s:.1f}"}
-        page = samples.render_samples_page(
+        page = samples_page.render_samples_page(
             out.name, description, figures, usage.leaders.numpy(), usage.drawn(x)
         )
         write_atomic(out.with_suffix(".html"), page.encode())

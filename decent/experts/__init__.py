@@ -14,14 +14,14 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from decent.experts.ensemble import Ensemble, Guided
-    from decent.experts.evaluation import PairedLoss
-    from decent.experts.flow import COSINE, LINEAR, AsVelocity
-    from decent.experts.records import Prediction
-    from decent.experts.sampling import Samples, log_likelihood, sample
-    from decent.experts.shelf import Shelf
-    from decent.experts.store import lazily, open_pipeline
-    from decent.experts.strategy import Strategy
+    from decent.experts.folder.shelf import Shelf
+    from decent.experts.folder.store import lazily, open_pipeline
+    from decent.experts.model.ensemble import Ensemble, Guided
+    from decent.experts.model.flow import COSINE, LINEAR, AsVelocity
+    from decent.experts.model.records import Prediction
+    from decent.experts.model.sampling import Samples, log_likelihood, sample
+    from decent.experts.model.strategy import Strategy
+    from decent.experts.training.evaluation import PairedLoss
 
 __all__ = [
     "COSINE",

@@ -40,18 +40,19 @@ from torch.utils.data import TensorDataset
 
 from decent.config import Config, MergeTable, RuntimeTable, ScheduleTable, TaskTable
 from decent.errors import ConfigError, TaskError
-from decent.experts import flow, manifest, start, store
-from decent.experts import settings as reading
-from decent.experts.cache import LazyRows
-from decent.experts.evaluation import PairedLoss, held_out_samples, multiply_adds
-from decent.experts.flow import Model
-from decent.experts.networks import example_condition
-from decent.experts.partition import Partition, open_partition
-from decent.experts.pretrained import is_pretrained
-from decent.experts.previews import Previews, PreviewTrainer, has_previews
-from decent.experts.sampling import draw_from_experts
-from decent.experts.settings import RouterTable, Settings, TrainingTable
-from decent.experts.store import DENSE, ROUTER, STUDENT, Record
+from decent.experts.data.cache import LazyRows
+from decent.experts.folder import manifest, start, store
+from decent.experts.folder.partition import Partition, open_partition
+from decent.experts.folder.store import DENSE, ROUTER, STUDENT, Record
+from decent.experts.model import flow
+from decent.experts.model import settings as reading
+from decent.experts.model.flow import Model
+from decent.experts.model.networks import example_condition
+from decent.experts.model.pretrained import is_pretrained
+from decent.experts.model.sampling import draw_from_experts
+from decent.experts.model.settings import RouterTable, Settings, TrainingTable
+from decent.experts.training.evaluation import PairedLoss, held_out_samples, multiply_adds
+from decent.experts.training.previews import Previews, PreviewTrainer, has_previews
 from decent.learning import Trainer
 from decent.learning.recipe import FlatAdamW
 from decent.learning.shards import divide_evenly

@@ -5,30 +5,20 @@ the simulation return, and makes dictionaries or rich renderables of them.
 """
 
 from decent.observe.adapter import code_to_load
-from decent.observe.experts import (
-    ensemble,
-    render_calibration,
-    render_clusters,
-    render_losses,
-    render_modules,
-)
 from decent.observe.live import Output, View, describe_statuses, progress_line, show_busy
 from decent.observe.method import describe_method, planned_method
 from decent.observe.metrics import fetch_statuses, serve_metrics
 from decent.observe.summary import find_faults, find_warnings, has_failed, summarise
 from decent.observe.table import format_count
 from decent.observe.tables import describe_faults, render_results, render_tasks
-from decent.observe.trainings import TrainingsView
 
 __all__ = [
     "Output",
-    "TrainingsView",
     "View",
     "code_to_load",
     "describe_faults",
     "describe_method",
     "describe_statuses",
-    "ensemble",
     "fetch_statuses",
     "find_faults",
     "find_warnings",
@@ -36,10 +26,6 @@ __all__ = [
     "has_failed",
     "planned_method",
     "progress_line",
-    "render_calibration",
-    "render_clusters",
-    "render_losses",
-    "render_modules",
     "render_results",
     "render_tasks",
     "serve_metrics",

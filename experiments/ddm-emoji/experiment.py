@@ -14,7 +14,8 @@ import emoji
 import flows
 import torch
 
-from decent.experts import pictures, store
+from decent.experts.folder import store
+from decent.experts.output import picture_grid
 from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
@@ -109,7 +110,7 @@ def _measure_seed(
         again = evaluator.draw(model, settings["steps"], guidance=shown["guidance"], labels=labels)
         file = flows.CACHE / "emoji" / f"{name.replace(', ', '-')}.png"
         file.parent.mkdir(exist_ok=True)
-        pictures.save(evaluator.encoder.decode(again.x), file, shown["columns"])
+        picture_grid.save(evaluator.encoder.decode(again.x), file, shown["columns"])
     return rows
 
 

@@ -28,8 +28,8 @@ import torch
 from torch import Tensor
 
 from decent.errors import ConfigError
-from decent.experts.flow import LINEAR, Model, Path, broadcast_times, velocity
-from decent.experts.strategy import LEAST
+from decent.experts.model.flow import LINEAR, Model, Path, broadcast_times, velocity
+from decent.experts.model.strategy import LEAST
 
 MIN_SIGMA = 1e-12  # of the noise around a point, for evaluations at t = 0
 

@@ -23,9 +23,9 @@ import flows
 import stacked
 from torch import Tensor
 
-from decent.experts.ensemble import Ensemble, Guided
-from decent.experts.flow import Model
-from decent.experts.store import Pipeline
+from decent.experts.folder.store import Pipeline
+from decent.experts.model.ensemble import Ensemble, Guided
+from decent.experts.model.flow import Model
 from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]

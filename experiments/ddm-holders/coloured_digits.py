@@ -16,11 +16,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from decent.experts import flow, latent, sources
-from decent.experts.evaluation import PairedLoss
-from decent.experts.latent import Latent
-from decent.experts.networks import build_network
-from decent.experts.settings import RouterTable, TrainingTable
+from decent.experts.data import sources
+from decent.experts.encoding import latent
+from decent.experts.encoding.latent import Latent
+from decent.experts.model import flow
+from decent.experts.model.networks import build_network
+from decent.experts.model.settings import RouterTable, TrainingTable
+from decent.experts.training.evaluation import PairedLoss
 from decent.schedule import stream
 
 PEOPLE = 10

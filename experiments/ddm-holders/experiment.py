@@ -15,7 +15,7 @@ import merges
 import people
 import torch
 
-from decent.experts import pictures
+from decent.experts.output import picture_grid
 from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
@@ -54,7 +54,7 @@ def _save_pictures(grids: dict[str, list[Any]]) -> Path:
     for name, grid in grids.items():
         if not name.endswith("merged"):
             file = PICTURES / f"{name.replace(', ', '-').replace(' ', '-')}.png"
-            pictures.save(torch.tensor(grid), file, 10)
+            picture_grid.save(torch.tensor(grid), file, 10)
     return PICTURES
 
 

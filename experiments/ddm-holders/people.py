@@ -18,11 +18,11 @@ from torch import Tensor, nn
 from torch.nn.functional import normalize
 
 from decent import config as configs
-from decent.experts import sources
-from decent.experts.ensemble import Ensemble
-from decent.experts.evaluation import frechet_distance
-from decent.experts.flow import Model
-from decent.experts.sampling import sample
+from decent.experts.data import sources
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.flow import Model
+from decent.experts.model.sampling import sample
+from decent.experts.training.evaluation import frechet_distance
 from decent.files.run_folder import RunFolder
 from decent.model.devices import torch_threads
 from decent.model.model_file import load_state

@@ -11,7 +11,7 @@ from typing import Any
 import flows
 from torch import Tensor
 
-from decent.experts import pictures
+from decent.experts.output import picture_grid
 from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
@@ -72,7 +72,7 @@ def _save_pictures(x: Tensor, rows: int, classes: int, name: str) -> None:
     """Write the first samples, with a row for each class. Only those of the last seed are kept."""
     first = x[: rows * classes].unflatten(0, (-1, classes)).transpose(0, 1).flatten(0, 1)
     (flows.CACHE / "pictures").mkdir(exist_ok=True)
-    pictures.save(first, flows.CACHE / "pictures" / f"{name}.png", rows)
+    picture_grid.save(first, flows.CACHE / "pictures" / f"{name}.png", rows)
 
 
 def plot(figures: Figures, folder: Path) -> None:

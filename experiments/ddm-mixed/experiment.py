@@ -16,11 +16,18 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
-from decent.experts import store
-from decent.experts.ensemble import Ensemble
-from decent.experts.flow import COSINE, AsVelocity, Model, Prediction, add_noise, broadcast_times
-from decent.experts.networks import skip_and_output_scale
-from decent.experts.settings import TrainingTable
+from decent.experts.folder import store
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.flow import (
+    COSINE,
+    AsVelocity,
+    Model,
+    Prediction,
+    add_noise,
+    broadcast_times,
+)
+from decent.experts.model.networks import skip_and_output_scale
+from decent.experts.model.settings import TrainingTable
 from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]

@@ -12,7 +12,7 @@ from typing import Any
 import flows
 import torch
 
-from decent.experts.evaluation import share_distance
+from decent.experts.training.evaluation import share_distance
 from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decent.bench.experts import bench_experts
 from decent.errors import ConfigError
+from decent.experts.benchmark import bench_experts
 
 
 def test_ratios_follow_from_the_times() -> None:

@@ -14,7 +14,7 @@ import pytest
 from cli.conftest import decent
 from decent.config import load
 from decent.errors import ConfigError
-from decent.experts import settings
+from decent.experts.model import settings
 
 
 class Mistake(NamedTuple):

@@ -14,7 +14,7 @@ from decent.cli.chaos import chaos
 from decent.cli.declarations import settings
 from decent.config import Config, Optimizer, load
 from decent.errors import ConfigError
-from decent.experts.settings import Settings
+from decent.experts.model.settings import Settings
 
 EVERY = [(root, key) for root in ("Config", "Settings") for key in settings(root)]
 

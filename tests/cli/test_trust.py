@@ -21,8 +21,9 @@ from cli.conftest import decent
 from decent import config as configs
 from decent.config import Config
 from decent.errors import InputError, UntrustedCode
-from decent.experts import networks, store
-from decent.experts.store import Record
+from decent.experts.folder import store
+from decent.experts.folder.store import Record
+from decent.experts.model import networks
 from decent.files import digests
 from decent.files.writing import write_json
 from decent.inputs import toml, trust

@@ -7,7 +7,8 @@ from typing import Any
 
 import torch
 
-from decent.experts import networks, partition, settings, store
+from decent.experts.folder import partition, store
+from decent.experts.model import networks, settings
 
 torch.set_num_threads(1)
 Network = tuple[str, dict[str, Any]]

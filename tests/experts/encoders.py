@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 
-from decent.experts import texts
-from decent.experts.captions import Encoded, Sizes
+from decent.experts.encoding import texts
+from decent.experts.model.captions import Encoded, Sizes
 
 WORDS = ["[PAD]", "[UNK]", "[EOS]", "a", "red", "blue", "shoe"]
 SPECIAL = {"pad_token": "[PAD]", "unk_token": "[UNK]", "eos_token": "[EOS]"}

@@ -15,9 +15,11 @@ from cli.conftest import decent
 from PIL import Image
 
 from decent.errors import TaskError
-from decent.experts import cache, open_pipeline, partition, sample, store
-from decent.experts.autoencoder import Autoencoder, load_autoencoder
+from decent.experts import open_pipeline, sample
+from decent.experts.data import cache
+from decent.experts.encoding.autoencoder import Autoencoder, load_autoencoder
 from decent.experts.export import export
+from decent.experts.folder import partition, store
 from experts.conftest import ensemble
 
 diffusers = pytest.importorskip("diffusers")

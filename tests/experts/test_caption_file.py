@@ -11,15 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.errors import TaskError
-from decent.experts import cache, caption_file
-from decent.experts.caption_file import (
+from decent.experts.data import cache
+from decent.experts.data.decoding import ignore_message
+from decent.experts.encoding import caption_file
+from decent.experts.encoding.caption_file import (
     Captions,
     CaptionsRecord,
     remark_long_captions,
     split_captions,
     write_captions,
 )
-from decent.experts.images import ignore_message
 from experts.encoders import Fake
 
 TEXTS = st.lists(

@@ -14,7 +14,8 @@ from cli.conftest import decent
 from PIL import Image
 from safetensors.torch import load_file
 
-from decent.experts import partition, texts
+from decent.experts.encoding import texts
+from decent.experts.folder import partition
 from decent.experts.task import Expert
 from experts import encoders
 from experts.conftest import ensemble

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent.errors import TaskError
-from decent.experts import clusters
+from decent.experts.data import clusters
 
 
 def blobs(count: int, centres: int, seed: int = 0, spread: float = 0.05) -> np.ndarray:

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from cli.conftest import decent, process
 
-from decent.experts import networks, store
+from decent.experts.folder import store
+from decent.experts.model import networks
 
 ARGUMENTS = ["experts", "partition", "digits", "--set", "data.latent=pca:6"]
 

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.experts.conversion import Conversion
-from decent.experts.flow import LINEAR, add_noise, velocity
-from decent.experts.sampling import sample
+from decent.experts.model.conversion import Conversion
+from decent.experts.model.flow import LINEAR, add_noise, velocity
+from decent.experts.model.sampling import sample
 
 SCHEDULES: list[dict[str, Any]] = [
     {"clip_sample": False},

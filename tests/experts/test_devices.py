@@ -18,11 +18,11 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from decent.errors import ConfigError
-from decent.experts.evaluation import PairedLoss, calibration, multiply_adds, prior_error
-from decent.experts.flow import expert_loss, router_loss, student_loss
-from decent.experts.networks import build_network
-from decent.experts.settings import Settings, TrainingTable
-from decent.launcher import expert_training
+from decent.experts.launch import parallel
+from decent.experts.model.flow import expert_loss, router_loss, student_loss
+from decent.experts.model.networks import build_network
+from decent.experts.model.settings import Settings, TrainingTable
+from decent.experts.training.evaluation import PairedLoss, calibration, multiply_adds, prior_error
 from decent.learning import Trainer
 from decent.learning.recipe import FlatAdamW
 from decent.model import devices
@@ -101,7 +101,9 @@ def test_devices_by_name() -> None:
 def test_a_missing_device_is_refused_at_once(
     command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("decent.experts.manifest.read", lambda folder: SimpleNamespace(experts=2))
+    monkeypatch.setattr(
+        "decent.experts.folder.manifest.read", lambda folder: SimpleNamespace(experts=2)
+    )
     done = decent(*command.split(), tmp_path, "--device", "cuda:99")
     assert done.exit_code == 2
     assert "device 'cuda:99'" in done.stderr
@@ -163,10 +165,10 @@ def test_trainings_are_distributed_over_the_devices(
         out.mkdir(parents=True)
         return {"faults": [], "interrupted": False}
 
-    monkeypatch.setattr(expert_training, "launch", launch)
-    monkeypatch.setattr(expert_training, "find_devices", lambda names: names.split(","))
-    monkeypatch.setattr("decent.experts.settings.read_settings", lambda folder: Settings())
-    statuses = expert_training.train(tmp_path, names, 4, device="cuda:0,cuda:1")
+    monkeypatch.setattr(parallel, "launch", launch)
+    monkeypatch.setattr(parallel, "find_devices", lambda names: names.split(","))
+    monkeypatch.setattr("decent.experts.model.settings.read_settings", lambda folder: Settings())
+    statuses = parallel.train(tmp_path, names, 4, device="cuda:0,cuda:1")
     assert [each["state"] for each in statuses] == ["done"] * 5
     assert sorted(given[name] for name in names[:4]) == ["cuda:0"] * 2 + ["cuda:1"] * 2
     assert given[names[4]] == given["expert_1"]

@@ -10,10 +10,11 @@ import pytest
 import torch
 
 from decent.errors import MissingExtra, ModelError
-from decent.experts import open_pipeline, sample, store
-from decent.experts.diffusers import Diffusers
+from decent.experts import open_pipeline, sample
 from decent.experts.export import export
-from decent.experts.networks import build_network
+from decent.experts.folder import store
+from decent.experts.model.diffusers import Diffusers
+from decent.experts.model.networks import build_network
 from experts.conftest import ensemble
 
 DIT = {"num_layers": 1, "num_attention_heads": 2, "attention_head_dim": 4, "norm_num_groups": 2}

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ConfigError, ExpertLost, ModelError, RuntimeFault
-from decent.experts.ensemble import Ensemble, Guided, find_ensemble
-from decent.experts.sampling import sample
-from decent.experts.store import lazily
-from decent.experts.strategy import Trajectories
+from decent.experts.folder.store import lazily
+from decent.experts.model.ensemble import Ensemble, Guided, find_ensemble
+from decent.experts.model.sampling import sample
+from decent.experts.model.strategy import Trajectories
 
 COUNT = 3
 

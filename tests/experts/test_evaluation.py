@@ -13,9 +13,12 @@ from exact import GaussianMixture
 from torch import Tensor, nn
 
 from decent.errors import ConfigError, ModelError
-from decent.experts import pictures, settings
-from decent.experts.ensemble import Ensemble
-from decent.experts.evaluation import (
+from decent.experts.folder.partition import open_partition, partition
+from decent.experts.model import settings
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.sampling import bits_per_dimension, log_likelihood
+from decent.experts.output import picture_grid
+from decent.experts.training.evaluation import (
     PairedLoss,
     estimate_mean,
     evaluate,
@@ -23,9 +26,7 @@ from decent.experts.evaluation import (
     multiply_adds,
     share_distance,
 )
-from decent.experts.partition import open_partition, partition
-from decent.experts.quality import SampleQuality
-from decent.experts.sampling import bits_per_dimension, log_likelihood
+from decent.experts.training.quality import SampleQuality
 
 
 def mixture(seed: int = 0, components: int = 4) -> GaussianMixture:
@@ -152,29 +153,29 @@ def test_multiply_adds_of_layers() -> None:
 
 def test_a_grid_puts_images_in_rows() -> None:
     x = torch.linspace(-1, 1, 5)[:, None, None].expand(5, 2, 4)
-    page = pictures.grid(x, columns=3)
+    page = picture_grid.grid(x, columns=3)
     assert page.shape == (2 * 2 + 1, 3 * 4 + 2, 1)
     assert page[0, 0] == 0
     assert page[3, 5] == 255  # the fifth, white
     assert page[3, 13] == 255  # where no image is
     assert page[0, 5] == 64
-    assert pictures.grid(torch.zeros(4, 3, 2, 2)).shape == (5, 5, 3)
+    assert picture_grid.grid(torch.zeros(4, 3, 2, 2)).shape == (5, 5, 3)
 
 
 @pytest.mark.parametrize("shape", [(4, 7), (0, 2, 2), (1, 2, 5, 5)])
 def test_values_that_are_not_images_are_refused(shape: tuple[int, ...]) -> None:
     with pytest.raises(ConfigError, match=r"images \[N, H, W\]"):
-        pictures.grid(torch.zeros(shape))
+        picture_grid.grid(torch.zeros(shape))
 
 
 def test_a_grid_as_png(tmp_path: Path) -> None:
     from PIL import Image
 
     x = torch.rand(6, 3, 4, 5) * 2 - 1
-    pictures.save(x, tmp_path / "grid.png")
+    picture_grid.save(x, tmp_path / "grid.png")
     with Image.open(tmp_path / "grid.png") as image:
         read = torch.tensor(list(image.convert("RGB").tobytes())).reshape(*image.size[::-1], 3)
-    enlarged = pictures.grid(x).repeat_interleave(14, 0).repeat_interleave(14, 1)
+    enlarged = picture_grid.grid(x).repeat_interleave(14, 0).repeat_interleave(14, 1)
     assert torch.equal(read.byte(), enlarged)
     assert [each.name for each in tmp_path.iterdir()] == ["grid.png"]
 

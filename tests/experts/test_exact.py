@@ -8,10 +8,10 @@ from exact import Empirical, Exact, GaussianMixture
 from sklearn.datasets import load_digits
 from torch import Tensor
 
-from decent.experts.ensemble import Ensemble, Guided
-from decent.experts.flow import COSINE, LINEAR, AsVelocity, Path, Prediction
-from decent.experts.sampling import sample
-from decent.experts.strategy import Trajectories
+from decent.experts.model.ensemble import Ensemble, Guided
+from decent.experts.model.flow import COSINE, LINEAR, AsVelocity, Path, Prediction
+from decent.experts.model.sampling import sample
+from decent.experts.model.strategy import Trajectories
 
 TOLERANCE = 1e-9
 

@@ -18,10 +18,12 @@ import torch
 from cli.conftest import decent
 from safetensors.torch import load_file, save_file
 
-from decent.experts import networks, open_pipeline, sample, store
+from decent.experts import open_pipeline, sample
 from decent.experts.export import merge_adapters
 from decent.experts.export.source import in_one_file
-from decent.experts.flow import Prediction
+from decent.experts.folder import store
+from decent.experts.model import networks
+from decent.experts.model.flow import Prediction
 from experts.conftest import ensemble
 
 SEED = 5

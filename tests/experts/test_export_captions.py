@@ -16,7 +16,9 @@ import torch
 from cli.conftest import decent
 from safetensors.torch import load_file, save_file
 
-from decent.experts import open_pipeline, sample, store, texts
+from decent.experts import open_pipeline, sample
+from decent.experts.encoding import texts
+from decent.experts.folder import store
 from experts import encoders
 from experts.conftest import ensemble
 

@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 
 from decent.errors import ConfigError
-from decent.experts.flow import draw_times, drop_labels, expert_loss, student_loss
-from decent.experts.networks import build_network
-from decent.experts.settings import TrainingTable
+from decent.experts.model.flow import draw_times, drop_labels, expert_loss, student_loss
+from decent.experts.model.networks import build_network
+from decent.experts.model.settings import TrainingTable
 
 
 def test_an_expert_learns_a_gaussian() -> None:

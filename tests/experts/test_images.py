@@ -18,7 +18,9 @@ from PIL import Image, ImageDraw
 from safetensors.numpy import save_file
 
 from decent.errors import TaskError
-from decent.experts import archives, hub, images, manifest, metadata, partition, settings, sources
+from decent.experts.data import archives, decoding, hub, metadata, sources
+from decent.experts.folder import manifest, partition
+from decent.experts.model import settings
 
 RED, WHITE = (255, 0, 0), (255, 255, 255)
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "diffusion.md"
@@ -69,7 +71,7 @@ def test_images_are_read_as_viewers_show_them(
 ) -> None:
     image, exif = image if isinstance(image, tuple) else (image, Image.Exif())
     image.save(tmp_path / name, exif=exif)
-    found = images.decode(tmp_path / name, 4)
+    found = decoding.decode(tmp_path / name, 4)
     assert (found.shape, found.dtype) == ((3, 4, 4), np.uint8)
     np.testing.assert_allclose(found[:, 0, 0], first, atol=2)
     np.testing.assert_allclose(found[:, -1, -1], last, atol=2)
@@ -80,9 +82,9 @@ def save(path: Path, colour: object = RED, size: tuple[int, int] = (8, 8)) -> No
     Image.new("RGB", size, colour).save(path)
 
 
-def gather(photos: Path, tell: images.Tell = images.ignore_message) -> None:
-    images.write_image_archive(
-        images.find_images(photos, tell), photos.name, photos.parent / "x.npz", tell
+def gather(photos: Path, tell: decoding.Tell = decoding.ignore_message) -> None:
+    decoding.write_image_archive(
+        decoding.find_images(photos, tell), photos.name, photos.parent / "x.npz", tell
     )
 
 
@@ -146,7 +148,7 @@ def test_tar_files_of_webdataset_are_read(here: Path) -> None:
         with tarfile.open(f"shards/{part}.tar", "w") as tar:
             tar.add(f"in/{part}", ".")
     items = archives.read_archives(archives.find_archives(Path("shards")))
-    images.write_image_archive(items, "shards", Path("x.npz"), captions=True)
+    decoding.write_image_archive(items, "shards", Path("x.npz"), captions=True)
     data = sources.load("x.npz")
     shades = data.x[:, 0, 0, 0].tolist()
     assert sorted(shades) == list(range(30))
@@ -162,16 +164,17 @@ def test_zip_and_tar_files_are_read_like_folders(here: Path) -> None:
     (here / "photos/train/a/0.txt").write_text("a first one")
     for form in ("zip", "tar", "gztar"):
         shutil.make_archive("packed", form, "photos")
-    expected = [item._replace(file=b"") for item in images.find_images(here / "photos")]
+    expected = [item._replace(file=b"") for item in decoding.find_images(here / "photos")]
     assert [item.test for item in expected] == [True] * 6 + [False] * 6
     for name in ("packed.zip", "packed.tar", "packed.tar.gz"):
         found = [*archives.read_archives([Path(name)])]
         assert all(
-            images.decode(item.file() if callable(item.file) else item.file).size for item in found
+            decoding.decode(item.file() if callable(item.file) else item.file).size
+            for item in found
         )
         plain = [item._replace(file=b"", name=item.name.removeprefix(f"{name}/")) for item in found]
         assert sorted(plain) == expected
-        images.write_image_archive(found, name, Path("x.npz"))
+        decoding.write_image_archive(found, name, Path("x.npz"))
         data = sources.load("x.npz")
         assert (len(data), len(data.test)) == (6, 6)
         assert data.test.labels.tolist() == [0, 0, 0, 1, 1, 1]
@@ -220,7 +223,7 @@ def test_data_sets_of_hugging_face_are_read(tmp_path: Path) -> None:
     assert [(item.label, item.text) for item in found[2:4]] == [
         ("dark", "shade 2"), ("light", "shade 3"),
     ]  # fmt: skip
-    assert images.decode(found[5].file)[:, 0, 0].tolist() == [200, 0, 0]
+    assert decoding.decode(found[5].file)[:, 0, 0].tolist() == [200, 0, 0]
     assert len([*hub.read_data_set(str(tmp_path), split="few")]) == 1
     with pytest.raises(TaskError, match=r"no split 'test'.*train, few"):
         next(hub.read_data_set(str(tmp_path), split="test"))

@@ -13,11 +13,13 @@ import torch
 
 from decent import config, launcher
 from decent.errors import ConfigError, InputError
-from decent.experts import settings, store, task
-from decent.experts.evaluation import evaluate, router_report
-from decent.experts.partition import partition
-from decent.experts.sources import Data
-from decent.launcher import expert_training
+from decent.experts import task
+from decent.experts.data.sources import Data
+from decent.experts.folder import store
+from decent.experts.folder.partition import partition
+from decent.experts.launch import parallel
+from decent.experts.model import settings
+from decent.experts.training.evaluation import evaluate, router_report
 from decent.learning import Trainer
 
 NAMES = ["expert_0", "expert_1", "expert_2"]
@@ -79,10 +81,10 @@ def test_an_expert_does_not_depend_on_others_in_training(
     expected, records = digests(folder), store.trained_networks(folder, 3)
     assert records["expert_1"].steps == 40
     assert records["expert_1"].multiply_adds
-    statuses = expert_training.train(folder, NAMES, parallel=2, again=True)
+    statuses = parallel.train(folder, NAMES, parallel=2, again=True)
     assert [each["state"] for each in statuses] == ["done"] * 3
     assert digests(folder) == expected
-    assert expert_training.train(folder, NAMES) == []
+    assert parallel.train(folder, NAMES) == []
     assert not any((folder / "training").iterdir())
 
 
@@ -99,15 +101,13 @@ def test_a_killed_training_resumes_and_does_not_affect_others(
                 killed.append(each["pid"])
                 os.kill(each["pid"], signal.SIGKILL)
 
-    statuses = {
-        each["name"]: each for each in expert_training.train(folder, NAMES[:2], 2, on_status=kill)
-    }
+    statuses = {each["name"]: each for each in parallel.train(folder, NAMES[:2], 2, on_status=kill)}
     assert killed
     assert statuses["expert_1"]["state"] == "failed"
     assert "SIGKILL" in statuses["expert_1"]["what"]
     assert sorted(digests(folder)) == ["expert_0"]
     begun: list[int] = []
-    expert_training.train(folder, NAMES[:2], on_status=lambda told: begun.append(told[0]["step"]))
+    parallel.train(folder, NAMES[:2], on_status=lambda told: begun.append(told[0]["step"]))
     assert min(step for step in begun if step) > 50
     resumed = digests(folder)
     alone(folder, "expert_1")
@@ -150,7 +150,7 @@ def test_invalid_input_is_reported(folder: Path) -> None:
     path = folder / settings.FILE
     path.write_text(path.read_text().replace('start = ""', 'start = "nowhere"', 1))
     with pytest.raises(InputError, match="nowhere"):
-        expert_training.train(folder, NAMES[:1])
+        parallel.train(folder, NAMES[:1])
     with pytest.raises(ConfigError, match="expert_3"):
         alone(folder, "expert_3")
 

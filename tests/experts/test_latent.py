@@ -12,8 +12,10 @@ from hypothesis import strategies as st
 from sklearn.decomposition import PCA
 
 from decent.errors import ConfigError, ModelError, TaskError
-from decent.experts import latent, sources, store
-from decent.experts.sources import Data
+from decent.experts.data import sources
+from decent.experts.data.sources import Data
+from decent.experts.encoding import latent
+from decent.experts.folder import store
 
 DIGITS = sources.load("digits")
 ALL = DIGITS.rows(slice(None))

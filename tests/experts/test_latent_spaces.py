@@ -10,8 +10,9 @@ import pytest
 import torch
 
 from decent.errors import ConfigError, InputWarning
-from decent.experts import settings, store
-from decent.experts.partition import open_partition, partition
+from decent.experts.folder import store
+from decent.experts.folder.partition import open_partition, partition
+from decent.experts.model import settings
 from decent.experts.task import Expert
 
 

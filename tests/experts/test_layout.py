@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.errors import TaskError
-from decent.experts.layout import describe
+from decent.experts.data.layout import describe
 
 NAMES = st.text("abcxyz", min_size=1, max_size=4).map(lambda name: f"class-{name}")
 

@@ -20,10 +20,13 @@ from decent.errors import (
     ModelError,
     TaskError,
 )
-from decent.experts import latent, manifest, partition, settings, sources
-from decent.experts.evaluation import held_out_samples
-from decent.experts.manifest import Manifest
+from decent.experts.data import sources
+from decent.experts.encoding import latent
+from decent.experts.folder import manifest, partition
+from decent.experts.folder.manifest import Manifest
+from decent.experts.model import settings
 from decent.experts.task import Expert
+from decent.experts.training.evaluation import held_out_samples
 from decent.files import digests
 
 SMALL = ["data.latent=pca:8", "partition.features=latent", "partition.fine=24"]

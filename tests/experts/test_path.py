@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.experts.flow import PATHS, AsVelocity, Path, Prediction, add_noise, velocity
+from decent.experts.model.flow import PATHS, AsVelocity, Path, Prediction, add_noise, velocity
 
 each_path = pytest.mark.parametrize("chosen", PATHS.values(), ids=PATHS)
 

@@ -13,8 +13,10 @@ import pytest
 import torch
 
 from decent.errors import ConfigError, InputWarning, ModelError
-from decent.experts import open_pipeline, partition, sample, settings, start, store
-from decent.experts.pretrained import find_model, is_pretrained, read_schedule
+from decent.experts import open_pipeline, sample
+from decent.experts.folder import partition, start, store
+from decent.experts.model import settings
+from decent.experts.model.pretrained import find_model, is_pretrained, read_schedule
 from decent.experts.task import Expert
 from decent.learning import Trainer
 

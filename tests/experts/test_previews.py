@@ -14,8 +14,12 @@ from hypothesis import strategies as st
 from PIL import Image
 from torch import Tensor, nn
 
-from decent.experts import pictures, preview_page, previews, settings, store, task
-from decent.experts.partition import partition
+from decent.experts import task
+from decent.experts.folder import preview_page, store
+from decent.experts.folder.partition import partition
+from decent.experts.model import settings
+from decent.experts.output import picture_grid
+from decent.experts.training import previews
 from decent.learning import Trainer
 from decent.observe.report.previews import render_previews
 
@@ -150,7 +154,7 @@ def test_the_page_shows_every_network_and_the_ensemble(partitioned: Partitioned)
     assert "There are no samples yet" in page.read_text()
     for k, grey in enumerate((-1.0, 1.0)):
         for step in (100, 200):
-            png = pictures.png(torch.full((16, 1, 8, 8), grey))
+            png = picture_grid.png(torch.full((16, 1, 8, 8), grey))
             preview_page.save_preview(folder, f"expert_{k}", step, png)
     preview_page.update_page(folder)
     shown = re.findall(r'src="(expert_\d/\d+\.png)"', page.read_text())

@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent.experts.evaluation import calibration, entropy_in_nats, prior_error
-from decent.experts.flow import router_loss
-from decent.experts.sampling import draw_from_experts
-from decent.experts.settings import RouterTable
+from decent.experts.model.flow import router_loss
+from decent.experts.model.sampling import draw_from_experts
+from decent.experts.model.settings import RouterTable
 from decent.experts.task import balanced
+from decent.experts.training.evaluation import calibration, entropy_in_nats, prior_error
 
 PI, MEANS, SPREAD = (0.8, 0.2), (-1.0, 1.5), 0.5
 

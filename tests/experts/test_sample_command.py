@@ -14,8 +14,10 @@ from PIL import Image
 from safetensors import safe_open
 
 from decent.errors import ConfigError
-from decent.experts import layout, pictures, store
-from decent.experts.sampling import sample
+from decent.experts.data import layout
+from decent.experts.folder import store
+from decent.experts.model.sampling import sample
+from decent.experts.output import picture_grid
 from experts.conftest import ensemble
 
 
@@ -86,7 +88,7 @@ def test_single_images_are_continued(home: Path, tmp_path: Path) -> None:
     assert sorted(after) == names
     assert after.items() >= before.items()
     with safe_open(tmp_path / "x.safetensors", "pt") as file:
-        expected = pictures.grid(file.get_tensor("x"), columns=1)[:, :, 0].numpy()
+        expected = picture_grid.grid(file.get_tensor("x"), columns=1)[:, :, 0].numpy()
     for number, name in enumerate(names):
         with Image.open(out / name) as image:
             assert image.size == (8, 8)
@@ -180,8 +182,8 @@ def test_too_many_samples_for_the_memory_are_refused(home: Path, tmp_path: Path)
 
 def test_labels_are_drawn_from_classes_with_samples() -> None:
     known = {"0": 0, "2": 2, "5": 5}
-    drawn = pictures.labels("all", 4, known)
+    drawn = picture_grid.labels("all", 4, known)
     assert drawn is not None
     assert drawn.tolist() == [0, 2, 5, 0]
     with pytest.raises(ConfigError, match=r"--label 1 .*0, 2, 5, or all"):
-        pictures.labels("1", 4, known)
+        picture_grid.labels("1", 4, known)

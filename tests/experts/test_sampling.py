@@ -11,11 +11,11 @@ from exact import GaussianMixture
 from torch import Tensor, nn
 
 from decent.errors import ConfigError, RuntimeFault
-from decent.experts.ensemble import Ensemble
-from decent.experts.flow import COSINE, LINEAR, Path
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.flow import COSINE, LINEAR, Path
+from decent.experts.model.sampling import END, sample, shifted_times
+from decent.experts.model.strategy import Strategy, _best, renormalise
 from decent.experts.remote import sample_migrating
-from decent.experts.sampling import END, sample, shifted_times
-from decent.experts.strategy import Strategy, _best, renormalise
 
 MEAN, DEVIATION = torch.tensor([0.5, -1.0]).double(), torch.tensor([0.3, 2.0]).double()
 

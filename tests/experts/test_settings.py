@@ -8,7 +8,7 @@ import pytest
 
 from decent import config
 from decent.errors import ConfigError
-from decent.experts.settings import Settings, load
+from decent.experts.model.settings import Settings, load
 from decent.inputs import finder
 
 

@@ -16,7 +16,9 @@ from cli.conftest import decent
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
-from decent.experts import networks, sample, store
+from decent.experts import sample
+from decent.experts.folder import store
+from decent.experts.model import networks
 from experts.conftest import ensemble
 
 DIT = ("dit", {"width": 8, "depth": 1, "heads": 2})

@@ -10,8 +10,8 @@ import torch
 from safetensors.numpy import save_file
 
 from decent.errors import TaskError
-from decent.experts import sources
-from decent.experts.sources import Data
+from decent.experts.data import sources
+from decent.experts.data.sources import Data
 from decent.tasks.classification import DEBIAN
 
 X = np.random.default_rng(0).standard_normal((50, 3, 2)).astype(np.float32)

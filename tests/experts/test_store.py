@@ -10,9 +10,10 @@ import pytest
 import torch
 
 from decent.errors import DamagedFile, ModelError, TaskError
-from decent.experts import manifest, partition, settings, store
-from decent.experts.flow import AsVelocity, Prediction
-from decent.experts.store import Record
+from decent.experts.folder import manifest, partition, store
+from decent.experts.folder.store import Record
+from decent.experts.model import settings
+from decent.experts.model.flow import AsVelocity, Prediction
 from decent.files import digests
 
 OPTIONS = {"width": 8, "depth": 1}

@@ -10,7 +10,7 @@ from hypothesis.extra.numpy import arrays
 from torch import Tensor
 
 from decent.errors import ConfigError
-from decent.experts.strategy import Trajectories, renormalise, strategy
+from decent.experts.model.strategy import Trajectories, renormalise, strategy
 
 ROUTED = [
     "full", "top_k:1", "travel:3", "top_k:2", "nucleus:0.9", "nucleus:0", "threshold:0.1",

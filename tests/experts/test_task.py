@@ -10,8 +10,9 @@ import torch
 
 from decent import config, launcher
 from decent.errors import ConfigError
-from decent.experts import settings, store
-from decent.experts.partition import partition
+from decent.experts.folder import store
+from decent.experts.folder.partition import partition
+from decent.experts.model import settings
 from decent.experts.task import Expert
 
 

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from decent.errors import ConfigError
-from decent.experts import texts
-from decent.experts.captions import Encoded, join_captions
+from decent.experts.encoding import texts
+from decent.experts.model.captions import Encoded, join_captions
 from experts import encoders
 
 MODELS: dict[str, Callable[[], Any]] = {"clip": lambda: encoders.clip(8), "t5": encoders.t5}

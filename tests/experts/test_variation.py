@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from decent.errors import ConfigError
-from decent.experts import settings
-from decent.experts.partition import Partition, open_partition, partition
-from decent.experts.settings import DataTable
+from decent.experts.encoding.variation import VERSIONS, vary, versions
+from decent.experts.folder.partition import Partition, open_partition, partition
+from decent.experts.model import settings
+from decent.experts.model.settings import DataTable
 from decent.experts.task import Expert
-from decent.experts.variation import VERSIONS, vary, versions
 
 
 def images(count: int = 40, side: int = 8) -> Tensor:

@@ -14,7 +14,7 @@ import pytest
 from cli.conftest import decent
 from safetensors.numpy import load_file
 
-from decent.experts.partition import open_partition
+from decent.experts.folder.partition import open_partition
 
 FILES = Path(__file__).parent / "3ad193f"
 DRAWN = ["-n", "4", "--steps", "3", "--seed", "1", "--guidance", "2", "--text", "a red shoe"]

@@ -24,8 +24,11 @@ from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 
 from decent.errors import InputError, NewerFormat
-from decent.experts import manifest, pictures, settings, sources, store
-from decent.experts.partition import open_partition
+from decent.experts.data import sources
+from decent.experts.folder import manifest, store
+from decent.experts.folder.partition import open_partition
+from decent.experts.model import settings
+from decent.experts.output import picture_grid
 from decent.experts.remote import connect, server
 from decent.files import digests
 from decent.formats import FORMAT, KEY, TEXT
@@ -175,7 +178,7 @@ def present(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An ensemble as this version stores it, samples of it, and a file of hosts."""
     folder = ensemble(tmp_path_factory.mktemp("present") / "ensemble")
     x = torch.zeros(40, 3, 4, 4)
-    pictures.write(folder / "samples.safetensors", x, {"seed": 0})
+    picture_grid.write(folder / "samples.safetensors", x, {"seed": 0})
     np.savez(folder / "images.npz", x=x.numpy(), format=FORMAT)
     hosts(folder / "hosts.toml", {"number": 0, "address": "tcp://127.0.0.1:1"}, format=FORMAT)
     return folder

@@ -20,7 +20,7 @@ from worker.test_checkpoints import busy, stride
 
 from decent import formats
 from decent.dynamics import Acid
-from decent.experts.store import WEIGHTS
+from decent.experts.folder.store import WEIGHTS
 from decent.files import digests
 from decent.model.model_file import load_metadata
 from decent.observe.audit.balance import audit

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from decent.errors import ConfigError
-from decent.experts import settings
+from decent.experts.launch.training_settings import check_unchanged, settings_file
+from decent.experts.model import settings
 from decent.experts.task import training_config
-from decent.launcher.training_settings import check_unchanged, settings_file
 
 
 def write(folder: Path, *overrides: str) -> None:

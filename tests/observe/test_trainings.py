@@ -11,8 +11,8 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from decent.observe import TrainingsView, progress_line
-from decent.observe.trainings import Pace, describe_trainings
+from decent.experts.launch.live import Pace, TrainingsView, describe_trainings
+from decent.observe import progress_line
 
 
 def trainings(second: float, count: int, places: int, steps: int, rate: float) -> list[Any]:

@@ -9,8 +9,8 @@ import torch
 from stacked import Stack, StackedAdamW
 from torch import Tensor, nn
 
-from decent.experts.networks import build_network
-from decent.experts.settings import TrainingTable
+from decent.experts.model.networks import build_network
+from decent.experts.model.settings import TrainingTable
 from decent.learning.recipe import learning_rate_factor
 
 TABLE = TrainingTable(steps=6, warmup=2, clip=0.05, ema=0.0)

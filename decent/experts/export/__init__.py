@@ -25,16 +25,17 @@ from torch import nn
 
 from decent import formats
 from decent.errors import ModelError
-from decent.experts import manifest, store, texts
-from decent.experts.diffusers import Diffusers
+from decent.experts.encoding import texts
 from decent.experts.export.card import card
 from decent.experts.export.ordinary import write_ordinary_model
 from decent.experts.export.source import in_one_file
 from decent.experts.extras import import_extra
-from decent.experts.networks import BUILT_IN
-from decent.experts.records import Prediction
-from decent.experts.single import check_trained
-from decent.experts.store import CONFIG, LATENT, ROUTER, WEIGHTS, Pipeline, Record
+from decent.experts.folder import manifest, store
+from decent.experts.folder.single import check_trained
+from decent.experts.folder.store import CONFIG, LATENT, ROUTER, WEIGHTS, Pipeline, Record
+from decent.experts.model.diffusers import Diffusers
+from decent.experts.model.networks import BUILT_IN
+from decent.experts.model.records import Prediction
 from decent.files.writing import write_atomic, write_json
 from decent.model.model_file import save_model
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from decent.experts.store import DENSE, ROUTER, STUDENT, Pipeline, expert_name
+from decent.experts.folder.store import DENSE, ROUTER, STUDENT, Pipeline, expert_name
 
 HEAD = """\
 ---

@@ -19,9 +19,9 @@ from safetensors.torch import load_model
 from torch import Tensor, nn
 
 from decent.errors import ConfigError
-from decent.experts.flow import broadcast_times
-from decent.experts.sampling import Progress, make_solver
-from decent.experts.strategy import Strategy, Trajectories, strategy
+from decent.experts.model.flow import broadcast_times
+from decent.experts.model.sampling import Progress, make_solver
+from decent.experts.model.strategy import Strategy, Trajectories, strategy
 
 
 class ExpertMixture(ModelMixin, ConfigMixin):

@@ -10,13 +10,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from decent.experts.autoencoder import Autoencoder
-from decent.experts.conversion import VELOCITY_STEPS
-from decent.experts.diffusers import Diffusers
+from decent.experts.encoding.autoencoder import Autoencoder
 from decent.experts.export.ordinary_card import ordinary_card
 from decent.experts.extras import import_extra
-from decent.experts.records import Record
-from decent.experts.store import Pipeline
+from decent.experts.folder.store import Pipeline
+from decent.experts.model.conversion import VELOCITY_STEPS
+from decent.experts.model.diffusers import Diffusers
+from decent.experts.model.records import Record
 from decent.files.writing import write_atomic
 
 

@@ -18,14 +18,14 @@ from diffusers.image_processor import VaeImageProcessor
 from diffusers.utils.torch_utils import randn_tensor
 from torch import Tensor
 
-from decent.experts.captions import Sizes
-from decent.experts.prompts import (
+from decent.experts.encoding.prompts import (
     encode_prompts,
     encode_vectors,
     encode_with_model,
     encode_with_pipeline,
     make_text_pipeline,
 )
+from decent.experts.model.captions import Sizes
 
 ENCODERS = ["text_encoder", "text_encoder_2", "text_encoder_3", "text_encoder_4"]
 TOKENIZERS = ["tokenizer", "tokenizer_2", "tokenizer_3", "tokenizer_4"]

@@ -28,8 +28,8 @@ import msgspec
 
 from decent.config import Strict
 from decent.errors import ConfigError
-from decent.experts import store
-from decent.experts.records import Record
+from decent.experts.folder import store
+from decent.experts.model.records import Record
 from decent.experts.remote import protocol
 from decent.experts.remote.caller import ExpertHost, Experts, RemoteExpert
 from decent.experts.remote.migrate import sample_migrating as sample_migrating

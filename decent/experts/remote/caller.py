@@ -32,7 +32,7 @@ from decent.errors import (
     ProtocolError,
     RuntimeFault,
 )
-from decent.experts.ensemble import EulerSteps
+from decent.experts.model.ensemble import EulerSteps
 from decent.experts.remote import protocol
 from decent.experts.remote.protocol import (
     Answer,

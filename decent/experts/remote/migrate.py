@@ -8,9 +8,9 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from decent.experts.ensemble import Ensemble
-from decent.experts.flow import Model
-from decent.experts.sampling import Samples, sample
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.flow import Model
+from decent.experts.model.sampling import Samples, sample
 
 
 def sample_migrating(

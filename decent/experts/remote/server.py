@@ -31,10 +31,10 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ConfigError, ModelError, PeerError, describe_exception
-from decent.experts import store
-from decent.experts.captions import caption_shape
-from decent.experts.ensemble import EulerSteps
-from decent.experts.flow import AsVelocity, Model
+from decent.experts.folder import store
+from decent.experts.model.captions import caption_shape
+from decent.experts.model.ensemble import EulerSteps
+from decent.experts.model.flow import AsVelocity, Model
 from decent.experts.remote import protocol
 from decent.experts.remote.protocol import (
     Answer,

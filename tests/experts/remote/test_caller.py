@@ -15,7 +15,8 @@ from cli.conftest import decent
 from safetensors import safe_open
 from torch import Tensor
 
-from decent.experts import networks, partition, settings, store
+from decent.experts.folder import partition, store
+from decent.experts.model import networks, settings
 from decent.experts.remote import server as serving
 from experts.remote.serving import hosts, running_server
 

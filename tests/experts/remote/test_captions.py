@@ -15,8 +15,8 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from decent.errors import ConfigError, ExpertLost
-from decent.experts import texts
-from decent.experts.ensemble import EulerSteps
+from decent.experts.encoding import texts
+from decent.experts.model.ensemble import EulerSteps
 from decent.experts.remote import connect, protocol, server
 from decent.experts.remote.protocol import Caption, Captioned, Hello, Velocity
 from decent.experts.remote.server import CaptionStore, Served, Server

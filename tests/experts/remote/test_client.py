@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from decent.errors import ConfigError, ExpertLost, RuntimeFault
-from decent.experts.ensemble import EulerSteps
+from decent.experts.model.ensemble import EulerSteps
 from decent.experts.remote import connect, protocol
 from decent.experts.remote.protocol import Answer, Hello, Refuse, Velocity, Welcome
 from decent.experts.remote.server import Server

@@ -13,13 +13,14 @@ from cli.conftest import decent
 from torch import Tensor
 
 from decent.errors import RuntimeFault
-from decent.experts import networks, store
-from decent.experts.ensemble import Ensemble
-from decent.experts.flow import AsVelocity, Model
+from decent.experts.folder import store
+from decent.experts.folder.store import Record
+from decent.experts.model import networks
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.flow import AsVelocity, Model
+from decent.experts.model.sampling import sample
 from decent.experts.remote import connect
 from decent.experts.remote.caller import Experts
-from decent.experts.sampling import sample
-from decent.experts.store import Record
 from decent.files import keys
 from decent.transport.curve import new_keys
 from experts.remote.serving import Process, hosts

@@ -1,0 +1,1 @@
+"""Read the training data: images, archives, data sets and arrays."""

@@ -1,0 +1,94 @@
+"""Images in zip files, and in tar files of any layout, such as those of webdataset.
+
+    shard-000.tar:  000.png  000.cls  000.txt  001.jpg  …
+
+What the files mean is found out by `layout`. The images are read one after the other, so all of
+them together may be larger than the memory.
+"""
+
+from __future__ import annotations
+
+import tarfile
+import zipfile
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from decent.errors import TaskError
+from decent.experts.data import layout
+from decent.experts.data.decoding import Item, Tell, ignore_message, standard_path
+
+ZIP = ".zip"
+TAR = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
+BLOCK = 512
+"""bytes of a block of a tar file"""
+
+
+def is_archive(path: Path) -> bool:
+    """Return whether `path` is the name of a zip or tar file."""
+    return path.name.lower().endswith((ZIP, *TAR))
+
+
+def find_archives(folder: Path) -> list[Path]:
+    """Return the zip and tar files in `folder`, sorted by name."""
+    return sorted(path for path in folder.iterdir() if is_archive(path) and path.is_file())
+
+
+def read_archives(paths: Sequence[Path], tell: Tell = ignore_message) -> Iterable[Item]:
+    """Return the images in one zip file, or in one or more tar files."""
+    with TaskError.about(paths[0], remedy="copy or download the file again"):
+        if paths[0].name.lower().endswith(ZIP):
+            return _in_zip(paths[0], tell)
+    return _in_tars(paths, tell)
+
+
+def _in_zip(path: Path, tell: Tell) -> list[Item]:
+    whole = zipfile.ZipFile(path)
+    members = {standard_path(each.filename): each for each in whole.infolist() if not each.is_dir()}
+    texts = {name: whole.read(each) for name, each in members.items() if layout.is_text(name)}
+    found = layout.describe(members, texts)
+    for remark in found.remarks:
+        tell(remark, lasting=True)
+    return [
+        Item(each.path, partial(whole.read, members[each.path]), *each[1:]) for each in found.images
+    ]
+
+
+def _in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[Item]:
+    """Read the names and texts in all `shards`, then yield the images one after the other."""
+    names = list[str]()
+    texts = dict[str, bytes]()
+    for shard in shards:
+        with TaskError.about(shard, remedy="copy or download the tar file again"):
+            for name, read in _members(shard):
+                names.append(name)
+                if layout.is_text(name):
+                    texts[name] = read()
+    found = layout.describe(names, texts, shards=True)
+    for remark in found.remarks:
+        tell(remark, lasting=True)
+    images = {each.path: each for each in found.images}
+    for shard in shards:
+        for name, read in _members(shard):
+            if name in images:
+                yield Item(name, read(), *images[name][1:])
+
+
+def _members(shard: Path) -> Iterator[tuple[str, partial[bytes]]]:
+    """Yield the path of each file in `shard`, as SHARD/NAME, and a function that reads the file.
+
+    Raises ValueError if the tar file is incomplete.
+    """
+    with tarfile.open(shard) as tar:
+        for member in tar:
+            if member.isfile():
+                yield f"{shard.name}/{standard_path(member.name)}", partial(_read, tar, member)
+        assert tar.fileobj is not None
+        tar.fileobj.seek(tar.offset)
+        if len(tar.fileobj.read(BLOCK)) < BLOCK:  # tarfile takes a cut file for a complete one
+            raise ValueError("unexpected end of data")
+
+
+def _read(tar: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:
+    content = tar.extractfile(member)
+    return b"" if content is None else content.read()

@@ -1,0 +1,288 @@
+"""Decodes images into an archive of bytes, which `sources` maps into memory.
+
+    photos/cat/1.jpg, photos/dog/old/2.png, …    →    x uint8 [n, 3, H, W], labels [n], names, texts
+
+Every image is converted to red, green and blue as a viewer shows it: rotated upright, and on white
+where it is transparent. Files that cannot be decoded are counted and reported, with the reason. The
+images come from a folder, from `archives` (zip and tar files) or from `hub`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from io import BytesIO
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple, NoReturn
+
+import numpy as np
+from numpy.typing import NDArray
+from PIL import Image as pillow
+from PIL import ImageOps, UnidentifiedImageError
+
+from decent import formats
+from decent.errors import TaskError
+from decent.experts.data import layout
+from decent.files import text_files
+from decent.files.writing import replacing
+
+FILE = "images.npz"
+BATCH = 64
+"""images that are decoded together"""
+NAMED = 3
+"""number of skipped files that are named"""
+TEXT_BYTES = 1 << 26
+"""larger files are not read as captions"""
+HEIF = (".heic", ".heif")
+Image = NDArray[np.uint8]
+"""[3, H, W]"""
+Tell = Callable[..., object]
+"""is called with a message about the progress, or with one that stays visible (`lasting`)"""
+
+
+class Item(NamedTuple):
+    """A file that should be an image."""
+
+    name: str
+    file: Path | bytes | Callable[[], bytes]
+    label: str = ""
+    """empty if there is no label"""
+    text: str = ""
+    """the caption"""
+    test: bool = False
+    """for the test, not for training"""
+
+
+def ignore_message(text: str, lasting: bool = False) -> None:
+    """Ignore a message."""
+
+
+def write_image_archive(
+    items: Iterable[Item],
+    source: str,
+    out: Path,
+    tell: Tell = ignore_message,
+    begin: Callable[[tuple[int, ...]], object] = lambda shape: None,
+    captions: bool = False,
+    size: int = 0,
+) -> None:
+    """Write the images `items` to the archive `out`, completely or not at all. `source` names them.
+
+    With a `size`, images are scaled to that height and width, and the longer side is cut off
+    equally at both ends. `begin` is called with the shape of the first image, before the others are
+    decoded.
+
+    Raises TaskError if there are no images, if their sizes differ and no `size` is given, and if
+    `captions` are required but one is missing.
+    """
+    if size < 0:
+        raise TaskError(f"data.options.size = {size} is not a number of pixels")
+    out.parent.mkdir(parents=True, exist_ok=True)
+    skipped = dict[str, str]()  # reasons by name
+    shape = None
+    with TemporaryDirectory(dir=out.parent, prefix=".images-") as scratch:
+        with _Part(Path(scratch) / "train") as train, _Part(Path(scratch) / "test") as test:
+            for item, image in _decoded(items, source, size, tell):
+                if isinstance(image, str):
+                    skipped[item.name] = image
+                    continue
+                if shape is None:
+                    shape = image.shape
+                    begin(shape)
+                _check(item, image.shape, shape, captions)
+                (test if item.test else train).add(item, image)
+        if skipped:
+            tell(_explain(skipped, len(skipped) + len(train.items) + len(test.items)), lasting=True)
+        if shape is None or not train.items:
+            _refuse(source, skipped)
+        arrays = {"x": train.pixels(shape), **_labels(train.items, test.items)}
+        if test.items:
+            arrays["test_x"] = test.pixels(shape)
+        if captions:
+            arrays["texts"] = np.array([item.text.encode() for item in train.items])
+        with replacing(out) as temporary, temporary.open("wb") as archive:
+            np.savez(archive, **formats.add_format_number(arrays))
+
+
+class _Part:
+    """The decoded images for training or for the test. Their pixels are in the file `path`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.items: list[Item] = []
+
+    def __enter__(self) -> _Part:
+        self._file = self._path.open("wb")
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._file.close()
+
+    def add(self, item: Item, image: Image) -> None:
+        self.items.append(item._replace(file=b""))
+        self._file.write(image.data)
+
+    def pixels(self, shape: tuple[int, ...]) -> NDArray[np.uint8]:
+        """Return all images [n, *shape], mapped into memory."""
+        return np.memmap(self._path, np.uint8, "r", shape=(len(self.items), *shape))
+
+
+def _explain(skipped: dict[str, str], count: int) -> str:
+    """Say which of `count` images were skipped, and why."""
+    listed = [f"{name} ({why})" for name, why in [*skipped.items()][:NAMED]]
+    if len(skipped) > NAMED:
+        listed.append("…")
+    return f"skipped {len(skipped):,} of {count:,} images: {', '.join(listed)}"
+
+
+def _refuse(source: str, skipped: dict[str, str]) -> NoReturn:
+    """Raise the TaskError for a source without an image to train on."""
+    if not skipped:
+        raise TaskError(
+            f"{source} contains no images",
+            remedy="give a folder of images, or of folders with images",
+        )
+    reason, _ = Counter(skipped.values()).most_common(1)[0]
+    raise TaskError(f"none of the {len(skipped):,} images in {source} can be read: {reason}")
+
+
+def _labels(train: Sequence[Item], test: Sequence[Item]) -> dict[str, Any]:
+    """Return `labels` [n], their `names`, and `test_labels`; nothing if an image has no label."""
+    given = [item.label for item in (*train, *test)]
+    if "" in given:
+        return {}
+    names = sorted({*given}, key=_in_order)
+    numbers = {name: number for number, name in enumerate(names)}
+    labels = np.array([numbers[name] for name in given])
+    found: dict[str, Any] = {"labels": labels[: len(train)], "names": np.array(names)}
+    if test:
+        found["test_labels"] = labels[len(train) :]
+    return found
+
+
+def _in_order(name: str) -> tuple[int, int, str]:
+    """Return the key by which names of classes are sorted: numbers by their value, then words."""
+    if name.isdecimal():
+        return 0, int(name), name
+    return 1, 0, name
+
+
+def _check(item: Item, size: tuple[int, ...], expected: tuple[int, ...], captions: bool) -> None:
+    """Check the size of an image, and its caption if it needs one."""
+    if captions and not item.text and not item.test:
+        caption = Path(item.name).with_suffix(".txt")
+        raise TaskError(
+            f"{item.name} has no caption",
+            remedy=f"write one to {caption} or to metadata.jsonl, or leave out data.text",
+        )
+    if size != expected:
+        (height, width), (high, wide) = size[1:], expected[1:]
+        raise TaskError(
+            f"{item.name} has {width} × {height} pixels, but others have {wide} × {high}",
+            remedy="scale all to one size, such as --set data.options.size=32",
+        )
+
+
+# folders
+
+
+def find_images(folder: Path, tell: Tell = ignore_message) -> list[Item]:
+    """Return the images in `folder` and its subfolders, as `layout` describes them."""
+    files = {
+        standard_path(file.relative_to(folder).as_posix()): file for file in visible_files(folder)
+    }
+    texts = {
+        name: file.read_bytes()
+        for name, file in files.items()
+        if layout.is_text(name) and file.stat().st_size <= TEXT_BYTES
+    }
+    found = layout.describe(files, texts)
+    for remark in found.remarks:
+        tell(remark, lasting=True)
+    return [Item(each.path, files[each.path], *each[1:]) for each in found.images]
+
+
+def visible_files(folder: Path) -> Iterator[Path]:
+    """Yield all files in `folder` that are not hidden, each once even if links lead to its folder
+    again."""
+    seen = set[tuple[int, int]]()
+    for here, folders, names in os.walk(folder, followlinks=True):
+        found = os.stat(here)
+        if (found.st_dev, found.st_ino) in seen:
+            folders.clear()
+            continue
+        seen.add((found.st_dev, found.st_ino))
+        folders[:] = sorted(name for name in folders if not layout.is_hidden(name))
+        yield from (Path(here, name) for name in sorted(names) if not layout.is_hidden(name))
+
+
+def standard_path(name: str) -> str:
+    """Return a path inside a collection as `layout` needs it. macOS writes accented letters in two
+    parts, and Windows "\\" between folders."""
+    return text_files.normalise_text(name.replace("\\", "/")).removeprefix("./")
+
+
+# decoding
+
+
+def _decoded(
+    items: Iterable[Item], source: str, size: int, tell: Tell
+) -> Iterator[tuple[Item, Image | str]]:
+    """Yield each item in order with its image, or with the reason why it cannot be read."""
+    whole = f" of {len(items):,}" if isinstance(items, list) else ""
+    _support_heif()
+    with ThreadPoolExecutor(os.cpu_count()) as pool, warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # Pillow warns of large images and odd headers
+        left = iter(items)
+        done = 0
+        while some := list(islice(left, BATCH)):
+            tell(f"reading {source}: {done:,}{whole} images")
+            yield from zip(some, pool.map(partial(_read, size), some), strict=True)
+            done += len(some)
+
+
+def _support_heif() -> None:
+    """Let Pillow read the photographs of iPhones, if the package for it is installed."""
+    with suppress(ImportError):
+        import pillow_heif
+
+        pillow_heif.register_heif_opener()
+
+
+def _read(size: int, item: Item) -> Image | str:
+    """Decode an item. Return the reason if it is not an image, damaged, or so large that it may be
+    an attack."""
+    try:
+        return decode(item.file() if callable(item.file) else item.file, size)
+    except Exception as error:  # damaged files make Pillow raise many kinds of errors
+        if item.name.lower().endswith(HEIF) and "pillow_heif" not in sys.modules:
+            return "HEIC photographs need a package: pip install pillow-heif"
+        if isinstance(error, UnidentifiedImageError):
+            return "not an image that Pillow knows"
+        return " ".join(str(error).split())[:100] or type(error).__name__
+
+
+def decode(file: Path | bytes, size: int = 0) -> Image:
+    """Decode the image in `file`; see `write_image_archive` for `size`."""
+    with pillow.open(BytesIO(file) if isinstance(file, bytes) else file) as whole:
+        if size:
+            whole.draft(None, (2 * size, 2 * size))  # a smaller JPEG is decoded faster
+        image = ImageOps.exif_transpose(whole)
+        if image.mode == "F":
+            raise ValueError("an image of floats does not say which value is white")
+        if image.mode.startswith("I"):  # 16 bits
+            image = pillow.fromarray((np.asarray(image).clip(0, 65535) >> 8).astype(np.uint8))
+        image = image.convert("RGBA")
+        if size:
+            image = ImageOps.fit(image, (size, size))
+        page = pillow.new("RGBA", image.size, "white")
+        shown = pillow.alpha_composite(page, image).convert("RGB")
+    return np.ascontiguousarray(np.asarray(shown).transpose(2, 0, 1))

@@ -1,0 +1,238 @@
+"""Finds out what the files of an image collection mean: which are images, and the class, the
+caption and the part (training or test) of each. No file is opened here.
+
+    photos/train/cat/1.jpg      an image to train on, of the class "cat"
+    photos/train/cat/1.txt      its caption; also 1.caption, or a line in metadata.jsonl or .csv
+    photos/test/cat/2.jpg       an image for the test
+
+Folders are classes if every image is in one. Folders that hold everything, those of cameras, and
+the names of parts (train, test, validation and the like) are not. Paths use "/".
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from decent.experts.data import metadata
+from decent.files import text_files
+
+SUFFIXES = (
+    *(".apng", ".avif", ".bmp", ".dib", ".gif", ".heic", ".heif", ".ico", ".j2k", ".jfif", ".jp2"),
+    *(".jpe", ".jpeg", ".jpg", ".pbm", ".pgm", ".png", ".pnm", ".ppm", ".psd", ".sgi", ".tga"),
+    *(".tif", ".tiff", ".webp"),
+)
+"""of files that are images"""
+CAPTIONS = (".txt", ".caption")
+LABEL = ".cls"
+FOR_TRAINING = {"train", "training"}
+FOR_TEST = {"test", "testing", "val", "valid", "validation", "dev", "eval", "evaluation"}
+"""names of folders, and beginnings of the names of tar files"""
+SHOWN = 5
+"""names that a remark lists"""
+OF_SYSTEMS = (
+    *("__macosx", "@eadir", "$recycle.bin", "system volume information", "lost+found"),
+    *("thumbs.db", "ehthumbs.db", "desktop.ini"),
+)
+"""files and folders that operating systems and file servers create"""
+OF_CAMERAS = re.compile(r"DCIM|Camera( Roll)?|[1-9]\d\d(?=\d*[A-Z_])[A-Z0-9_]{5}")
+"""such as DCIM/100CANON, by the rules for cameras (DCF)"""
+MASKS = re.compile(r"[._-](seg|segmentation|mask|matte|alpha|depth|normals?|edges?|pose)$")
+"""the end of a stem like that of 1.seg.png or 1_mask.png, which describe the image 1.png"""
+IMAGE_FOLDERS = {"images", "image", "img", "imgs", "jpegimages"}
+MASK_FOLDERS = {"masks", "mask", "annotations", "segmentation", "segmentationclass", "gt"}
+"""next to a folder of images, images of the same names that describe them"""
+
+
+class Described(NamedTuple):
+    """An image, and what the collection says about it."""
+
+    path: str
+    label: str = ""
+    """empty if it has no class"""
+    text: str = ""
+    """its caption"""
+    test: bool = False
+
+
+@dataclass
+class Collection:
+    """The images of a collection in the order of their paths, and remarks for the user."""
+
+    images: list[Described] = field(default_factory=list)
+    remarks: list[str] = field(default_factory=list)
+
+
+def is_hidden(path: str) -> bool:
+    """Return whether `path` is hidden, or belongs to an operating system."""
+    parts = path.split("/")
+    return any(part.startswith(".") or part.lower() in OF_SYSTEMS for part in parts)
+
+
+def is_text(path: str) -> bool:
+    """Return whether `describe` needs the content of the file `path`."""
+    return posixpath.basename(path) in metadata.FILES or path.lower().endswith((*CAPTIONS, LABEL))
+
+
+def describe(paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = False) -> Collection:
+    """Describe the images among `paths`. `texts` has the contents of all files that are text.
+
+    With `shards`, the first part of each path is the name of a tar file.
+    """
+    found = Collection()
+    files = sorted(path for path in paths if not is_hidden(path))
+    images = _images(files)
+    own = _Texts(texts, images, found)
+    used = {*images, *own.used}
+    _remark_others([path for path in files if path not in used], found)
+    folders = [path.split("/")[:-1] for path in images]
+    tests = [False] * len(images)
+    if shards:
+        names = [re.split(r"[^a-z]", folder.pop(0).lower())[0] for folder in folders]
+        tests = _parts(names) or tests
+    labels, in_folders = _by_folder(folders)
+    if in_folders:
+        tests = in_folders
+    given = [own.label(path) for path in images]
+    if all(given):
+        labels = given
+    elif any(labels):
+        names = [*dict.fromkeys(labels)]
+        listed = ", ".join(names[:SHOWN]) + (", …" if len(names) > SHOWN else "")
+        found.remarks.append(f"the folders are {len(names):,} classes: {listed}")
+    for path, label, test in zip(images, labels, tests, strict=True):
+        found.images.append(Described(path, label, own.caption(path), test))
+    if any(tests):
+        found.remarks.append(
+            f"{sum(tests):,} of {len(images):,} images are in folders for a test, and are not "
+            "trained on"
+        )
+    return found
+
+
+def _images(files: Sequence[str]) -> list[str]:
+    """Return the files that are images by their names. If there are none, any file without a suffix
+    may be one."""
+    images = [path for path in files if _suffix(path) in SUFFIXES]
+    if not images:
+        return [path for path in files if not _suffix(path)]
+    stems = {_stem(path).lower() for path in images}
+    return [path for path in images if not _is_mask(_stem(path).lower(), stems)]
+
+
+def _is_mask(stem: str, stems: set[str]) -> bool:
+    """Return whether the image `stem` describes another one of `stems`, all in lower case."""
+    found = MASKS.search(stem)
+    if found is not None and stem[: found.start()] in stems:
+        return True
+    parts = stem.split("/")
+    for place, part in enumerate(parts[:-1]):
+        if part in MASK_FOLDERS:
+            return any(
+                "/".join([*parts[:place], name, *parts[place + 1 :]]) in stems
+                for name in IMAGE_FOLDERS
+            )
+    return False
+
+
+def _remark_others(others: Sequence[str], collection: Collection) -> None:
+    """Count the files that are neither images nor about one, by their kind."""
+    if not others:
+        return
+    kinds = Counter(_suffix(path) or "without a suffix" for path in others)
+    listed = ", ".join(f"{count:,} {kind}" for kind, count in kinds.most_common(SHOWN))
+    collection.remarks.append(f"ignored {len(others):,} files that are not images: {listed}")
+
+
+# folders
+
+
+def _by_folder(folders: Sequence[Sequence[str]]) -> tuple[list[str], list[bool]]:
+    """Return the label of each image, and whether it is for the test, by its folders. The second
+    list is empty if no folder says so."""
+    rest = [list(folder) for folder in folders]
+    tests: list[bool] = []
+    while rest and all(rest):
+        names = {folder[0] for folder in rest}
+        parts = [] if tests else _parts([folder[0].lower() for folder in rest])
+        if parts:
+            tests = parts
+        elif len(names) > 1 and not all(OF_CAMERAS.fullmatch(name) for name in names):
+            break
+        rest = [folder[1:] for folder in rest]
+    if not rest or not all(rest):
+        return [""] * len(folders), tests
+    if not tests and all(len(folder) > 1 for folder in rest):  # cat/train, cat/test, dog/train, …
+        tests = _parts([folder[1].lower() for folder in rest])
+    return [folder[0] for folder in rest], tests
+
+
+def _parts(names: Sequence[str]) -> list[bool]:
+    """Return which of `names` stand for a test, if each is the name of a part and one is for
+    training; else an empty list."""
+    if not FOR_TRAINING & {*names} or not {*names} <= FOR_TRAINING | FOR_TEST:
+        return []
+    return [name in FOR_TEST for name in names]
+
+
+# captions and labels
+
+
+class _Texts:
+    """Finds captions and labels of `images` in the contents of text files."""
+
+    def __init__(
+        self, texts: Mapping[str, bytes], images: Sequence[str], found: Collection
+    ) -> None:
+        stems = {_stem(path) for path in images}
+        self._captions: dict[str, str] = {}  # by the stem of the image
+        self._labels: dict[str, str] = {}
+        self._rows: dict[str, dict[str, Any]] = {}  # by the image's path
+        self.used: set[str] = set()
+        guess = text_files.common_encoding([*texts.values()])
+        if guess:
+            found.remarks.append(f"captions: {text_files.describe_encoding(guess)}")
+        for path in sorted(texts, key=lambda path: (_suffix(path) != CAPTIONS[0], path)):
+            encoding = text_files.encoding_of(texts[path])
+            if encoding.guessed:
+                encoding = guess or encoding
+            text = text_files.normalise_text(text_files.decode(texts[path], encoding))
+            if posixpath.basename(path) in metadata.FILES:
+                self._rows |= metadata.read(path, text)
+            elif _stem(path) not in stems:
+                continue
+            elif _suffix(path) == LABEL:
+                self._labels[_stem(path)] = text.strip()
+            else:
+                self._captions.setdefault(_stem(path), text.strip())
+            self.used.add(path)
+        missing = sorted(self._rows.keys() - {*images})
+        if missing:
+            found.remarks.append(
+                f"the metadata describe {len(missing):,} images that are not there, such as "
+                f"{missing[0]}"
+            )
+
+    def caption(self, path: str) -> str:
+        """Return the caption of an image; empty if it has none."""
+        own = self._captions.get(_stem(path))
+        row = self._rows.get(path, {})
+        return own or next(
+            (metadata.caption(row[name]) for name in metadata.TEXTS if name in row), ""
+        )
+
+    def label(self, path: str) -> str:
+        """Return the label that a file or the metadata give an image; empty if there is none."""
+        return self._labels.get(_stem(path)) or str(self._rows.get(path, {}).get("label", ""))
+
+
+def _suffix(path: str) -> str:
+    return posixpath.splitext(path)[1].lower()
+
+
+def _stem(path: str) -> str:
+    return posixpath.splitext(path)[0]

@@ -1,0 +1,254 @@
+"""Text encoders: they turn texts into captions, the conditions of networks (see `captions`).
+
+    "transformers:PATH"    one encoder of transformers with its tokenizer: T5, CLIP, BERT and others
+    "diffusers:PATH"       the encoders of a text-to-image pipeline, through its `encode_prompt`, so
+                           that captions are what its transformer or UNet was trained with
+
+A copy of the encoders is stored in the ensemble's folder, to encode the texts that samples are
+drawn for.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor
+
+from decent.errors import ConfigError, TaskError
+from decent.experts.data.cache import link_or_copy
+from decent.experts.encoding import caption_file
+from decent.experts.encoding.prompts import (
+    encode_prompts,
+    encode_vectors,
+    encode_with_model,
+    encode_with_pipeline,
+    longest_text,
+    make_text_pipeline,
+)
+from decent.experts.extras import check_model_path, import_extra
+from decent.experts.model.captions import Encoded, Sizes
+from decent.experts.model.records import ROUTER, is_trained, read_record
+from decent.files import digests
+from decent.files.writing import write_json
+
+PRETRAINED = "transformers:"
+PIPELINE = "diffusers:"
+INDEX = "model_index.json"
+"""the file that lists the parts of a pipeline"""
+PARTS = ("text_encoder", "tokenizer")
+"""how the names of the parts begin that encode texts"""
+PICKLED = (".bin", ".pt", ".pth", ".ckpt")
+Index = dict[str, Any]
+"""the parts of a pipeline, each with its library and class"""
+
+
+class Encoder:
+    """Encodes texts."""
+
+    sizes: Sizes
+    """sizes of its captions"""
+    longest: float = math.inf
+    """number of tokens from which on texts are truncated, if it is known"""
+
+    def encode(self, texts: Sequence[str]) -> Encoded:
+        """Encode `texts`. Long ones are truncated."""
+        raise NotImplementedError
+
+    def __call__(self, texts: Iterable[Any]) -> Tensor:
+        """Return the captions [n, 1 + T, W] of `texts`, which may be bytes."""
+        return encode_prompts(self.encode, texts, self.sizes)
+
+    def save(self, folder: Path) -> str:
+        """Write the encoder to `folder` and return its digest."""
+        raise NotImplementedError
+
+    def save_parts(self, folder: Path) -> Index:
+        """Write each part to its own folder, and return what the index of an exported pipeline has
+        about them."""
+        raise NotImplementedError
+
+
+class TextEncoder(Encoder):
+    """The text encoder that transformers loads from `path`, on a GPU if there is one.
+
+    Raises MissingExtra if transformers is not installed, and ConfigError if `path` is not a text
+    encoder.
+    """
+
+    def __init__(self, path: str) -> None:
+        library = _import_quietly("transformers", path)
+        with ConfigError.about(
+            path, remedy="give a text encoder of transformers with its tokenizer"
+        ):
+            check_model_path(path)
+            config = library.AutoConfig.from_pretrained(path)
+            self.tokenizer: Any = library.AutoTokenizer.from_pretrained(path)
+            self.model, found = library.AutoModelForTextEncoding.from_pretrained(
+                path, config=getattr(config, "text_config", config), output_loading_info=True
+            )
+            if found["missing_keys"]:  # they would get random values
+                raise ValueError(f"its weights lack {min(found['missing_keys'])}")
+            self.model.eval().to(_device())
+            self.longest = longest_text(self.model, self.tokenizer)
+            self.sizes = self.encode(["a text"]).sizes()
+
+    def encode(self, texts: Sequence[str]) -> Encoded:
+        return encode_with_model(self.model, self.tokenizer, texts)
+
+    def save(self, folder: Path) -> str:
+        for each in (self.model, self.tokenizer):
+            each.save_pretrained(folder)
+        return folder_digest(folder)
+
+    def save_parts(self, folder: Path) -> Index:
+        parts = {"text_encoder": self.model, "tokenizer": self.tokenizer}
+        for name, part in parts.items():
+            part.save_pretrained(folder / name)
+        return {name: ["transformers", type(part).__name__] for name, part in parts.items()}
+
+
+class VectorEncoder(TextEncoder):
+    """A text encoder for networks that get one vector for each caption, as in earlier releases."""
+
+    def __call__(self, texts: Iterable[Any]) -> Tensor:
+        """Return the vectors [n, E] of `texts`, which may be bytes."""
+        return encode_vectors(self.encode, texts)
+
+
+class PipelineEncoder(Encoder):
+    """The text encoders of the pipeline that diffusers loads from `path`, on a GPU if there is one.
+
+    Nothing else of the pipeline is loaded. Raises MissingExtra if diffusers or transformers is not
+    installed, and ConfigError if `path` is not a pipeline that encodes texts.
+    """
+
+    def __init__(self, path: str) -> None:
+        _import_quietly("transformers", path)
+        library = _import_quietly("diffusers", path)
+        with ConfigError.about(path, remedy="give a text-to-image pipeline of diffusers"):
+            check_model_path(path)
+            index = library.DiffusionPipeline.load_config(path)
+            parts = {name: value for name, value in index.items() if isinstance(value, list)}
+            self.index = {
+                name: value
+                for name, value in parts.items()
+                if name.startswith(PARTS) and value[0] is not None
+            }
+            self.others = sorted(parts.keys() - self.index.keys())
+            others = dict.fromkeys(self.others)
+            if not Path(path).is_dir():
+                path = library.DiffusionPipeline.download(path, **others)
+            self.folder = Path(path)
+            loaded = library.DiffusionPipeline.from_pretrained(path, **others)
+            self.name = type(loaded).__name__
+            if not hasattr(loaded, "encode_prompt"):
+                raise ValueError(f"{self.name} does not encode texts")
+            self.configs = {
+                name: json.loads(file.read_text())
+                for name in self.others
+                if (file := self.folder / name / "config.json").is_file()
+            }
+            own = {name: getattr(loaded, name) for name in self.index}
+            made = make_text_pipeline(type(loaded), own, self.configs)
+            self.pipeline = made.to(_device(), torch.float32)
+            self.sizes = self.encode(["a text"]).sizes()
+
+    def encode(self, texts: Sequence[str]) -> Encoded:
+        return encode_with_pipeline(self.pipeline, texts)
+
+    def save(self, folder: Path) -> str:
+        self._link_parts(folder)
+        for name, config in self.configs.items():
+            write_json(folder / name / "config.json", config)
+        left_out = {name: [None, None] for name in self.others}
+        write_json(folder / INDEX, {"_class_name": self.name, **self.index, **left_out})
+        return folder_digest(folder)
+
+    def save_parts(self, folder: Path) -> Index:
+        self._link_parts(folder)
+        return {**self.index, "text_pipeline": self.name, "text_configs": self.configs}
+
+    def _link_parts(self, folder: Path) -> None:
+        """Link or copy the files of the encoders and tokenizers."""
+        for name in self.index:
+            files = [file for file in sorted((self.folder / name).rglob("*")) if file.is_file()]
+            is_safe = any(file.suffix == ".safetensors" for file in files)
+            for file in files:
+                target = folder / file.relative_to(self.folder)
+                if not (is_safe and file.suffix in PICKLED):
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    link_or_copy(file.resolve(), target)  # of a cache, it is a link itself
+
+
+def load_pretrained_encoder(text: str) -> Encoder:
+    """Load the text encoder named by the setting `data.text`. Raises ConfigError for an invalid
+    name."""
+    if text.startswith(PRETRAINED):
+        return TextEncoder(text.removeprefix(PRETRAINED))
+    if text.startswith(PIPELINE):
+        return PipelineEncoder(text.removeprefix(PIPELINE))
+    raise ConfigError(
+        f"data.text = {text!r} is not a text encoder",
+        remedy='use the form "transformers:PATH" for an encoder of transformers, or '
+        '"diffusers:PATH" for the encoders of a text-to-image pipeline',
+    )
+
+
+def load(folder: Path, expected: str) -> Encoder:
+    """Load the text encoder in an ensemble's folder. Its captions have the sizes of those that the
+    ensemble was trained with.
+
+    Raises TaskError if its digest is not `expected`.
+    """
+    if not expected:
+        raise ConfigError(
+            "--text needs an ensemble that was trained on captions",
+            remedy="partition with data.text",
+        )
+    with TaskError.about(folder, remedy="copy the ensemble's text encoder there"):
+        if (found := folder_digest(folder)) != expected:
+            raise ValueError(f"it has the digest {found}, not {expected}")
+    sizes = caption_file.read_sizes(folder.parent) or _sizes_of_router(folder.parent)
+    if sizes is None:
+        return VectorEncoder(str(folder))
+    encoder = PipelineEncoder if (folder / INDEX).exists() else TextEncoder
+    made = encoder(str(folder))
+    made.sizes = sizes
+    return made
+
+
+def _sizes_of_router(folder: Path) -> Sizes | None:
+    """Return the sizes of the captions that the ensemble's router gets, for a folder without the
+    captions themselves; None if it gets vectors."""
+    if not is_trained(folder, ROUTER):
+        return None
+    text = read_record(folder / ROUTER).options.get("text")
+    return Sizes(**text) if isinstance(text, dict) else None
+
+
+def folder_digest(folder: Path) -> str:
+    """Return the digest of all files in `folder`, in the order of their names."""
+    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    return xxhash.xxh3_128_hexdigest("".join(map(digests.compute_digest, files)).encode())
+
+
+def _import_quietly(package: str, path: str) -> Any:
+    """Import the package that loads the text encoder `path`, without its progress bars.
+
+    Its warnings are about weights of CLIP that are for images, and about each text that is
+    truncated.
+    """
+    library = import_extra(package, f"the text encoder {path}")
+    library.utils.logging.disable_progress_bar()
+    library.utils.logging.set_verbosity_error()
+    return library
+
+
+def _device() -> str:
+    return "cuda" if torch.cuda.is_available() else "cpu"

@@ -1,0 +1,1 @@
+"""Create, read and check an ensemble's folder."""

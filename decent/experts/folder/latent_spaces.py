@@ -1,0 +1,60 @@
+"""Finds the latent space that `data.latent` names.
+
+"none", "pca:SIZE"    fitted to the data: see `latent`
+"diffusers:PATH"      a pretrained autoencoder: see `autoencoder`
+"ensemble:PATH"       that of another ensemble, in whose networks training can start
+"""
+
+from __future__ import annotations
+
+import warnings
+from pathlib import Path
+
+from decent.errors import ConfigError, InputWarning
+from decent.experts.encoding.autoencoder import PRETRAINED, load_autoencoder
+from decent.experts.encoding.latent import Latent, parse_components
+from decent.experts.folder import store
+
+ENSEMBLE = "ensemble:"
+
+
+def is_fitted(name: str) -> bool:
+    """Return whether the space called `name` is fitted to the data."""
+    return not name.startswith((PRETRAINED, ENSEMBLE))
+
+
+def open_space(name: str, shape: tuple[int, ...]) -> Latent:
+    """Return the latent space called `name` for samples of `shape`, before it is fitted to them.
+
+    Raises ConfigError if no space has this name, or if it was made for samples of another shape.
+    """
+    if name.startswith(PRETRAINED):
+        return load_autoencoder(name.removeprefix(PRETRAINED), shape)
+    if is_fitted(name):
+        return Latent(shape, size=parse_components(name))
+    folder = Path(name.removeprefix(ENSEMBLE)) / store.LATENT
+    if not (folder / store.CONFIG).is_file():
+        raise ConfigError(
+            f"data.latent = {name!r}, but there is no ensemble", remedy="give the folder of one"
+        )
+    found = store.load_latent(folder)
+    if found.data_shape != shape:
+        raise ConfigError(
+            f"data.latent = {name!r} is for samples {list(found.data_shape)}, not {list(shape)}",
+            remedy="scale images to the same size with data.options.size",
+        )
+    return found
+
+
+def check_start(start: str, digest: str) -> None:
+    """Warn if the network in the folder `start` was trained in another latent space than the one
+    with this `digest`."""
+    ensemble = Path(start).resolve().parent
+    space = ensemble / store.LATENT
+    if (space / store.CONFIG).is_file() and store.record(space).digest != digest:
+        warnings.warn(
+            f"start = {start!r} was trained in another latent space, so its weights are of little "
+            f'use. Set data.latent = "{ENSEMBLE}{ensemble}"',
+            InputWarning,
+            stacklevel=2,
+        )

@@ -1,0 +1,39 @@
+"""Opens the single models next to an ensemble: the dense model and the student."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from torch import nn
+
+from decent.errors import ModelError
+from decent.experts.folder import store
+from decent.experts.model.flow import AsVelocity
+from decent.experts.model.records import Prediction
+
+COMMANDS = {store.DENSE: "train --dense", store.STUDENT: "distil"}
+"""the command of `decent experts` that trains each of them"""
+
+
+def open_single_model(folder: Path, name: str, device: str = "cpu") -> nn.Module:
+    """Return the "dense" model or the "student" of the ensemble in `folder` as a velocity on the
+    linear path.
+
+    Raises ModelError if it is not trained, or damaged.
+    """
+    check_trained(folder, name)
+    module, record = store.load(folder / name, device)
+    return as_velocity(module, record.prediction)
+
+
+def as_velocity(module: nn.Module, prediction: Prediction) -> nn.Module:
+    """Return a network, whose output is a `prediction`, as a velocity on the linear path."""
+    return module if prediction == Prediction() else AsVelocity(module, prediction)
+
+
+def check_trained(folder: Path, name: str) -> None:
+    """Raise ModelError if the ensemble in `folder` has no model called `name`."""
+    if not store.is_trained(folder, name):
+        command, *option = COMMANDS[name].split()
+        words = " ".join(["decent experts", command, str(folder), *option])
+        raise ModelError(f"{folder} has no {name} model", remedy=f"train it: `{words}`")

@@ -1,0 +1,194 @@
+"""Builds the network that training starts from: a new one, or one with trained weights.
+
+The weights may be those of a network that decent has stored, or of a pretrained model of diffusers.
+The latter need not fit the data. Layers of another shape start fresh, because the data have other
+channels or captions, and each new class starts as "no class" of the pretrained model. All networks
+of an ensemble that start from a pretrained model are equal before training.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from decent.errors import ConfigError, ModelError
+from decent.experts.encoding.latent import Latent
+from decent.experts.folder import store
+from decent.experts.model import pretrained
+from decent.experts.model.diffusers import label_sizes, model_class
+from decent.experts.model.pretrained import Pretrained, is_pretrained
+from decent.experts.model.records import CONFIG, LATENT, PRETRAINED, WEIGHTS, Record
+from decent.experts.model.settings import TrainingTable
+from decent.model.model_file import load_state
+
+NETWORK = "diffusers"
+LABELS = re.compile(r"(embedding_table|class_embedding|^token|^pooled)\.weight$")
+"""names of tensors with a row for each class"""
+
+
+def describe_network(
+    table: TrainingTable,
+    shape: tuple[int, ...],
+    classes: int,
+    outputs: int | None,
+    more_options: dict[str, Any],
+) -> Record:
+    """Return the record of the network that `table` asks for, before training.
+
+    `more_options` are options that depend on the data, such as the size of captions.
+    """
+    options = table.options
+    network = table.network
+    if is_pretrained(table.start):
+        if network not in (NETWORK, TrainingTable().network):
+            raise ConfigError(
+                f"expert.network = {network!r}, but expert.start = {table.start!r} is a model of "
+                "diffusers",
+                remedy="leave out expert.network",
+            )
+        network = NETWORK
+        options = _pretrained_options(table, shape, classes)
+    return Record(network, shape, classes, outputs, options | more_options)
+
+
+def build_network(record: Record, start: str) -> nn.Module:
+    """Return a network described by `record`, with the weights in the folder `start` if one is
+    given."""
+    if is_pretrained(start):
+        return _build_pretrained(record, start)
+    module = record.build()
+    if start:
+        kind = f"{record.network!r} for samples {list(record.shape)}"
+        remedy = f"give a checkpoint of the network {kind}"
+        with ModelError.about(f"start = {start!r}", remedy=remedy):
+            module.load_state_dict(store.load(Path(start))[0].state_dict())
+    return module
+
+
+# pretrained models
+
+
+def _pretrained_options(
+    table: TrainingTable, shape: tuple[int, ...], classes: int
+) -> dict[str, Any]:
+    """Return the options of the network for data of `shape` that starts from a pretrained model."""
+    found = pretrained.find_model(table.start)
+    given = dict(table.options)
+    if given.pop("model", found.model) != found.model:
+        raise ConfigError(
+            f"expert.options.model = {table.options['model']!r}, but expert.start = "
+            f"{table.start!r} is a {found.model}",
+            remedy="leave out expert.options.model",
+        )
+    config = fit_options(found, shape, classes) | given.pop("config", {})
+    options = {
+        "model": found.model,
+        "config": config,
+        "schedule": pretrained.read_schedule(found),
+        "scale": _latent_scale(table.start),
+    }
+    if table.lora:
+        options["lora"] = table.lora
+    return options | given
+
+
+def fit_options(found: Pretrained, shape: tuple[int, ...], classes: int) -> dict[str, Any]:
+    """Return the options of the pretrained model's class for data of `shape`."""
+    options = found.options
+    if len(shape) != 3:
+        raise ConfigError(
+            f"{found.model} needs images [C, H, W], but the samples are {list(shape)}",
+            remedy='set data.latent = "none" for pixels, or "diffusers:PATH" with an autoencoder',
+        )
+    channels = shape[0]
+    if options.get("out_channels") is not None:
+        learns_variance = options["out_channels"] == 2 * options["in_channels"]
+        options["out_channels"] = 2 * channels if learns_variance else channels
+    options["in_channels"] = channels
+    if "patch_size" not in options:  # in transformers, it is also the unit of positions
+        options["sample_size"] = shape[1]
+    sizes = label_sizes(model_class(found.model), classes)
+    if "num_embeds_ada_norm" in sizes:
+        sizes["num_embeds_ada_norm"] = classes  # its table has one more row, for "no class"
+    elif options.get("num_class_embeds"):
+        sizes["num_class_embeds"] = classes + 1
+    return options | sizes
+
+
+def _latent_scale(start: str) -> float:
+    """Return the value in the pretrained model's data that a latent of 1 stands for.
+
+    Latents of an autoencoder of diffusers have the scale that its models were trained with. Other
+    latents are data that are divided by a number, which is in the ensemble's folder.
+    """
+    path = Path(start.removeprefix(pretrained.PREFIX))
+    folder = path.parent / LATENT
+    if path.name != PRETRAINED or not (folder / CONFIG).is_file():  # before the partition
+        return 1.0
+    if store.record(folder).network != Latent.network:
+        return 1.0
+    return store.load_latent(folder).scale.item()
+
+
+def _build_pretrained(record: Record, start: str) -> nn.Module:
+    """Return a network with the weights of the pretrained model in the ensemble's folder.
+
+    With adapters, all weights that are kept are frozen.
+    """
+    path = Path(start.removeprefix(pretrained.PREFIX))
+    if path.name != PRETRAINED:
+        raise ConfigError(
+            f"expert.start = {start!r} was set after the partition", remedy="partition again"
+        )
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)  # so that fresh layers are equal, too
+        module = record.build()
+    tensors = load_state(path / WEIGHTS)
+    kept = pretrained.fitting_tensors(tensors, module)
+    module.load_state_dict(kept | _label_tables(tensors, module, kept), strict=False)
+    if record.options.get("lora"):
+        for name, parameter in module.named_parameters():
+            parameter.requires_grad_(name not in kept)
+    return module
+
+
+def _label_tables(
+    tensors: Mapping[str, Tensor], module: nn.Module, kept: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
+    """Return the embeddings of classes that are not those of the pretrained model.
+
+    Each starts as "no class" of that model, and at 0 if it knows no classes.
+    """
+    tables = {}
+    for name, own in module.state_dict().items():
+        if name in kept or not LABELS.search(name):
+            continue
+        given = tensors.get(name.removeprefix("model."))
+        if given is None:
+            tables[name] = torch.zeros_like(own)
+            continue
+        if name.endswith("class_embedding.weight"):  # without a row for "no class"
+            given = torch.cat([given, given.mean(0, keepdim=True)])
+        tables[name] = given if given.shape == own.shape else given[-1:].expand_as(own)
+    return tables
+
+
+def fresh_layers(module: nn.Module, start: str) -> list[str]:
+    """Return the names of layers of the network `module` for which the pretrained model has no
+    weights. A * stands for the number of a block."""
+    found = pretrained.find_model(start)
+    with torch.device("meta"):  # shapes without values
+        tensors = model_class(found.model)(**found.options).state_dict()
+    kept = pretrained.fitting_tensors(tensors, module)
+    names = module.state_dict().keys() - kept.keys()
+    layers = {
+        re.sub(r"\.\d+\.", ".*.", name.removeprefix("model.").rpartition(".")[0])
+        for name in names
+        if name.startswith("model.") and "lora_" not in name and not LABELS.search(name)
+    }
+    return sorted(layers)

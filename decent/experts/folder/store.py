@@ -1,0 +1,288 @@
+"""Reads and writes the networks in an ensemble's folder.
+
+The names are those of a diffusers pipeline, but diffusers itself cannot load the folder.
+
+    DIR/settings.toml  manifest.json  partition.safetensors  latent/  features/      by `partition`
+        expert_0/ … expert_{K−1}/  router/  student/  dense/                         by training
+
+A network's folder contains config.json, which is its `Record`, and
+diffusion_pytorch_model.safetensors; nothing is pickled. The record says how to build the network
+again (`networks.build_network`), what it predicts, and which digest its tensors have. The tensors
+are written first, so a record never names tensors that do not exist. Expert k is written only by
+the process that trains it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import torch
+from torch import Tensor, nn
+
+from decent import formats
+from decent.errors import ModelError
+from decent.experts.encoding.latent import Latent
+from decent.experts.folder import manifest
+from decent.experts.folder.manifest import Manifest
+from decent.experts.model import settings
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.flow import AsVelocity, Model, inputs_on_device
+from decent.experts.model.pretrained import fitting_tensors
+from decent.experts.model.records import (
+    CONFIG,
+    DENSE,
+    LATENT,
+    PRETRAINED,
+    ROUTER,
+    STUDENT,
+    WEIGHTS,
+    Prediction,
+    Record,
+    expert_name,
+    is_trained,
+    trained_networks,
+)
+from decent.experts.model.records import read_record as record
+from decent.experts.model.settings import Settings
+from decent.experts.model.strategy import Strategy
+from decent.files import digests
+from decent.files.writing import write_stored
+from decent.inputs import trust
+from decent.model.devices import find_device
+from decent.model.model_file import load_metadata, load_state, save_model
+from decent.model.vector import learnable
+
+TEXT = "text"
+__all__ = ["CONFIG", "DENSE", "LATENT", "ROUTER", "STUDENT", "Record", "expert_name", "is_trained"]
+__all__ += ["record", "trained_networks"]
+__all__ += ["TEXT", "WEIGHTS", "Pipeline", "lazily", "load", "load_latent", "open_pipeline", "save"]
+__all__ += ["save_latent"]
+
+
+# single networks
+
+
+def save(folder: Path, module: nn.Module, description: Record) -> Record:
+    """Write `module` and its record, each completely or not at all.
+
+    Returns the record with the digest of the tensors, which is the same for the same tensors.
+    """
+    divided = folder.parent / manifest.ARRAYS
+    place = f"{folder.name} of {digests.compute_digest(divided)}" if divided.is_file() else ""
+    base = ""
+    frozen = set[str]()
+    if description.options.get("lora"):
+        base = digests.compute_digest(folder.parent / PRETRAINED / WEIGHTS)
+        frozen = module.state_dict().keys() - learnable(module).keys()
+    save_model(folder / WEIGHTS, module, without=frozen)
+    digest = digests.compute_digest(folder / WEIGHTS)
+    complete = msgspec.structs.replace(description, base=base, place=place, digest=digest)
+    with digests.updating_digest(folder / CONFIG):
+        write_stored(folder / CONFIG, msgspec.to_builtins(complete))
+    return complete
+
+
+def load(folder: Path, device: str = "cpu", digest: str | None = None) -> tuple[nn.Module, Record]:
+    """Return the network in `folder` in evaluation mode, and its record.
+
+    Raises ModelError if there is none, if it is damaged, if its tensors do not match its record or
+    the given `digest`, and if there is not enough memory. Raises ConfigError for an unknown device.
+    """
+    place = find_device(device)
+    path = folder / WEIGHTS
+    found = record(folder)
+    if digest is not None and digest != found.digest:
+        raise ModelError(
+            f"{folder} has the digest {found.digest}, not {digest}",
+            remedy="copy the right network",
+        )
+    with ModelError.about(path, remedy=f"copy the folder {folder} again, or train it again"):
+        if (there := digests.compute_digest(path)) != found.digest:
+            raise ModelError(
+                f"{path} has the digest {there}, not {found.digest}: the file was changed, or not "
+                "copied completely",
+                remedy="copy the folder again, or train it again",
+            )
+        trust.check([found.network, found.options], folder)
+        with torch.random.fork_rng(devices=[]):  # the initial weights are not used
+            module = found.build()
+        tensors = formats.upgrade_tensors("weights", load_state(path), load_metadata(path), path)
+        if found.base:
+            for name, parameter in module.named_parameters():
+                parameter.requires_grad_(name in tensors)
+            tensors = _base_tensors(folder, found.base, module) | tensors
+        module.load_state_dict(tensors)
+    return module.to(place).eval(), found
+
+
+def _base_tensors(folder: Path, digest: str, module: nn.Module) -> dict[str, Tensor]:
+    """Return the weights of the pretrained model that the adapters in `folder` belong to."""
+    path = folder.parent / PRETRAINED / WEIGHTS
+    if not path.is_file() or digests.compute_digest(path) != digest:
+        problem = "is not the model with which they were trained"
+        raise ModelError(
+            f"{folder} has only adapters, and {path} {problem if path.is_file() else 'is missing'}",
+            remedy=f"copy the folder {PRETRAINED} of the ensemble in which they were trained",
+        )
+    return fitting_tensors(load_state(path), module)
+
+
+def save_latent(folder: Path, latent: Latent) -> Record:
+    """Write a latent space to `folder`, like `save`."""
+    return save(folder, latent, Record(latent.network, latent.data_shape, options=latent.options))
+
+
+def load_latent(folder: Path, digest: str = "") -> Latent:
+    """Return the latent space in `folder`, like `load`."""
+    module, found = load(folder, digest=digest or None)
+    if not isinstance(module, Latent):
+        raise ModelError(f"{folder} has the network {found.network!r}, not a latent space")
+    return module
+
+
+def lazily(
+    loaders: Sequence[Callable[[], nn.Module]], keep: int = 1, device: str | torch.device = "cpu"
+) -> list[Model]:
+    """Return experts that stay on disk until they are used.
+
+    `loaders[k]()` returns expert k, which is moved to `device`. At most `keep` experts are in
+    memory; the least recently used one is dropped before another is loaded.
+    """
+    taken: OrderedDict[int, nn.Module] = OrderedDict()
+
+    def ask(k: int, x: Tensor, t: Tensor, condition: Tensor | None = None) -> Tensor:
+        if k not in taken:
+            while len(taken) >= keep:
+                taken.popitem(last=False)
+            taken[k] = loaders[k]().to(device)
+        taken.move_to_end(k)
+        answer: Tensor = taken[k](*inputs_on_device(device, x, t, condition))
+        return answer
+
+    return [partial(ask, k) for k in range(len(loaders))]
+
+
+# the whole ensemble
+
+
+@dataclass(frozen=True)
+class Pipeline:
+    """Everything that is needed to draw samples."""
+
+    experts: Sequence[Model]
+    """velocities on the linear path, whatever the networks predict"""
+    router: nn.Module | None
+    manifest: Manifest
+    settings: Settings
+    latent: Latent
+    records: dict[str, Record]
+
+    @property
+    def pi(self) -> tuple[float, ...]:
+        """[K] The share of each cluster in the data."""
+        return self.manifest.pi
+
+    @property
+    def classes(self) -> int:
+        """The number of classes that the networks are conditioned on; 0 for none."""
+        return next((each.classes for each in self.records.values()), 0)
+
+    @property
+    def labels(self) -> dict[str, int]:
+        """The classes that have samples, by name, or by number if they have no names."""
+        counts = self.manifest.label_counts or [[1] * self.classes]
+        names = self.manifest.names or [*map(str, range(self.classes))]
+        return {names[k]: k for k in range(self.classes) if any(row[k] for row in counts)}
+
+    def ensemble(self, strategy: str | Strategy | None = None) -> Ensemble:
+        """Return the experts as one model. The default `strategy` is that of the settings."""
+        chosen = self.settings.sampling.strategy if strategy is None else strategy
+        return Ensemble(self.experts, self.router, self.pi, chosen)
+
+
+def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipeline:
+    """Open the ensemble in `folder`.
+
+    With `lazy`, an expert is read when it is first used. It need not be here before that, or at all
+    if it is served elsewhere.
+
+    Raises TaskError if the folder has no ensemble, ModelError if an expert is missing, if shapes
+    differ, or if the router has another number of experts, and ConfigError for an unknown device.
+    """
+    place = find_device(device)
+    divided = manifest.read(folder)
+    encoder = load_latent(folder / LATENT, divided.encoder)
+    records = trained_networks(folder, divided.experts)
+    names = [expert_name(k) for k in range(divided.experts)]
+    if not lazy and (missing := [name for name in names if name not in records]):
+        raise ModelError(
+            f"{folder} has no {', '.join(missing)}",
+            remedy=f"train the experts: `decent experts train {folder}`",
+        )
+    for name, found in records.items():
+        _check_part(folder, name, found, encoder, divided, next(iter(records.values())).classes)
+    loaders: list[Callable[[], nn.Module]] = [
+        partial(_velocity, folder / name, device, records[name].digest if name in records else None)
+        for name in names
+    ]
+    return Pipeline(
+        experts=lazily(loaders, device=device) if lazy else _load_all(loaders),
+        router=load(folder / ROUTER, device)[0] if ROUTER in records else None,
+        manifest=divided,
+        settings=settings.read_settings(folder),
+        latent=encoder.to(place),
+        records=records,
+    )
+
+
+def _load_all(loaders: Sequence[Callable[[], nn.Module]]) -> list[nn.Module]:
+    """Load all experts. If they are adapters, the model below them is in memory once."""
+    experts = list[nn.Module]()
+    for load_expert in loaders:
+        expert = load_expert()
+        if experts:
+            shared = dict(experts[0].named_parameters())
+            for name, own in expert.named_parameters():
+                first = shared.get(name)
+                if not own.requires_grad and first is not None and not first.requires_grad:
+                    own.data = first.data
+        experts.append(expert)
+    return experts
+
+
+def _velocity(folder: Path, device: str, digest: str | None) -> nn.Module:
+    """Load an expert as a velocity on the linear path."""
+    module, found = load(folder, device, digest)
+    return module if found.prediction == Prediction() else AsVelocity(module, found.prediction)
+
+
+def _check_part(
+    folder: Path, name: str, record: Record, encoder: Latent, divided: Manifest, classes: int
+) -> None:
+    """Check that a network belongs to this partition. Another network could run, but would be
+    wrong."""
+    outputs = divided.experts if name == ROUTER else None
+    place = f"{name} of {divided.arrays}"
+    for what, given, expected, remedy in (
+        (
+            "has samples of",
+            list(record.shape),
+            list(encoder.shape),
+            "use networks of one partition",
+        ),
+        ("has outputs", record.outputs, outputs, "train it again"),
+        ("has classes", record.classes, classes, "train all with the same data.conditional"),
+        (
+            "was trained as",
+            record.place or place,
+            place,
+            "copy the right network, or train it again",
+        ),
+    ):
+        if given != expected:
+            raise ModelError(f"{folder / name} {what} {given}, not {expected}", remedy=remedy)

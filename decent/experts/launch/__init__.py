@@ -1,0 +1,1 @@
+"""Train several networks of an ensemble in parallel, each as a run."""

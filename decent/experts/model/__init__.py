@@ -1,0 +1,1 @@
+"""The networks, their flows, and the ensemble that combines them."""

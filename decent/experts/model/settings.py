@@ -1,0 +1,230 @@
+"""The settings of an ensemble: one TOML file that every `decent experts` command reads.
+
+    seed
+    [data] [partition]      what is learned, and how it is divided among K experts
+    [expert] [router]       which networks are trained, and for how long
+    [sampling]              defaults for drawing samples
+
+Each setting is declared here once, like the keys of `decent.config`. All values are checked before
+anything starts. `decent experts partition` writes the complete
+settings to `settings.toml` in the ensemble's folder, where later commands read them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from decent import formats
+from decent.config import Strict
+from decent.errors import ConfigError
+from decent.experts.model.records import CONFIG, PRETRAINED, SOURCE
+from decent.files.writing import read_json, write_atomic
+from decent.inputs import finder, toml, trust, validation
+from decent.inputs.numbers import LARGEST_REAL, Count, Positive, Whole
+from decent.learning.recipe import FractionBelowOne, NonNegative, Recipe, UnitInterval
+
+FILE = "settings.toml"
+FILES = (".npy", ".npz", ".safetensors", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz", ".zip")
+"""suffixes of files that hold data; other files are settings"""
+OURS = ("pca:", "transformers:", "datasets:")
+"""prefixes of names that contain a colon and do not refer to a user's code"""
+
+
+class DataTable(Strict, frozen=True):
+    """The data, and the latent space that the models work in."""
+
+    source: str = "fashion-mnist"
+    """The data: "fashion-mnist", "digits", a folder of images, a tar or zip file of images, a file
+    of arrays (.npy, .npz or .safetensors), "datasets:PATH" for a data set of Hugging Face, or a
+    function, written as package.module:function."""
+    options: dict[str, Any] = {}  # noqa: RUF012 (msgspec copies it)
+    """Options of the source, such as `size` for images in a folder."""
+    latent: str = "pca:64"
+    """Latent space of the models. "pca:64": 64 principal components. "none": the data themselves.
+    "diffusers:PATH": a pretrained autoencoder. "ensemble:PATH": that of another ensemble, if you
+    start from one of its networks."""
+    conditional: bool = False
+    """Whether the models get the class labels, so that samples of one class can be drawn."""
+    text: str = ""
+    """The text encoder for captions: "transformers:PATH" for a single one, or "diffusers:PATH" for
+    those of a text-to-image pipeline. Empty: the models get no captions."""
+    flip: bool = False
+    """Whether to mirror images at random in training."""
+    crop: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    """Smallest part of the height and width that random crops of images keep in training, such as
+    0.9. 1: no crops."""
+    validation: FractionBelowOne | Literal["auto"] = "auto"
+    """Fraction of the samples that is used only to measure the loss, not for training. "auto":
+    0.05, or 0 if the data have test samples or fewer than 100 samples."""
+
+
+class PartitionTable(Strict, frozen=True):
+    """How the samples are divided among the experts."""
+
+    experts: Count = 8
+    """Number of experts."""
+    method: Literal["features", "labels", "random"] = "features"
+    """How to divide the samples. "features": into clusters of similar samples. "labels": one expert
+    for each class. "random": at random."""
+    features: str = "pca:64"
+    """What makes samples similar: "pca:SIZE" (principal components), "latent", "pixels",
+    "transformers:MODEL", or a function, written as package.module:function."""
+    fine: Count = 128
+    """Number of small clusters that are found first. They are then joined into one large cluster
+    for each expert."""
+    balance: NonNegative = 0.25
+    """How much clusters may differ in size. With 0.25, each has between 1/1.25 and 1.25 times an
+    equal share of the samples. inf: no limit."""
+    duplicates: FractionBelowOne = 0.05
+    """Samples whose distance is below this fraction of the features' spread count as
+    near-duplicates. All of them are used for validation, or none."""
+
+    def __post_init__(self) -> None:
+        if self.method == "features" and self.fine < self.experts:
+            raise ConfigError(
+                f"partition.fine = {self.fine} is less than partition.experts = {self.experts}",
+                remedy="use about 16 fine centroids for each expert",
+            )
+
+
+class TrainingTable(Recipe, frozen=True):
+    """How one network is trained. Experts and router have different defaults."""
+
+    network: str = "mlp"
+    """The network: "mlp", "dit" (a transformer for images), "diffusers" (a model of that library),
+    or a class, written as package.module:Class."""
+    options: dict[str, Any] = {}  # noqa: RUF012 (msgspec copies it)
+    """Options of the network, such as `width` and `depth`."""
+    batch_size: Count = 64
+    """Number of samples in each batch."""
+    steps: Count = 8000
+    lr: Positive = 1e-3
+    """Learning rate of AdamW."""
+    warmup: Whole = 100
+    decay: UnitInterval = 0.2
+    weight_decay: NonNegative = 0.0
+    """Weight decay of AdamW."""
+    clip: NonNegative = 1.0
+    ema: FractionBelowOne = 0.999
+    times: str = "logit_normal"
+    """Distribution of the noise levels t in training: "uniform", "logit_normal", or
+    "logit_normal:MEAN:STD". A timestep shift by s is a MEAN of log(s), such as 1.1 for 3."""
+    drop_condition: FractionBelowOne = 0.1
+    """Fraction of the samples that is trained without label or caption, which guidance needs."""
+    start: str = ""
+    """Trained weights to start from: "diffusers:PATH" for a model or pipeline of diffusers, in a
+    folder or on the hub, or the folder of a network that decent has trained. Empty: random
+    weights."""
+    lora: Whole = 0
+    """Rank of the adapters that are trained instead of all weights, if `start` is a model of
+    diffusers. 0: train all weights."""
+
+
+class RouterTable(TrainingTable, frozen=True):
+    """How the router is trained."""
+
+    batch_size: Count = 256
+    steps: Count = 4000
+    lr: Positive = 2e-3
+    times: str = "uniform"
+    balanced: bool = False
+    """Whether batches have equally many samples of each cluster. The loss corrects for it."""
+
+
+class SamplingTable(Strict, frozen=True):
+    """Defaults for drawing samples."""
+
+    strategy: str = "nucleus:0.9"
+    """How the experts are combined: "full", "top_k:N", "nucleus:Q", "threshold:P", "sample:N",
+    "travel:N" or "ancestral"; or several in turn, such as "full@0.7, top_k:1"."""
+    steps: Count = 40
+    """Number of steps from noise to data."""
+    method: Literal["euler", "heun", "adaptive"] = "euler"
+    """Solver: "euler", "heun", or "adaptive", which chooses the size of its steps. `--method` also
+    takes "adaptive:1e-3", with a tolerance."""
+    guidance: Annotated[float, Meta(ge=-LARGEST_REAL, le=LARGEST_REAL)] = 1.0
+    """Scale of the guidance towards the label or text. 1: no guidance."""
+    shift: Positive = 1.0
+    """Timestep shift: with more than 1, there are more steps at high noise levels, which large
+    images need. Models of 1024 × 1024 pixels often use 3."""
+    preview_every: Whole = 1000
+    """Number of training steps between two previews, which show some samples of each expert and of
+    the ensemble. 0: no previews."""
+
+
+class Settings(Strict, frozen=True):
+    """All settings of an ensemble."""
+
+    seed: Whole = 0
+    """Seed for all random numbers."""
+    data: DataTable = DataTable()
+    partition: PartitionTable = PartitionTable()
+    expert: TrainingTable = TrainingTable()
+    router: RouterTable = RouterTable()
+    sampling: SamplingTable = SamplingTable()
+
+    def to_toml(self) -> str:
+        """Return the complete settings as TOML."""
+        return toml.dumps(msgspec.to_builtins(self))
+
+
+def load(source: str | Path | None = None, overrides: Iterable[str] = ()) -> Settings:
+    """Read settings and apply `overrides`, which are KEY=VALUE with dotted keys.
+
+    `source` is a TOML file or the name of one that comes with decent (`launch/experts/`). It may
+    also be data, which is then used with the default settings; None gives the defaults alone.
+    Raises ConfigError.
+    """
+    data: dict[str, Any] = {}
+    if source is not None:
+        is_on_hub = str(source).startswith("datasets:")
+        path = Path(source)
+        if not is_on_hub:
+            path = finder.find_file("settings", source, "launch/experts", ConfigError)
+        is_data = is_on_hub or path.is_dir() or path.name.lower().endswith(FILES)
+        if is_data:
+            data = {"data": {"source": str(source)}}
+        else:
+            data = formats.upgrade_data("settings", toml.read(path), path)
+            _use_copied_model(data, path)
+    for override in overrides:
+        toml.apply_setting(data, override)
+    return validation.convert(data, Settings)
+
+
+def _use_copied_model(data: dict[str, Any], path: Path) -> None:
+    """If `path` is the settings file of an ensemble that has a copy of the pretrained model, let
+    `expert.start` name the copy."""
+    copy = path.resolve().parent / PRETRAINED
+    expert = data.get("expert")
+    if path.name != FILE or not isinstance(expert, dict) or not (copy / CONFIG).is_file():
+        return
+    if read_json(copy / CONFIG).get(SOURCE) == expert.get("start"):
+        expert["start"] = f"diffusers:{copy}"
+
+
+def write(settings: Settings, folder: Path) -> None:
+    """Write `settings` to the ensemble's folder `folder`."""
+    tables = formats.add_format_number(msgspec.to_builtins(settings))
+    write_atomic(folder / FILE, toml.dumps(tables).encode())
+
+
+def read_settings(folder: Path) -> Settings:
+    """Read the settings in the ensemble's folder `folder`.
+
+    Raises UntrustedCode if they name code that the user has not allowed.
+    """
+    settings = load(folder / FILE)
+    references: list[Any] = [settings.data.options]
+    for table in (settings.expert, settings.router):
+        references += [table.network, table.options]
+    for name in (settings.data.source, settings.partition.features):
+        if not name.startswith(OURS):
+            references.append(name)
+    trust.check(references, folder)
+    return settings

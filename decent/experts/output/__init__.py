@@ -1,0 +1,1 @@
+"""Show samples and results: pictures, pages and tables."""

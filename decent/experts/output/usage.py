@@ -1,0 +1,49 @@
+"""Records which expert had the most weight at each time, while an ensemble draws samples."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from decent.experts.model.ensemble import Ensemble
+from decent.experts.model.strategy import Trajectories
+from decent.experts.output import picture_grid
+
+PARTS = 20
+"""parts of equal length into which the time from noise to data is divided"""
+COLUMNS = 12
+"""columns of a grid of images"""
+
+
+class Usage:
+    """Records which expert had the most weight, for the next `count` samples of `ensemble`.
+
+    `leaders` [count, PARTS] has the expert with the most weight in each part of the time, noise
+    first. A part without a call of the router repeats the expert of the part before.
+    """
+
+    def __init__(self, ensemble: Ensemble, count: int) -> None:
+        self.leaders = torch.zeros(count, PARTS, dtype=torch.int64)
+        ensemble.on_weights = self._note
+
+    def _note(self, t: Tensor, weights: Tensor, trajectories: Trajectories) -> None:
+        """Record the leading expert of each row, for its time and all later parts."""
+        samples = torch.tensor(trajectories.numbers)[trajectories.rows]
+        leaders = weights.argmax(1, keepdim=True).cpu()
+        part = ((1 - t) * PARTS).long().cpu()
+        is_later = torch.arange(PARTS) >= part[:, None]
+        self.leaders[samples] = torch.where(is_later, leaders, self.leaders[samples])
+
+    def drawn(self, x: Tensor) -> dict[int, tuple[int, bytes]]:
+        """Group the samples `x` [N, *S] by the expert that led for the longest time.
+
+        Returns for each expert the number of its samples, and a PNG of them, which is empty if the
+        samples are not images.
+        """
+        main_expert = self.leaders.mode(1).values
+        is_image = picture_grid.are_images(x.shape[1:])
+        groups = {}
+        for k in sorted({*main_expert.tolist()}):
+            own = x[main_expert.to(x.device) == k]
+            groups[k] = (len(own), picture_grid.png(own, COLUMNS) if is_image else b"")
+        return groups

@@ -1,0 +1,1 @@
+"""Draw previews during the training, and measure the trained networks."""

@@ -1,0 +1,120 @@
+"""Measures how much drawn samples differ from the data: the Fréchet distance of their features.
+
+The data of an ensemble are divided into two random halves, of as many samples as are drawn. Drawn
+samples are compared with the first half, and so is the second half. That gives the distance that
+perfect samples would have, which is not 0 for a finite number of samples. Distances by different
+features, or with different numbers of samples, cannot be compared.
+
+The default features are principal components of the data. They are always available, and show
+whether shapes, colours and their frequencies are right, but not whether details are sharp. A
+pretrained model, such as transformers:facebook/dinov2-small, sees more of what people see.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from decent.errors import ConfigError, TaskError
+from decent.experts.encoding import latent
+from decent.experts.encoding.latent import Latent
+from decent.experts.folder.partition import Partition
+from decent.experts.model.flow import Model
+from decent.experts.model.sampling import sample
+from decent.schedule import stream
+
+COMPONENTS = 32
+"""principal components that are the default features"""
+SAMPLES_PER_COMPONENT = 10
+"""With fewer samples, fewer components are used."""
+BATCH = 256
+"""samples that are drawn or described at a time"""
+
+
+class SampleQuality:
+    """Measures the Fréchet distance between the data and `count` samples of a model.
+
+    `features` is the name of a feature model (see `latent`); empty for principal components of the
+    data. If there are fewer than 2 · `count` samples in the data, fewer are drawn. Raises TaskError
+    if there are fewer than four, and ConfigError for an unknown feature model. `decoder` is the
+    latent space on the device of the models.
+    """
+
+    def __init__(self, divided: Partition, decoder: Latent, count: int, features: str = "") -> None:
+        data = divided.data
+        self.count = min(count, len(data) // 2)
+        if self.count < 2:
+            raise TaskError(
+                f"{data.name} has {len(data)} samples, which are too few for a Fréchet distance",
+                remedy="add data, or set --drawn 0",
+            )
+        self._settings = divided.settings
+        self._latent = decoder
+        rng = stream(divided.settings.seed, "quality")
+        rows = rng.permutation(len(data))[: 2 * self.count]
+        first, second = (np.sort(part) for part in np.split(rows, 2))
+        self._conditions = divided.labels(second)
+        real = torch.cat([data.rows(first), data.rows(second)])
+        self.features = features or _default_features(self.count, math.prod(data.shape))
+        self._model = latent.make_feature_model(
+            self.features,
+            divided.latent,
+            lambda: latent.fit_latent_space(self.features, real),
+        )
+        described = self._describe(real)
+        self._reference = described[: self.count]
+        self.floor = frechet_distance(described[self.count :], self._reference)
+
+    def __call__(self, model: Model) -> float:
+        """Return the distance for samples of `model`, drawn with the ensemble's settings."""
+        table = self._settings.sampling
+        drawn = sample(
+            model,
+            (self.count, *self._latent.shape),
+            table.steps,
+            table.method,
+            condition=self._conditions,
+            guidance=1.0 if self._conditions is None else table.guidance,
+            seed=self._settings.seed,
+            batch=BATCH,
+            shift=table.shift,
+        )
+        return frechet_distance(self._describe(self._latent.decode(drawn.x).cpu()), self._reference)
+
+    def describe(self) -> dict[str, Any]:
+        """Return what was compared, and the distance of perfect samples."""
+        return {"features": self.features, "drawn": self.count, "floor": self.floor}
+
+    def _describe(self, x: Tensor) -> Tensor:
+        """Return the features [N, d] of samples x [N, *S]."""
+        return torch.cat([torch.from_numpy(self._model(part)) for part in torch.split(x, BATCH)])
+
+
+def _default_features(count: int, dimensions: int) -> str:
+    """Return the name of the default features for `count` samples with so many `dimensions`."""
+    return f"pca:{max(min(COMPONENTS, count // SAMPLES_PER_COMPONENT, dimensions), 1)}"
+
+
+def frechet_distance(a: Tensor, b: Tensor) -> float:
+    """Return the Fréchet distance of features [N, D] and [M, D] as Gaussians, in float64.
+
+    It is ‖μ_a − μ_b‖² + tr(Σ_a + Σ_b − 2 (Σ_a^½ Σ_b Σ_a^½)^½). Heusel et al., arXiv 1706.08500.
+
+    Raises ConfigError for fewer than two rows, or different numbers of features.
+    """
+    if a.dim() != 2 or b.dim() != 2 or a.shape[1] != b.shape[1] or min(len(a), len(b)) < 2:
+        raise ConfigError(
+            f"features {tuple(a.shape)} and {tuple(b.shape)} cannot be compared",
+            remedy="give [N, D] and [M, D], each with at least two rows",
+        )
+    a, b = a.double(), b.double()
+    covered_a, covered_b = (torch.cov(each.T).reshape(len(each.T), -1) for each in (a, b))
+    values, axes = torch.linalg.eigh(covered_a)
+    root = axes * values.clamp(min=0).sqrt() @ axes.T
+    shared = torch.linalg.eigvalsh(root @ covered_b @ root).clamp(min=0).sqrt().sum()
+    apart = (a.mean(0) - b.mean(0)).square().sum()
+    return float(apart + covered_a.trace() + covered_b.trace() - 2 * shared)
