@@ -31,6 +31,7 @@ LAYERS = [
     {"runtime", "simulation"},
     {"integrations", "launcher", "observe"},
     {"execution", "experts"},
+    {"plan"},
     {"bench", "chaos", "reproduce", "testbed"},
     {"cli"},
 ]

@@ -13,8 +13,8 @@ from decent.cli.options import POSITIVE, Options
 if TYPE_CHECKING:
     from rich.text import Text
 
-    from decent.bench.machine import MachineFinding
     from decent.config import Config
+    from decent.plan.machine import MachineFinding
 
 
 SCRIPT_STEPS = 1000
@@ -82,12 +82,12 @@ def plan(
     from rich.console import Group
     from rich.text import Text
 
-    from decent.bench.forecast import forecast
-    from decent.bench.script import measure_script
     from decent.observe import show_busy
     from decent.observe.console import make_console
-    from decent.observe.forecast import render_forecast
     from decent.observe.schedule import render_models_sent
+    from decent.plan.forecast import forecast
+    from decent.plan.render import render_forecast
+    from decent.plan.script import measure_script
     from decent.schedule.preview import preview
     from decent.testbed.links import DEFAULT_LINK, update_link, with_links
     from decent.topology import Link
@@ -124,10 +124,10 @@ def check_machine(
 
     Returns the exit code: 1 if the run would fail.
     """
-    from decent.bench import machine
     from decent.observe import show_busy
     from decent.observe.console import make_console
     from decent.observe.table import make_label_table
+    from decent.plan import machine
     from decent.testbed.links import with_links
 
     with show_busy(make_console(stderr=True), "checking this machine"):

@@ -26,6 +26,10 @@ from __future__ import annotations
 
 MODULES: dict[str, str] = {
     "decent.bench.experts": "decent.experts.benchmark",
+    "decent.bench.forecast": "decent.plan.forecast",
+    "decent.bench.links": "decent.plan.links",
+    "decent.bench.machine": "decent.plan.machine",
+    "decent.bench.script": "decent.plan.script",
     "decent.bench.usage": "decent.runtime.shared.resource_usage",
     "decent.digests": "decent.files.digests",
     "decent.experts.archives": "decent.experts.data.archives",
@@ -103,6 +107,7 @@ MODULES: dict[str, str] = {
     "decent.learning.vector": "decent.model.vector",
     "decent.numbers": "decent.inputs.numbers",
     "decent.observe.experts": "decent.experts.output.tables",
+    "decent.observe.forecast": "decent.plan.render",
     "decent.observe.report.samples": "decent.experts.output.samples_page",
     "decent.observe.trainings": "decent.experts.launch.live",
     "decent.outputs": "decent.files.outputs",

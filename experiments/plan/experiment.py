@@ -10,7 +10,7 @@ from typing import Any
 import emulated
 
 from decent import config as configs
-from decent.bench.forecast import forecast
+from decent.plan.forecast import forecast
 from decent.reproduce import Progress, style
 from decent.topology import Link, family, recommended_rate
 

@@ -11,7 +11,7 @@ import pytest
 from cli.conftest import decent
 
 from decent import config as configs
-from decent.bench.forecast import forecast
+from decent.plan.forecast import forecast
 from decent.simulation import simulate
 from decent.topology import Link, family, save
 

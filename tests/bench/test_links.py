@@ -11,9 +11,9 @@ from typing import IO
 import pytest
 from cli.conftest import COMMAND, decent
 
-from decent.bench.links import measure
 from decent.errors import InputError
 from decent.launcher.hosts import parse_hosts
+from decent.plan.links import measure
 from decent.testbed import Testbed
 from decent.topology import Link, family, load
 

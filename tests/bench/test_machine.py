@@ -47,7 +47,7 @@ def test_a_small_run_passes() -> None:
             "fewer workers",
             True,
         ),
-        ("shared memory", ("decent.bench.machine.READ_MEMORY", "exit(1)"), "TCP", False),
+        ("shared memory", ("decent.plan.machine.READ_MEMORY", "exit(1)"), "TCP", False),
         ("processor", ("os.sched_getaffinity", lambda _: {0}), "2 times as long", False),
     ],
 )

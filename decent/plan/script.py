@@ -9,11 +9,11 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
-from decent.bench.forecast import Measured
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.files.records import Status
 from decent.launcher import launch
+from decent.plan.forecast import Measured
 
 MEASURING_S = 5.0
 """how long steps are measured, at least"""

@@ -18,7 +18,6 @@ import msgspec
 import torch
 
 from decent import __version__
-from decent.bench.forecast import forecast
 from decent.config import Config
 from decent.errors import ConfigError, InputError, TaskError
 from decent.files.outputs import check_folder
@@ -26,6 +25,7 @@ from decent.launcher import capacity
 from decent.launcher.rendezvous import own_address, route
 from decent.model.devices import find_devices
 from decent.observe.table import format_count
+from decent.plan.forecast import forecast
 from decent.runtime.shared import resource_usage
 from decent.topology import Topology
 from decent.transport import configured, curve
