@@ -16,10 +16,10 @@ from typing import Any
 import numpy as np
 from safetensors.numpy import load_file
 
-from decent.chaos.task import PacedTask
+from decent.dev.chaos.task import PacedTask
+from decent.dev.testbed import Testbed, hosts
 from decent.files.run_folder import RunFolder
 from decent.observe.traces import find_exchanges, read_events
-from decent.testbed import Testbed, hosts
 from decent.topology import Topology, save
 
 Figures = dict[str, Any]

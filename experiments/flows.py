@@ -42,6 +42,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from decent import experts as package
+from decent.dev.reproduce.run import Progress
 from decent.errors import RuntimeFault
 from decent.experts.data import sources
 from decent.experts.data.sources import Data
@@ -58,7 +59,6 @@ from decent.files.records import Status
 from decent.files.writing import write_atomic
 from decent.inputs.validation import convert
 from decent.model.model_file import load_state, save_model
-from decent.reproduce.run import Progress
 
 T = TypeVar("T")
 Row = dict[str, Any]

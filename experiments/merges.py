@@ -13,7 +13,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from decent import config as configs
-from decent.reproduce import Progress
+from decent.dev.reproduce import Progress
 from decent.simulation import simulate
 
 Figures = dict[str, Any]

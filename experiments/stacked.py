@@ -26,6 +26,7 @@ from flows import TRAINING_SHARE, Evaluator, Measure, T, Tell
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from decent.dev.reproduce import Progress
 from decent.experts.folder import manifest, store
 from decent.experts.folder.manifest import Manifest
 from decent.experts.folder.partition import open_partition
@@ -37,7 +38,6 @@ from decent.experts.model.settings import Settings, TrainingTable
 from decent.experts.training.evaluation import PairedLoss, multiply_adds
 from decent.learning.recipe import WeightAverage, learning_rate_factor
 from decent.model.vector import Layout, load_vector, to_vector
-from decent.reproduce import Progress
 
 NetworkPath = tuple[Path, str]
 """the folder of an ensemble, and the name of a network in it, such as expert_3"""

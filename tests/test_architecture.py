@@ -32,7 +32,7 @@ LAYERS = [
     {"integrations", "launcher", "observe"},
     {"execution", "experts"},
     {"plan"},
-    {"bench", "chaos", "reproduce", "testbed"},
+    {"dev"},
     {"cli"},
 ]
 """Lowest first: each may import those below it, not those beside it."""

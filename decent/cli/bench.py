@@ -1,6 +1,6 @@
 """`decent dev bench`: measure decent on this machine, next to an alternative in the same run.
 
-Each measurement is a function in the module of its name in `decent.bench`. The command's options
+Each measurement is a function in the module of its name in `decent.dev.bench`. The command's options
 are the arguments of that function, in the same order.
 """
 
@@ -28,7 +28,7 @@ def measurement(name: str, text: str, *options: click.Option, progress: bool = F
     """Add a command. With `progress`, the function's last argument prints what it is doing."""
 
     def measure(as_json: bool, **given: Any) -> None:
-        module = "decent.experts.benchmark" if name == "experts" else f"decent.bench.{name}"
+        module = "decent.experts.benchmark" if name == "experts" else f"decent.dev.bench.{name}"
         function = getattr(importlib.import_module(module), f"bench_{name}")
         arguments = [given[str(option.name)] for option in options]
         if progress:

@@ -69,11 +69,11 @@ def chaos(
       decent dev chaos digits -n 6 --faults partition,pause --json
     """
     from decent import execution
-    from decent.chaos import FaultSettings, prepare, run_chaos
-    from decent.chaos.faults import default_kinds, parse_kinds
     from decent.cli import run
     from decent.cli.group import INTERRUPTED
-    from decent.observe.chaos import render_chaos_result
+    from decent.dev.chaos import FaultSettings, prepare, run_chaos
+    from decent.dev.chaos.faults import default_kinds, parse_kinds
+    from decent.dev.chaos.render import render_chaos_result
 
     own = options.Options(**given)
     plan = run.make_plan(target, own)

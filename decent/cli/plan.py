@@ -82,6 +82,7 @@ def plan(
     from rich.console import Group
     from rich.text import Text
 
+    from decent.dev.testbed.links import DEFAULT_LINK, update_link, with_links
     from decent.observe import show_busy
     from decent.observe.console import make_console
     from decent.observe.schedule import render_models_sent
@@ -89,7 +90,6 @@ def plan(
     from decent.plan.render import render_forecast
     from decent.plan.script import measure_script
     from decent.schedule.preview import preview
-    from decent.testbed.links import DEFAULT_LINK, update_link, with_links
     from decent.topology import Link
     from decent.transport.configured import on_one_machine
 
@@ -124,11 +124,11 @@ def check_machine(
 
     Returns the exit code: 1 if the run would fail.
     """
+    from decent.dev.testbed.links import with_links
     from decent.observe import show_busy
     from decent.observe.console import make_console
     from decent.observe.table import make_label_table
     from decent.plan import machine
-    from decent.testbed.links import with_links
 
     with show_busy(make_console(stderr=True), "checking this machine"):
         topology = with_links(config.make_topology())

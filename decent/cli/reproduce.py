@@ -13,7 +13,7 @@ from decent.cli import options
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from decent.reproduce import Outcome
+    from decent.dev.reproduce import Outcome
 
 
 @click.command(short_help="Repeat a paper's experiment.")
@@ -41,7 +41,7 @@ def reproduce(
       decent dev reproduce dadao-star --fast
     """
     from decent import observe
-    from decent import reproduce as experiments
+    from decent.dev import reproduce as experiments
     from decent.observe.console import make_console
 
     if listing:
@@ -70,7 +70,7 @@ def reproduce(
 
 def _list(as_json: bool) -> None:
     """Print the name and the claim of each experiment."""
-    from decent.reproduce import experiments
+    from decent.dev.reproduce import experiments
 
     found = [(each.name, each.describe()) for each in experiments()]
     if as_json:
@@ -85,8 +85,8 @@ def _print(console: Console, outcome: Outcome) -> None:
     """Print the experiment's table, and each figure next to what was expected."""
     from rich.text import Text
 
+    from decent.dev.reproduce.table import format_cell, is_numeric
     from decent.observe.table import make_table
-    from decent.reproduce.table import format_cell, is_numeric
 
     described = outcome.experiment.describe()
     console.print(Text.assemble((described.title, "bold"), f"\n{described.claim}\n"))

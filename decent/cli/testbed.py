@@ -11,7 +11,7 @@ import click
 from decent.cli import options
 
 if TYPE_CHECKING:
-    from decent.testbed import Testbed
+    from decent.dev.testbed import Testbed
 
 
 @click.command(short_help="Emulate the hosts and links of a topology.")
@@ -44,8 +44,8 @@ def testbed(
     """
     from decent.cli.group import INTERRUPTED
     from decent.cli.topology import find_topology
+    from decent.dev.testbed import DEFAULT_LINK, Testbed, update_link
     from decent.runtime.shared.processes import as_interrupts
-    from decent.testbed import DEFAULT_LINK, Testbed, update_link
 
     emulated = Testbed(find_topology(which, workers, None), update_link(DEFAULT_LINK, link))
     with as_interrupts(), emulated as bed:
@@ -62,8 +62,8 @@ def testbed(
 
 def _read_commands(bed: Testbed) -> None:
     """Change the links as the user types commands, until the end of input."""
+    from decent.dev.testbed import COMMANDS
     from decent.errors import InputError
-    from decent.testbed import COMMANDS
 
     shell = f"ip netns exec {bed.names[0]} unshare --pid --fork --mount-proc bash"
     click.echo(f"\na shell on a host: {shell}\ncommands here: {', '.join(COMMANDS)}", err=True)

@@ -25,12 +25,14 @@ that users write for decent to call, such as `Schedule.contacts`, cannot be rena
 from __future__ import annotations
 
 MODULES: dict[str, str] = {
+    "decent.bench": "decent.dev.bench",
     "decent.bench.experts": "decent.experts.benchmark",
     "decent.bench.forecast": "decent.plan.forecast",
     "decent.bench.links": "decent.plan.links",
     "decent.bench.machine": "decent.plan.machine",
     "decent.bench.script": "decent.plan.script",
     "decent.bench.usage": "decent.runtime.shared.resource_usage",
+    "decent.chaos": "decent.dev.chaos",
     "decent.digests": "decent.files.digests",
     "decent.experts.archives": "decent.experts.data.archives",
     "decent.experts.autoencoder": "decent.experts.encoding.autoencoder",
@@ -106,12 +108,14 @@ MODULES: dict[str, str] = {
     "decent.learning.text": "decent.tasks.text",
     "decent.learning.vector": "decent.model.vector",
     "decent.numbers": "decent.inputs.numbers",
+    "decent.observe.chaos": "decent.dev.chaos.render",
     "decent.observe.experts": "decent.experts.output.tables",
     "decent.observe.forecast": "decent.plan.render",
     "decent.observe.report.samples": "decent.experts.output.samples_page",
     "decent.observe.trainings": "decent.experts.launch.live",
     "decent.outputs": "decent.files.outputs",
     "decent.records": "decent.files.records",
+    "decent.reproduce": "decent.dev.reproduce",
     "decent.run_folder": "decent.files.run_folder",
     "decent.runtime.assignment": "decent.runtime.shared.assignment",
     "decent.runtime.async_model_sync": "decent.runtime.training.async_model_sync",
@@ -164,6 +168,7 @@ MODULES: dict[str, str] = {
     "decent.runtime.world": "decent.runtime.shared.world",
     "decent.script": "decent.config.script",
     "decent.streams": "decent.files.streams",
+    "decent.testbed": "decent.dev.testbed",
     "decent.text_files": "decent.files.text_files",
     "decent.toml": "decent.inputs.toml",
     "decent.trust": "decent.inputs.trust",
@@ -182,7 +187,7 @@ PACKAGES: dict[str, str] = {
 }
 
 NAMES: dict[str, str] = {
-    "decent.chaos.run:Paced": "decent.chaos.task:PacedTask",
+    "decent.chaos.run:Paced": "decent.dev.chaos.task:PacedTask",
     "decent.config:Named": "decent.config:NamedChoice",
     "decent.config:write": "decent.config:write_config",
     "decent.digests:beside": "decent.files.digests:digest_path",
@@ -305,14 +310,14 @@ NAMES: dict[str, str] = {
     "decent.observe:render_losses": "decent.experts.output.tables:render_losses",
     "decent.observe:render_modules": "decent.experts.output.tables:render_modules",
     "decent.outputs:writing": "decent.files.outputs:explaining_write_errors",
-    "decent.reproduce.experiment:find": "decent.reproduce.experiment:find_experiment",
+    "decent.reproduce.experiment:find": "decent.dev.reproduce.experiment:find_experiment",
     "decent.simulation.ideal.changing:overall": "decent.simulation.ideal.changing:mean_topology",
     "decent.simulation.rounds.problem:sampled": "decent.simulation.rounds.problem:rounds_to_record",
     "decent.streams:lasting": "decent.files.streams:without_write_errors",
     "decent.streams:open_standard": "decent.files.streams:open_missing_streams",
     "decent.streams:text": "decent.files.streams:open_text",
-    "decent.testbed.hosts:claim": "decent.testbed.hosts:create_testbed",
-    "decent.testbed.hosts:release": "decent.testbed.hosts:remove_testbed",
+    "decent.testbed.hosts:claim": "decent.dev.testbed.hosts:create_testbed",
+    "decent.testbed.hosts:release": "decent.dev.testbed.hosts:remove_testbed",
     "decent.toml:override": "decent.inputs.toml:apply_setting",
     "decent.transport.configured:chunk_kib": "decent.transport.configured:choose_chunk_kib",
     "decent.transport.configured:encrypts": "decent.transport.configured:uses_encryption",
@@ -341,8 +346,8 @@ MEMBERS: dict[str, str] = {
 }
 
 ARGUMENTS: dict[str, str] = {
+    "decent.dev.testbed:Testbed(plain)": "default",
     "decent.errors:InputError(given)": "message",
-    "decent.testbed:Testbed(plain)": "default",
     "decent.worker.codecs:TopK.encode_reply(asked)": "request",
 }
 

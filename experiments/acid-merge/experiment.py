@@ -21,9 +21,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decent.config import Config, from_dict
+from decent.dev.reproduce import Progress, style
 from decent.errors import TaskError
 from decent.learning.task import complete_config, load
-from decent.reproduce import Progress, style
 from decent.simulation.network_run import NetworkRun
 
 Figures = dict[str, Any]

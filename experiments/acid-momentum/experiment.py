@@ -24,10 +24,10 @@ import torch
 from numpy.typing import NDArray
 
 from decent.config import from_dict
+from decent.dev.reproduce import Progress, style
 from decent.dynamics import Acid, Dynamics, Gossip, System
 from decent.errors import TaskError
 from decent.learning.task import load
-from decent.reproduce import Progress, style
 from decent.schedule import stream
 from decent.simulation import simulate
 from decent.simulation.ideal.engine import Engine, initial_state

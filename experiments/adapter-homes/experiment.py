@@ -21,10 +21,10 @@ from safetensors.torch import load_file
 from small_language_model import make_base
 
 from decent.config import load
+from decent.dev.reproduce import Progress, style
+from decent.dev.testbed import Testbed
 from decent.learning import task as tasks
 from decent.model.devices import torch_threads
-from decent.reproduce import Progress, style
-from decent.testbed import Testbed
 from decent.topology import Link, family
 
 Figures = dict[str, Any]

@@ -12,8 +12,8 @@ import runs
 import texts
 from small_language_model import make_base
 
+from decent.dev.reproduce import Progress, style
 from decent.model.devices import torch_threads
-from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
 APART = "merged once"

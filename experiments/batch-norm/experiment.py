@@ -9,7 +9,7 @@ import merges
 import msgspec
 
 from decent import config as configs
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 from decent.simulation.ideal.run import IdealRun
 
 Figures = dict[str, Any]

@@ -21,8 +21,8 @@ from typing import Any
 import numpy as np
 
 from decent import config as configs
+from decent.dev.reproduce import Progress, style
 from decent.launcher import launch
-from decent.reproduce import Progress, style
 from decent.topology import Topology
 
 Figures = dict[str, Any]
@@ -31,9 +31,7 @@ Statuses = list[dict[str, Any]]
 
 def measure(settings: dict[str, Any], progress: Progress) -> Figures:
     steps = round(settings["duration_s"] / settings["step_s"])
-    task = (
-        f'task={{name = "decent.chaos.task:PacedTask", step_s = {settings["step_s"]}, hidden = 32}}'
-    )
+    task = f'task={{name = "decent.dev.chaos.task:PacedTask", step_s = {settings["step_s"]}, hidden = 32}}'
     given = [f"{key}={json.dumps(value)}" for key, value in settings["run"].items()]
     config = configs.load(None, [task, f"steps={steps}", *given])
     churn = Churn(config.make_topology(), settings, progress)

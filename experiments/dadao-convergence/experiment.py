@@ -16,7 +16,7 @@ from typing import Any
 
 import convex
 
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 from decent.simulation.rounds import ADOM, MSDA, Continuized
 from decent.tasks.convex import Convex
 from decent.tasks.logistic import Logistic

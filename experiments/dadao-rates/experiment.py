@@ -13,7 +13,7 @@ from typing import Any
 
 import convex
 
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 from decent.tasks.ridge import Ridge
 from decent.topology import Topology, family
 from decent.topology.optimize import optimize

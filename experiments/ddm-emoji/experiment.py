@@ -14,9 +14,9 @@ import emoji
 import flows
 import torch
 
+from decent.dev.reproduce import Progress, style
 from decent.experts.folder import store
 from decent.experts.output import picture_grid
-from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
 SEARCH_SHARE = 0.35

@@ -11,7 +11,7 @@ from typing import Any
 
 import flows
 
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 
 Figures = dict[str, Any]
 DENSE = "dense"

@@ -10,7 +10,7 @@ import flows
 import glyphs
 import stacked
 
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 
 Figures = dict[str, Any]
 

@@ -23,10 +23,10 @@ import flows
 import stacked
 from torch import Tensor
 
+from decent.dev.reproduce import Progress, style
 from decent.experts.folder.store import Pipeline
 from decent.experts.model.ensemble import Ensemble, Guided
 from decent.experts.model.flow import Model
-from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
 DENSE = "dense"

@@ -15,8 +15,8 @@ import merges
 import people
 import torch
 
+from decent.dev.reproduce import Progress, style
 from decent.experts.output import picture_grid
-from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
 PICTURES = Path("runs/ddm-holders")

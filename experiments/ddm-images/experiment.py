@@ -11,8 +11,8 @@ from typing import Any
 import flows
 from torch import Tensor
 
+from decent.dev.reproduce import Progress, style
 from decent.experts.output import picture_grid
-from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
 DENSE = "dense"

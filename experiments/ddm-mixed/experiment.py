@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
+from decent.dev.reproduce import Progress, style
 from decent.experts.folder import store
 from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.flow import (
@@ -28,7 +29,6 @@ from decent.experts.model.flow import (
 )
 from decent.experts.model.networks import skip_and_output_scale
 from decent.experts.model.settings import TrainingTable
-from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
 NOISE = Prediction("noise", "cosine")

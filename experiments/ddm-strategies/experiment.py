@@ -12,8 +12,8 @@ from typing import Any
 import flows
 import torch
 
+from decent.dev.reproduce import Progress, style
 from decent.experts.training.evaluation import share_distance
-from decent.reproduce import Progress, style
 
 Figures = dict[str, Any]
 

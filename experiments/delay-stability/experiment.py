@@ -23,8 +23,8 @@ import convex
 import numpy as np
 from numpy.typing import NDArray
 
+from decent.dev.reproduce import Progress, style
 from decent.dynamics import Acid, Dadao, Diloco, Dynamics, Gasloc, Gossip, Noloco
-from decent.reproduce import Progress, style
 from decent.schedule import Poisson, stream
 from decent.simulation import Cluster, Network, Pace
 from decent.testing import cluster

@@ -16,8 +16,8 @@ from typing import Any
 
 import emulated
 
-from decent.reproduce import Progress, style
-from decent.testbed import Testbed
+from decent.dev.reproduce import Progress, style
+from decent.dev.testbed import Testbed
 from decent.topology import Link, family
 
 Figures = dict[str, Any]

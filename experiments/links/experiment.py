@@ -17,7 +17,7 @@ from typing import Any
 import emulated
 
 from decent import config as configs
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 from decent.simulation import simulate
 from decent.topology import Link, exchange_s, family, recommended_rate
 

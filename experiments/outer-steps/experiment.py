@@ -12,7 +12,7 @@ from typing import Any
 import merges
 import numpy as np
 
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 
 Figures = dict[str, Any]
 

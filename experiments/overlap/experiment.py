@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import merges
 from overlapped import simulate_in_equal_time
 
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 
 Figures = dict[str, Any]
 METHOD = f"{Path(__file__).with_name('overlapped.py')}:Overlapped"

@@ -10,8 +10,8 @@ from typing import Any
 import emulated
 
 from decent import config as configs
+from decent.dev.reproduce import Progress, style
 from decent.plan.forecast import forecast
-from decent.reproduce import Progress, style
 from decent.topology import Link, family, recommended_rate
 
 Figures = dict[str, Any]

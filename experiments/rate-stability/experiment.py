@@ -35,8 +35,8 @@ from numpy.typing import NDArray
 from scipy.integrate import solve_ivp
 from scipy.optimize import brentq
 
+from decent.dev.reproduce import Progress, style
 from decent.dynamics import Dadao, System
-from decent.reproduce import Progress, style
 from decent.schedule import stream
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Superposed

@@ -15,7 +15,7 @@ from typing import Any
 
 import merges
 
-from decent.reproduce import Progress, style
+from decent.dev.reproduce import Progress, style
 
 Figures = dict[str, Any]
 SEARCH = 100

@@ -11,7 +11,7 @@ from typing import Any
 from contenders import Run, data_parallel_s
 from search import Alone, Runs
 
-from decent.reproduce import style
+from decent.dev.reproduce import style
 
 Row = dict[str, Any]
 LIMIT = "data parallel, free network"

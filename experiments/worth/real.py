@@ -13,9 +13,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from decent.dev.testbed import Testbed, hosts
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.testbed import Testbed, hosts
 from decent.topology import Link, family
 
 SCRIPT = Path(__file__).with_name("train.py")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decent.bench.exchange import bench_exchange
+from decent.dev.bench.exchange import bench_exchange
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decent.bench.files import bench_files
+from decent.dev.bench.files import bench_files
 from decent.errors import ConfigError
 
 

@@ -11,15 +11,15 @@ from typing import IO
 import pytest
 from cli.conftest import COMMAND, decent
 
+from decent.dev.testbed import Testbed
 from decent.errors import InputError
 from decent.launcher.hosts import parse_hosts
 from decent.plan.links import measure
-from decent.testbed import Testbed
 from decent.topology import Link, family, load
 
 SSH = """
 import os, sys
-from decent.testbed.hosts import on_host
+from decent.dev.testbed.hosts import on_host
 
 if sys.argv[1] == "-G":
     print("hostname", os.environ[sys.argv[2]].split()[1])

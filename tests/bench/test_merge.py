@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decent.bench.merge import bench_merge
+from decent.dev.bench.merge import bench_merge
 from decent.errors import ConfigError
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decent.bench.relay import bench_relay
+from decent.dev.bench.relay import bench_relay
 
 
 def test_all_ways_are_measured() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decent.bench.soak import bench_soak
+from decent.dev.bench.soak import bench_soak
 from decent.errors import ConfigError
 
 

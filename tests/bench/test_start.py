@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decent.bench.start import bench_start
+from decent.dev.bench.start import bench_start
 
 
 def test_both_times_are_measured() -> None:

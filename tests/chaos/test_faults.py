@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.chaos import faults as f
-from decent.chaos.faults import KINDS, Fault, FaultSettings, Kind, parse_kinds, plan_faults
+from decent.dev.chaos import faults as f
+from decent.dev.chaos.faults import KINDS, Fault, FaultSettings, Kind, parse_kinds, plan_faults
 from decent.errors import ConfigError
 from decent.testing import graphs
 from decent.topology import Topology, family

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.chaos.faults import KINDS, Fault, Kind
-from decent.chaos.faulty_link import MAX_HELD_S, MAX_WAITING, FaultyLink, Frames
+from decent.dev.chaos.faults import KINDS, Fault, Kind
+from decent.dev.chaos.faulty_link import MAX_HELD_S, MAX_WAITING, FaultyLink, Frames
 
 EDGE_KINDS = [kind for kind in KINDS if kind not in ("kill", "pause")]
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from decent.chaos.steps import Damage, Step, StepListener, announce_step
-from decent.chaos.task import PacedTask
+from decent.dev.chaos.steps import Damage, Step, StepListener, announce_step
+from decent.dev.chaos.task import PacedTask
 from decent.learning import Trainer
 from decent.model.vector import to_vector
 from decent.runtime.shared import world

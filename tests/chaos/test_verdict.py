@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from decent.chaos.faults import Fault
-from decent.chaos.verdict import LossLimit, judge
+from decent.dev.chaos.faults import Fault
+from decent.dev.chaos.render import headline
+from decent.dev.chaos.verdict import LossLimit, judge
 from decent.dynamics import Gossip
-from decent.observe.chaos import headline
 from decent.schedule import Poisson
 from decent.testing import cluster, kill
 from decent.topology import family

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from decent.chaos.watchdog import Hang, Watchdog, describe_unfinished
+from decent.dev.chaos.watchdog import Hang, Watchdog, describe_unfinished
 
 
 def status(worker: int, state: str, step: int = 0) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from cli.conftest import decent
 
 def test_a_worker_leaves_and_the_others_are_merged(tmp_path: Path) -> None:
     run = tmp_path / "run"
-    task = 'task={name = "decent.chaos.task:PacedTask", step_s = 0.05}'
+    task = 'task={name = "decent.dev.chaos.task:PacedTask", step_s = 0.05}'
     words = ["launch", "-n", "3", "--set", task, "--set", "steps=200", "-o", str(run)]
     with subprocess.Popen([sys.executable, "-m", "decent", *words]) as launched:
         while not (run / "status.json").exists():

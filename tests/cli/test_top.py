@@ -13,7 +13,7 @@ from cli.conftest import decent
 
 def test_top_follows_a_run_of_another_process(tmp_path: Path) -> None:
     run = tmp_path / "run"
-    task = 'task={name = "decent.chaos.task:PacedTask", step_s = 0.05}'
+    task = 'task={name = "decent.dev.chaos.task:PacedTask", step_s = 0.05}'
     words = ["launch", "-n", "2", "--set", task, "--set", "steps=100", "-o", str(run)]
     with subprocess.Popen(
         [sys.executable, "-m", "decent", *words],

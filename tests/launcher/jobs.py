@@ -22,7 +22,7 @@ from decent.launcher import launch
 
 Statuses = list[dict[str, Any]]
 PATIENCE_S = 150.0
-PACED = 'task={name = "decent.chaos.task:PacedTask", step_s = 0.02}'
+PACED = 'task={name = "decent.dev.chaos.task:PacedTask", step_s = 0.02}'
 """A setting: digits with steps of 20 ms, so that a test can act before a short run has ended."""
 SCRIPT = """
 import sys, time

@@ -10,11 +10,11 @@ import pytest
 from cli.conftest import decent
 
 from decent.config import Config
+from decent.dev.testbed.links import with_links
 from decent.errors import ConfigError
 from decent.launcher.capacity import check_capacity, memory_mb, open_files, starting_s
 from decent.runtime.process.child import send_status
 from decent.runtime.shared import resource_usage
-from decent.testbed.links import with_links
 from decent.topology import family
 from decent.transport import configured
 

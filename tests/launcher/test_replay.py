@@ -224,7 +224,7 @@ def test_a_fault_is_found_on_another_processor_too(
 @pytest.mark.slow
 @pytest.mark.parametrize("dynamics", ["gossip", "scaffnew", "noloco"])
 def test_a_death_is_repeated_too(job: Job, dynamics: str) -> None:
-    paced = {"task__name": "decent.chaos.task:PacedTask", "task__step_s": 0.02}
+    paced = {"task__name": "decent.dev.chaos.task:PacedTask", "task__step_s": 0.02}
     folder = run(job, KillAt(1, "training", 60), steps=250, dynamics=dynamics, **paced)
     assert "2 final models" in same(decent("dev", "replay", folder))
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from decent.reproduce.experiment import Experiment, check_figures
-from decent.reproduce.table import replace_table
+from decent.dev.reproduce.experiment import Experiment, check_figures
+from decent.dev.reproduce.table import replace_table
 
 HOME = Path(__file__).resolve().parents[2] / "experiments"
 FOLDERS = [path for path in HOME.iterdir() if path.is_dir() and path.name != "__pycache__"]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from decent.reproduce import find_experiment, reproduce
+from decent.dev.reproduce import find_experiment, reproduce
 from decent.tasks.classification import DEBIAN
 
 

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from decent.cli import main
+from decent.dev.reproduce.experiment import Experiment, check_figures, find_figure
+from decent.dev.reproduce.table import format_cell
 from decent.errors import ConfigError
-from decent.reproduce.experiment import Experiment, check_figures, find_figure
-from decent.reproduce.table import format_cell
 
 RUN = """
 title = "A tiny experiment"
@@ -44,7 +44,7 @@ def measure(settings, progress):
     return {"products": products, "kept": settings["other"] == "kept", "table": table}
 
 def plot(figures, folder):
-    from decent.reproduce import style
+    from decent.dev.reproduce import style
     figure, axes = style.panels(1)
     style.line(axes, [1, 2], [1, figures["products"][0]], "products")
     style.finish(axes, x="one", y="two", log="xy")

@@ -15,9 +15,9 @@ from cli.conftest import COMMAND, decent
 from click.testing import CliRunner
 
 from decent.cli import main
+from decent.dev.testbed import Testbed
+from decent.dev.testbed.hosts import NAMESPACES
 from decent.errors import InputError
-from decent.testbed import Testbed
-from decent.testbed.hosts import NAMESPACES
 from decent.topology import Link, family
 
 PYTHON = (sys.executable, "-ISc")

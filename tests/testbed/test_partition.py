@@ -15,12 +15,12 @@ import pytest
 from launcher.averaging import Probe, check_one_model, default_in_ci, hears, options_for, until
 from launcher.jobs import PATIENCE_S
 
+from decent.dev.testbed import Testbed
 from decent.errors import InputError
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.observe.audit.balance import audit
 from decent.observe.audit.ledgers import read_entries
-from decent.testbed import Testbed
 from decent.topology import Link, family
 
 THIRD_S = 20.0
@@ -28,7 +28,7 @@ STEP_S = 0.1
 N = 8
 SETTINGS = {
     "steps": round(3 * THIRD_S / STEP_S),
-    "task": f'{{name = "decent.chaos.task:PacedTask", step_s = {STEP_S}}}',
+    "task": f'{{name = "decent.dev.chaos.task:PacedTask", step_s = {STEP_S}}}',
     "topology.name": "exponential",
     "topology.rate": 0.1,
     "runtime.ledger": "true",

@@ -11,9 +11,9 @@ An experiment is a folder in `experiments/`. It imports decent, and decent loads
 `style`, which experiments import, is the style of all plots.
 """
 
+from decent.dev.reproduce.experiment import CheckResult, Experiment, experiments, find_experiment
+from decent.dev.reproduce.run import Outcome, Progress, reproduce
 from decent.observe import style
-from decent.reproduce.experiment import CheckResult, Experiment, experiments, find_experiment
-from decent.reproduce.run import Outcome, Progress, reproduce
 
 __all__ = [
     "CheckResult",

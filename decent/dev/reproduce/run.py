@@ -15,12 +15,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from decent import __version__
+from decent.dev.reproduce.experiment import CheckResult, Experiment, check_figures
+from decent.dev.reproduce.table import replace_table
 from decent.files.outputs import check_folder
 from decent.files.writing import write_atomic, write_stored
 from decent.observe import style
 from decent.observe.summary import without_non_finite
-from decent.reproduce.experiment import CheckResult, Experiment, check_figures
-from decent.reproduce.table import replace_table
 
 Figures = dict[str, Any]
 Progress = Callable[[str, float], None]

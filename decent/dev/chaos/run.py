@@ -18,11 +18,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from decent.chaos.faults import RARE, Fault, FaultSettings, plan_faults
-from decent.chaos.injector import FaultInjector
-from decent.chaos.verdict import LossLimit, judge
-from decent.chaos.watchdog import Hang, Watchdog, describe_unfinished
 from decent.config import Config, NamedChoice
+from decent.dev.chaos.faults import RARE, Fault, FaultSettings, plan_faults
+from decent.dev.chaos.injector import FaultInjector
+from decent.dev.chaos.verdict import LossLimit, judge
+from decent.dev.chaos.watchdog import Hang, Watchdog, describe_unfinished
 from decent.errors import ConfigError
 from decent.files.records import Outcome, Status
 from decent.files.writing import write_stored
@@ -32,7 +32,7 @@ from decent.simulation import simulate
 from decent.transport import configured
 
 FILE = "chaos.json"
-TASK = "decent.chaos.task:PacedTask"
+TASK = "decent.dev.chaos.task:PacedTask"
 MIN_IDLE_S = 45.0
 """a run hangs if it makes no progress for at least so long, …"""
 IDLE = 3.0

@@ -21,12 +21,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from decent.dev.testbed import hosts
+from decent.dev.testbed.links import DEFAULT_LINK, all_links, update_link
+from decent.dev.testbed.netem import Netem
+from decent.dev.testbed.switch import Switch
 from decent.errors import ConfigError, RuntimeFault, did_you_mean
 from decent.launcher.hosts import relay_output
-from decent.testbed import hosts
-from decent.testbed.links import DEFAULT_LINK, all_links, update_link
-from decent.testbed.netem import Netem
-from decent.testbed.switch import Switch
 from decent.topology import Edge, Link, Topology
 
 __all__ = ["COMMANDS", "DEFAULT_LINK", "Testbed", "update_link"]

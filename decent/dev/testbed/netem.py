@@ -9,8 +9,8 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 
-from decent.testbed.hosts import FIRST_ADDRESS, run_tool, set_address
-from decent.testbed.links import MAX_QUEUE_S
+from decent.dev.testbed.hosts import FIRST_ADDRESS, run_tool, set_address
+from decent.dev.testbed.links import MAX_QUEUE_S
 from decent.topology import Edge, Link
 
 

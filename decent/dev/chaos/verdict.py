@@ -24,13 +24,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decent import formats
-from decent.chaos.faults import DAMAGING, MAGNIFYING, RESTARTING, Fault
-from decent.chaos.injector import FaultInjector
+from decent.dev.chaos.faults import DAMAGING, MAGNIFYING, RESTARTING, Fault
+from decent.dev.chaos.injector import FaultInjector
+from decent.dev.chaos.render import LABELS
 from decent.errors import InputError
 from decent.observe import table
 from decent.observe.audit.balance import AuditReport, audit
 from decent.observe.audit.ledgers import read_entries
-from decent.observe.chaos import LABELS
 from decent.observe.traces import read_events
 from decent.worker.ledger.entries import Balance, Entry, Opened
 

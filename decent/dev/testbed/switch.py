@@ -24,10 +24,10 @@ from io import FileIO
 from itertools import count, islice
 from pathlib import Path
 
+from decent.dev.testbed.hosts import CONTAINER, FIRST_ADDRESS, run_tool, set_address
+from decent.dev.testbed.links import OneWayLink
 from decent.errors import ConfigError
 from decent.schedule import stream
-from decent.testbed.hosts import CONTAINER, FIRST_ADDRESS, run_tool, set_address
-from decent.testbed.links import OneWayLink
 from decent.topology import Edge, Link
 
 TUN = Path("/dev/net/tun")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from decent.chaos.steps import Damage, announce_step
+from decent.dev.chaos.steps import Damage, announce_step
 
 if TYPE_CHECKING:
     from decent.learning import Trainer

@@ -13,7 +13,7 @@ from typing import Any
 
 from numpy.random import Generator
 
-from decent.chaos.faults import SHARES, Fault, Kind
+from decent.dev.chaos.faults import SHARES, Fault, Kind
 from decent.schedule import stream
 
 MAX_WAITING = 512

@@ -26,10 +26,10 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from decent.chaos.faults import DAMAGING, RESTARTING, Fault, Silences
-from decent.chaos.faulty_link import FaultyLink
-from decent.chaos.steps import Damage, Step, StepListener
 from decent.config import Config
+from decent.dev.chaos.faults import DAMAGING, RESTARTING, Fault, Silences
+from decent.dev.chaos.faulty_link import FaultyLink
+from decent.dev.chaos.steps import Damage, Step, StepListener
 from decent.errors import RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Status

@@ -5,7 +5,7 @@ processes, to messages (`faulty_link`), and to a worker's updates (`task`). `run
 and `verdict` says whether the run has survived.
 """
 
-from decent.chaos.faults import FaultSettings
-from decent.chaos.run import plan, prepare, run_chaos
+from decent.dev.chaos.faults import FaultSettings
+from decent.dev.chaos.run import plan, prepare, run_chaos
 
 __all__ = ["FaultSettings", "plan", "prepare", "run_chaos"]

@@ -111,7 +111,7 @@ def bench_exchange(
 def _run_processes(settings: dict[str, Any]) -> dict[str, Any]:
     """Run both processes, and return what the first one has printed."""
     with tempfile.TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", "decent.bench.exchange"]
+        command = [sys.executable, "-m", "decent.dev.bench.exchange"]
         options: dict[str, Any] = {
             "stdout": subprocess.PIPE,
             "stderr": subprocess.PIPE,
@@ -240,7 +240,7 @@ def prepare_exchanges(settings: dict[str, Any]) -> Iterator[tuple[str, Measured]
             x = torch.full((params,), float(rank))
             yield kind, Measured(partial(_send_receive, rank, x, torch.empty_like(x)))
         elif kind == "hivemind":
-            from decent.bench.exchange_hivemind import Averager
+            from decent.dev.bench.exchange_hivemind import Averager
 
             averager = Averager(rank, params)
             yield kind, Measured(averager.average, averager.prepare)

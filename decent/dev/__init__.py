@@ -1,0 +1,1 @@
+"""`decent dev`: tools that test and measure decent itself."""
