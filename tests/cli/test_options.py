@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from decent.cli import main, options
-from decent.cli.chaos import chaos
 from decent.cli.declarations import settings
+from decent.cli.dev.chaos import chaos
 from decent.config import Config, Optimizer, load
 from decent.errors import ConfigError
 from decent.experts.model.settings import Settings

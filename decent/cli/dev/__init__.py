@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
-from decent.cli.bench import bench
-from decent.cli.chaos import chaos
+from decent.cli.dev.bench import bench
+from decent.cli.dev.chaos import chaos
+from decent.cli.dev.replay import replay
+from decent.cli.dev.reproduce import reproduce
+from decent.cli.dev.testbed import testbed
 from decent.cli.group import Decent
-from decent.cli.replay import replay
-from decent.cli.reproduce import reproduce
-from decent.cli.testbed import testbed
 
 
 @click.group(cls=Decent, short_help="Test and measure decent itself.")

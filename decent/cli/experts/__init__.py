@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from decent.cli import options
+from decent.cli.experts.sample import sample
+from decent.cli.experts.serve import serve
 from decent.cli.group import Decent
 from decent.cli.options import COUNT, FILE
-from decent.cli.sample import sample
-from decent.cli.serve import serve
 from decent.files.outputs import explaining_write_errors, new_folder
 
 if TYPE_CHECKING:
