@@ -127,7 +127,7 @@ def check_machine(
     from decent.dev.testbed.links import with_links
     from decent.observe import show_busy
     from decent.observe.console import make_console
-    from decent.observe.table import make_label_table
+    from decent.observe.formatting import make_label_table
     from decent.plan import machine
 
     with show_busy(make_console(stderr=True), "checking this machine"):

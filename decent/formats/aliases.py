@@ -119,6 +119,8 @@ MODULES: dict[str, str] = {
     "decent.observe.experts": "decent.experts.output.tables",
     "decent.observe.forecast": "decent.plan.render",
     "decent.observe.report.samples": "decent.experts.output.samples_page",
+    "decent.observe.table": "decent.observe.formatting",
+    "decent.observe.tables": "decent.observe.result_tables",
     "decent.observe.trainings": "decent.experts.launch.live",
     "decent.outputs": "decent.files.outputs",
     "decent.records": "decent.files.records",

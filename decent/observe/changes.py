@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decent.files.records import WorkerResult
-from decent.observe.table import format_workers
+from decent.observe.formatting import format_workers
 
 CHECK = "Check its learning rate and its data"
 OFTEN = 3

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decent.files.records import Status, WorkerResult
-from decent.observe.table import format_workers
+from decent.observe.formatting import format_workers
 
 LOW = 0.5
 """A lower contribution is worth a warning."""

@@ -31,7 +31,7 @@ from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.observe import contribution
 from decent.observe.console import DisplayGuard
-from decent.observe.table import format_count, format_share, format_value, make_table
+from decent.observe.formatting import format_count, format_share, format_value, make_table
 from decent.runtime.shared.waiting import describe_wait, format_duration
 
 STATES = (

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rich.console import Group, RenderableType
 
-from decent.observe.table import make_table
+from decent.observe.formatting import make_table
 from decent.topology import Topology
 
 WIDTH = 40

@@ -47,8 +47,8 @@ from decent.files.records import (
 from decent.files.writing import read_stored
 from decent.merge import sets
 from decent.observe import changes, contribution
+from decent.observe.formatting import format_count, format_workers
 from decent.observe.method import planned_method
-from decent.observe.table import format_count, format_workers
 from decent.observe.unmerged import how_to_merge
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology

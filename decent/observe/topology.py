@@ -16,7 +16,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from decent.observe.table import make_label_table, make_table
+from decent.observe.formatting import make_label_table, make_table
 from decent.topology import (
     Edge,
     Optimum,

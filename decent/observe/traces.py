@@ -16,7 +16,7 @@ import msgspec
 from decent.errors import ConfigError
 from decent.files import journal
 from decent.files.run_folder import RunFolder
-from decent.observe.table import format_count
+from decent.observe.formatting import format_count
 
 ROUTINE = "gradient", "request", "reply", "apply", "decline", "skip", "rotated"
 """the events of steps and exchanges, which every run has"""

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from decent.files.records import Outcome
 from decent.files.run_folder import RunFolder
-from decent.observe.table import format_workers
+from decent.observe.formatting import format_workers
 
 
 def how_to_merge(outcome: Outcome, apart: bool = False) -> str | None:

@@ -24,7 +24,7 @@ from decent.files.outputs import check_folder
 from decent.launcher import capacity
 from decent.launcher.rendezvous import own_address, route
 from decent.model.devices import find_devices
-from decent.observe.table import format_count
+from decent.observe.formatting import format_count
 from decent.plan.forecast import forecast
 from decent.runtime.shared import resource_usage
 from decent.topology import Topology

@@ -9,7 +9,7 @@ from rich.console import Group, RenderableType
 from rich.filesize import decimal
 from rich.padding import Padding
 
-from decent.observe.table import format_count, format_value, make_label_table, make_table
+from decent.observe.formatting import format_count, format_value, make_label_table, make_table
 from decent.runtime.shared.waiting import format_duration
 from decent.topology.capacity import IN_USE
 

@@ -10,7 +10,7 @@ from rich.console import Console, RenderableType
 
 from decent.config import from_dict
 from decent.observe import describe_faults, render_results, summarise
-from decent.observe.tables import describe_relayed
+from decent.observe.result_tables import describe_relayed
 from decent.observe.topology import as_dict, render_topology
 from decent.topology import family, load
 from observe.outcomes import comparison, outcome

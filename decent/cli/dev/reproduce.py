@@ -86,7 +86,7 @@ def _print(console: Console, outcome: Outcome) -> None:
     from rich.text import Text
 
     from decent.dev.reproduce.table import format_cell, is_numeric
-    from decent.observe.table import make_table
+    from decent.observe.formatting import make_table
 
     described = outcome.experiment.describe()
     console.print(Text.assemble((described.title, "bold"), f"\n{described.claim}\n"))

@@ -10,8 +10,14 @@ from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
+from decent.observe.formatting import (
+    ABSENT,
+    format_count,
+    format_value,
+    make_label_table,
+    make_table,
+)
 from decent.observe.method import AVERAGING
-from decent.observe.table import ABSENT, format_count, format_value, make_label_table, make_table
 
 Result = Mapping[str, Any]
 LABELS = {

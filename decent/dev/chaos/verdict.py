@@ -28,7 +28,7 @@ from decent.dev.chaos.faults import DAMAGING, MAGNIFYING, RESTARTING, Fault
 from decent.dev.chaos.injector import FaultInjector
 from decent.dev.chaos.render import LABELS
 from decent.errors import InputError
-from decent.observe import table
+from decent.observe import formatting
 from decent.observe.audit.balance import AuditReport, audit
 from decent.observe.audit.ledgers import read_entries
 from decent.observe.traces import read_events
@@ -175,7 +175,7 @@ def _merge_findings(merged: Mapping[int, Sequence[int]]) -> Iterator[str]:
     for worker, among in merged.items():
         missing = sorted({*merged} - {*among})
         if missing:
-            yield f"the merged model of worker {worker} is without {table.format_workers(missing)}"
+            yield f"the merged model of worker {worker} is without {formatting.format_workers(missing)}"
     if len({tuple(among) for among in merged.values()}) > 1:
         yield f"the survivors have different merged models, of these workers: {merged}"
 

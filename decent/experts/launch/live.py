@@ -20,6 +20,7 @@ from rich.progress_bar import ProgressBar
 from rich.text import Text
 
 from decent.files.records import Status
+from decent.observe.formatting import format_count, format_value
 from decent.observe.live import (
     FAILED,
     LINE_EVERY_S,
@@ -28,7 +29,6 @@ from decent.observe.live import (
     STYLES,
     View,
 )
-from decent.observe.table import format_count, format_value
 from decent.runtime.shared.waiting import format_duration
 
 HEADINGS = ("network", "state", "", "step", "loss")

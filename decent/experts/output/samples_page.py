@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from decent.observe import style
+from decent.observe.formatting import format_count, make_label_table
 from decent.observe.report import markup
 from decent.observe.report.measures import Plot
-from decent.observe.table import format_count, make_label_table
 
 SETTINGS = "strategy", "method", "steps", "guidance", "seed", "label", "text", "seconds"
 

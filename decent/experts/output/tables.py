@@ -10,7 +10,7 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from decent.observe.table import ABSENT, format_value, make_table
+from decent.observe.formatting import ABSENT, format_value, make_table
 
 WIDTH = 24
 """characters of the longest bar"""

@@ -15,8 +15,8 @@ from decent import formats
 from decent.observe.audit.balance import AuditReport, EdgeBalance, audit
 from decent.observe.audit.files import check_files
 from decent.observe.audit.ledgers import Unchecked, build_ledgers, read_entries
+from decent.observe.formatting import format_count, format_workers, make_table
 from decent.observe.summary import without_non_finite
-from decent.observe.table import format_count, format_workers, make_table
 
 MOST = 12
 """the most edges and findings that are shown, unless all are wanted"""

@@ -10,12 +10,12 @@ from decent.errors import InputError
 from decent.files.records import Summary
 from decent.files.run_folder import RunFolder
 from decent.observe.audit.render import audit_run, summarise
+from decent.observe.formatting import format_count, format_value, format_workers, make_table
 from decent.observe.live import describe_statuses
 from decent.observe.report import markup, measures, times
 from decent.observe.report.previews import render_previews
 from decent.observe.report.runs import Run
-from decent.observe.table import format_count, format_value, format_workers, make_table
-from decent.observe.tables import (
+from decent.observe.result_tables import (
     describe_duration,
     describe_faults,
     describe_last_point,

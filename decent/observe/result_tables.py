@@ -19,7 +19,7 @@ from rich.text import Text
 
 from decent.files.records import Fault, HeldOut, IdealSummary, Summary, WorkerSummary
 from decent.observe.console import make_console
-from decent.observe.table import format_count, format_share, format_value, make_table
+from decent.observe.formatting import format_count, format_share, format_value, make_table
 
 Columns = dict[str, Callable[[WorkerSummary], str]]
 """heading → function that returns a worker's cell"""
