@@ -8,10 +8,10 @@ when a reader of the release before could not read what is written now.
     3    what the release 2bbe3a4 wrote, the first with its number
     4    configurations and summaries say how workers average
 
-Readers call `upgrade_data`, and know nothing of older formats. For each kind of file there is a
-module here with its upgrade steps: `from_1` takes what a file of format 1 holds and returns it as
-format 2 has it, and so on; where nothing changed there is no function. A file without a number
-takes all steps, so a step leaves alone what is newer already.
+Readers call `upgrade_data`, and know nothing of older formats. A kind of file that has changed has
+a module here with its upgrade steps: `from_1` takes what a file of format 1 holds and returns it as
+format 2 has it, and so on. A file without a number takes all steps, so a step leaves alone what is
+newer already.
 """
 
 from __future__ import annotations
@@ -31,6 +31,11 @@ TEXT = "decent.format"
 """where the metadata of a safetensors file has it: `format` there belongs to other libraries"""
 METADATA = {TEXT: str(FORMAT)}
 """of every safetensors file that this version writes"""
+UNCHANGED = (
+    *("curve", "hosts", "images", "keys", "metrics"),
+    *("rows", "samples", "settings", "trace", "training_settings"),
+)
+"""the kinds of files that need no upgrade steps"""
 
 
 def add_format_number(data: Mapping[str, Any]) -> dict[str, Any]:
@@ -49,8 +54,9 @@ def with_former_keys(what: str, result: dict[str, Any]) -> dict[str, Any]:
 def upgrade_data(kind: str, data: Any, where: object = "") -> Any:
     """Return the `data` of a file of this `kind` in the present format, without its number.
 
-    `kind` is the name of a module of this package; errors name the file as `where`. Raises
-    NewerFormat for a file of a newer decent, DamagedFile if its number is not one or a step fails.
+    `kind` is in `UNCHANGED`, or names a module of this package. Errors name the file as `where`.
+    Raises NewerFormat for a file of a newer decent, and DamagedFile if its number is invalid or a
+    step fails.
     """
     number = 1
     if isinstance(data, dict) and KEY in data:
@@ -78,6 +84,8 @@ def upgrade_tensors(
 
 def upgrade_steps(kind: str, number: int) -> list[Callable[[Any], Any]]:
     """Return the steps that bring a file of this `kind` from format `number` to the present one."""
+    if kind in UNCHANGED:
+        return []
     module = import_module(f"decent.formats.{kind}")
     steps = (getattr(module, f"from_{each}", None) for each in range(number, FORMAT))
     return [step for step in steps if step is not None]

@@ -1,1 +1,0 @@
-"""Pairs of keys, `NAME.key`. All formats have the same two entries."""
