@@ -9,7 +9,6 @@ from __future__ import annotations
 import click
 
 from decent import __version__
-from decent.cli import aliases, old_commands
 from decent.cli.dev import dev
 from decent.cli.experts import experts
 from decent.cli.finish import finish
@@ -20,6 +19,7 @@ from decent.cli.keygen import keygen
 from decent.cli.launch import launch
 from decent.cli.leave import leave
 from decent.cli.merge import merge
+from decent.cli.old import aliases, commands
 from decent.cli.plan import plan
 from decent.cli.relay import relay
 from decent.cli.report import report
@@ -49,7 +49,7 @@ for command in (launch, invite, join, leave, finish, top, report, merge, simulat
     main.add_command(command)
 for command in (topology, worker, relay, template, keygen, experts, dev):
     main.add_command(command)
-for command in (old_commands.audit, old_commands.doctor, old_commands.schedule, old_commands.trace):
+for command in (commands.audit, commands.doctor, commands.schedule, commands.trace):
     main.add_command(command)
 
 aliases.add(main)

@@ -41,26 +41,26 @@ __all__ = [
 ]
 
 _MODULES = {
-    "COSINE": "flow",
-    "LINEAR": "flow",
-    "AsVelocity": "flow",
-    "Ensemble": "ensemble",
-    "Guided": "ensemble",
-    "PairedLoss": "evaluation",
-    "Prediction": "records",
-    "Samples": "sampling",
-    "Shelf": "shelf",
-    "Strategy": "strategy",
-    "lazily": "store",
-    "log_likelihood": "sampling",
-    "open_pipeline": "store",
-    "sample": "sampling",
+    "COSINE": "model.flow",
+    "LINEAR": "model.flow",
+    "AsVelocity": "model.flow",
+    "Ensemble": "model.ensemble",
+    "Guided": "model.ensemble",
+    "PairedLoss": "training.evaluation",
+    "Prediction": "model.records",
+    "Samples": "model.sampling",
+    "Shelf": "folder.shelf",
+    "Strategy": "model.strategy",
+    "lazily": "folder.store",
+    "log_likelihood": "model.sampling",
+    "open_pipeline": "folder.store",
+    "sample": "model.sampling",
 }
 """the module that defines each name"""
 
 
 def __getattr__(name: str) -> Any:
-    """Return a name of `_MODULES`, or a module of this package, such as `sampling`."""
+    """Return a name of `_MODULES`, or a module of this package, such as `model`."""
     if name in _MODULES:
         return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
     if not name.startswith("_"):

@@ -12,8 +12,8 @@ import pytest
 from cli.conftest import runner
 from click.shell_completion import ShellComplete
 
-from decent.cli import aliases as old_commands
 from decent.cli import main
+from decent.cli.old import aliases as old_commands
 from decent.formats import aliases, renamed
 from decent.observe.audit import render
 

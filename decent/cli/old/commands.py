@@ -1,6 +1,6 @@
 """Commands of earlier releases that are now an option or a part of another command.
 
-They do what they always did. `decent.cli.aliases` hides them, and lets them warn. Commands that
+They do what they always did. `decent.cli.old.aliases` hides them, and lets them warn. Commands that
 only moved are not here: `decent.formats.aliases` is enough for them.
 """
 
