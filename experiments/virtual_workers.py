@@ -19,7 +19,7 @@ from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
-from decent.worker import RunSettings, Worker, codecs
+from decent.worker import Worker
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Training
 
@@ -93,18 +93,16 @@ def _workers(
     topology = config.make_topology()
     dynamics = config.make_dynamics()
     values = learners[0].vector.size
-    limits = configured.limits(config, values, 4, remote=True)
-    if config.schedule.name != "continuous":
-        # Chunks are scaled down with the model, so that one takes a second at most.
-        chunk = min(limits.chunk, max(256, round(bits * values / 32)))
-        limits = replace(limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)
-    settings = RunSettings(
+    settings = replace(
+        configured.run_settings(config, values, 4, remote=True),
         seed=seed,
-        steps=steps,
-        limits=limits,
-        codec=codecs.get(config.exchange.codec),
         lr_power=power_for(config.make_schedule(), [learners[0].optimizer]),
     )
+    if config.schedule.name != "continuous":
+        # Chunks are scaled down with the model, so that one takes a second at most.
+        chunk = min(settings.limits.chunk, max(256, round(bits * values / 32)))
+        limits = replace(settings.limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)
+        settings = replace(settings, limits=limits)
     workers = []
     for me, learner in enumerate(learners):
         state = dynamics.initial(learner.vector)

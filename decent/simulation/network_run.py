@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
 
 from decent.config import Config
@@ -40,7 +40,7 @@ from decent.simulation.network import Network
 from decent.simulation.stacked_run import Watch
 from decent.topology import Link
 from decent.transport import configured
-from decent.worker import Driver, Ledger, RunSettings, Worker, codecs
+from decent.worker import Driver, Ledger, Worker
 from decent.worker.wire.messages import Training
 
 REFRESH_S = 0.2
@@ -125,32 +125,26 @@ class NetworkRun:
             trace = folder.trace
         if folder is not None and config.runtime.ledger is not False:
             ledger = Ledger(self._journal(folder.ledger), config.seed)  # of all chunks
+        settings = replace(
+            configured.run_settings(config, layout.numel, vector.dtype.itemsize, links_modelled),
+            run="simulation",
+            digest=layout.digest,
+            lr_power=power_for(config.make_schedule(), [trainer.optimizer]),
+            follow=config.simulation.momentum == "achieved",
+        )
         worker = Worker(
             me,
             self.topology,
             self.dynamics,
             config.make_schedule(),
             vector,
-            RunSettings(
-                run="simulation",
-                digest=layout.digest,
-                seed=config.seed,
-                steps=config.steps,
-                limits=configured.limits(
-                    config, vector.shape[1], vector.dtype.itemsize, links_modelled
-                ),
-                codec=codecs.get(**msgspec.structs.asdict(config.exchange)),
-                lr_power=power_for(config.make_schedule(), [trainer.optimizer]),
-                follow=config.simulation.momentum == "achieved",
-            ),
+            settings,
             Driver(record=self._journal(trace), ledger=ledger),
         )
         rates = ScaledRates([trainer.optimizer], lambda: worker.progress)
         worker.context.set_lr_factor = rates.set_factor
         worker.means.weight = self.weights[me]
         worker.run_progress.training = Training(config.steps, data=declared_fingerprint(config, me))
-        if config.merge.of == "rest":
-            worker.reductions.freeze = worker.slots.freeze_at_rest
         if worker.slots.system.residual.any():
             trainer.optimizer.register_step_pre_hook(
                 lambda *_: add_residual(

@@ -1,4 +1,4 @@
-"""Derives a worker's limits, address and keys from the configuration of a run.
+"""Derives a worker's settings, address and keys from the configuration of a run.
 
 Connections between machines are encrypted, unless `runtime.insecure` is set. Connections that stay
 on one machine are not, unless `runtime.encrypt` is set. The public keys are those in the topology.
@@ -13,13 +13,15 @@ from functools import cache
 from ipaddress import ip_address
 from pathlib import Path
 
+import msgspec
+
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.files import keys
 from decent.inputs import numbers
 from decent.topology import Topology
 from decent.topology.capacity import CHUNK
-from decent.worker import Limits
+from decent.worker import Limits, RunSettings, codecs
 
 REMOTE_KIB = CHUNK * 4 // 1024
 """size of a chunk between machines. Other messages, signs of life among them, wait while one is
@@ -50,6 +52,18 @@ def choose_chunk_kib(config: Config, remote: bool, nbytes: int) -> int:
         return REMOTE_KIB
     least, most = LOCAL_KIB
     return min(most, max(least, nbytes // (1024 * LOCAL_CHUNKS)))
+
+
+def run_settings(config: Config, values: int, itemsize: int, remote: bool) -> RunSettings:
+    """Return the settings of a real or simulated worker, as far as they follow from `config`. The
+    other arguments are those of `limits`."""
+    return RunSettings(
+        seed=config.seed,
+        steps=config.steps,
+        limits=limits(config, values, itemsize, remote),
+        codec=codecs.get(**msgspec.structs.asdict(config.exchange)),
+        merges_at_rest=config.merge.of == "rest",
+    )
 
 
 def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:

@@ -30,6 +30,8 @@ class RunSettings:
     papers"""
     lr_power: float = 0.0
     """how far continuous means may raise the step size (see `learning.scaled_rates`)"""
+    merges_at_rest: bool = False
+    """whether the drift reaches its limit before the final merge"""
     checkpoint_every: int = 0
     """A checkpoint is due every so many steps, and when another worker has taken one."""
 

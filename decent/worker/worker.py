@@ -125,7 +125,7 @@ class Worker:
             context,
             topology,
             self.peers,
-            slots.freeze,
+            slots.freeze_at_rest if settings.merges_at_rest else slots.freeze,
             means=self.means,
             tree_neighbours=tree_neighbours,
         )

@@ -11,6 +11,7 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import fields
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from decent.files.writing import read_json
 from decent.runtime.shared.communicator_process import Spec, decode, encode, start
 from decent.schedule import Poisson, Schedule
 from decent.topology import Topology
-from decent.worker import Limits
+from decent.worker import Limits, RunSettings
 
 PATIENCE_S = 60.0
 QUICK = Limits(chunk=256, start_s=60.0, silent_s=30.0, dead_s=300.0)
@@ -53,12 +54,21 @@ class Node:
         dynamics = dynamics or Gossip()
         initial = dynamics.initial(vector)
         self.origin_s = time.monotonic()
+        shared = {each.name for each in fields(RunSettings)} & more.keys()
+        settings = RunSettings(run, digest, limits=limits, **{key: more.pop(key) for key in shared})
         self.spec = Spec(
-            me=me, topology=topology, dynamics=dynamics, schedule=schedule or Poisson(),
-            limits=limits, values=vector.size, dtype=vector.dtype.name, digest=digest, run=run,
-            seed=0, steps=None, origin_s=self.origin_s, folder=str(folder), address=address,
+            me=me,
+            topology=topology,
+            dynamics=dynamics,
+            schedule=schedule or Poisson(),
+            settings=settings,
+            values=vector.size,
+            dtype=vector.dtype.name,
+            origin_s=self.origin_s,
+            folder=str(folder),
+            address=address,
             **more,
-        )  # fmt: skip
+        )
         self.board = self.spec.shared_state()
         self.board.state[:] = initial
         self.process: subprocess.Popen[bytes]

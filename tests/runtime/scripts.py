@@ -70,7 +70,7 @@ class Peer:
     pid = 0
 
     def __init__(self, spec: Any, board: Any, meanwhile: Any, lock: Any = None) -> None:
-        self.board, self._probes = board, Probes(spec.seed)
+        self.board, self._probes = board, Probes(spec.settings.seed)
         self.vector = board.state[0].astype(np.float64)
         self._start, self._brought = self._sums(board.state[0]), np.zeros(2)
         self._said: dict[str, Any] = {}

@@ -39,7 +39,7 @@ from decent.runtime.shared.tuning import keep_freed_memory, use_one_thread
 from decent.schedule import Never
 from decent.topology import family
 from decent.transport import configured
-from decent.worker import Limits, codecs
+from decent.worker import Limits, RunSettings, codecs
 
 ALL_REDUCE = "gloo_all_reduce"
 SEND_RECEIVE = "gloo_send_receive"
@@ -160,18 +160,13 @@ class ExchangeEnd:
             topology=family("line", 2),
             dynamics=DYNAMICS[settings["dynamics"]](),
             schedule=Never(),
-            limits=limits,
+            settings=RunSettings(run="bench", limits=limits, codec=codecs.get(codec)),
             values=settings["params"],
             dtype="float32",
-            digest="",
-            run="bench",
-            seed=0,
-            steps=None,
             origin_s=time.monotonic(),
             folder=str(folder),
             address="tcp://127.0.0.1:*",
             shared_memory=shared,
-            codec=codecs.get(codec),
             ledger=settings["ledger"],
         )
         self._rank = rank

@@ -51,7 +51,7 @@ from decent.runtime.shared.communicator_process import Spec, decode, encode
 from decent.runtime.shared.contacts import Contacts
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
-from decent.worker import Driver, Packet, Reduction, RunSettings, Worker
+from decent.worker import Driver, Packet, Reduction, Worker
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.slots import copy_in_slices
 from decent.worker.wire.messages import Training
@@ -81,16 +81,7 @@ class Communicator:
             spec.dynamics,
             spec.schedule,
             shared.state,
-            RunSettings(
-                run=spec.run,
-                digest=spec.digest,
-                seed=spec.seed,
-                steps=spec.steps,
-                limits=spec.limits,
-                codec=spec.codec,
-                lr_power=spec.lr_power,
-                checkpoint_every=spec.checkpoint_every,
-            ),
+            spec.settings,
             Driver(
                 epoch=epoch,
                 record=self.records.trace,
@@ -101,8 +92,6 @@ class Communicator:
         )
         self.network.worker = self.worker
         self.worker.means.weight = spec.weight
-        if spec.at_rest:
-            self.worker.reductions.freeze = self.worker.slots.freeze_at_rest
         if spec.rejoins:
             self.worker.rejoin(self.records.found, self.now())
         elif spec.adopts:

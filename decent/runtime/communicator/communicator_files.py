@@ -50,7 +50,7 @@ class CommunicatorFiles:
         if measured is not None:
             anew = self.found is None and not (spec.rejoins or spec.adopts)
             self.ledger = Ledger(
-                self.books, spec.seed, measured, shared.step_sums, resumed=not anew
+                self.books, spec.settings.seed, measured, shared.step_sums, resumed=not anew
             )
         self._writer = BackgroundWriter()
 

@@ -78,7 +78,7 @@ class Connections:
     def _look_for(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
         """If `peer` is silent, or gets no payloads, try its next address. Return whether there is a
         new connection."""
-        if now_s - peer.heard_s <= 2 * self._spec.limits.beat_s:
+        if now_s - peer.heard_s <= 2 * self._spec.settings.limits.beat_s:
             search = self._searches[peer.id]
             search.heard(now_s)
             if peer.round_trip.repeats >= REPEATS:
@@ -162,7 +162,7 @@ class Connections:
                 if self._local is None:
                     self._local = self._sockets.listen_locally()
                 self._tunnels[place] = Tunnels(
-                    place, relays.token, self._spec.run, self._spec.me, self._local
+                    place, relays.token, self._spec.settings.run, self._spec.me, self._local
                 )
         seen = next((each.outside for each in self._tunnels.values() if each.outside), "")
         outside = self._outside(seen)

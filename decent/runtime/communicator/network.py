@@ -49,19 +49,21 @@ class Network:
         self._now = now
         self._peers = {b"%d" % peer: peer for peer in spec.topology.neighbours(spec.me)}
         self._dtype = np.dtype(spec.dtype)
-        self._chunk_bytes = spec.limits.chunk * self._dtype.itemsize
+        self._chunk_bytes = spec.settings.limits.chunk * self._dtype.itemsize
         self._values_bytes = spec.values * self._dtype.itemsize
         curve = None
         if spec.encrypt:
             keys = new_keys() if spec.key_file is None else read_key_pair(Path(spec.key_file))
             curve = Curve(keys, contacts.owner_of, later=bool(spec.here))
         frame_bytes = max(self._chunk_bytes, frames.HEADER_BYTES)
-        self._sockets = ZeroMQ(f"{spec.run}/{spec.me}/{epoch}", spec.address, frame_bytes, curve)
+        self._sockets = ZeroMQ(
+            f"{spec.settings.run}/{spec.me}/{epoch}", spec.address, frame_bytes, curve
+        )
         self.poller = self._sockets.poller
         self.near = SharedPayloads(
             self._chunk_bytes,
             [*self._peers.values()],
-            spec.limits.window,
+            spec.settings.limits.window,
             self._arena_of,
             ValuesLocation(state.fd, state.start, self._values_bytes),
             spec.shared_memory,
@@ -123,7 +125,7 @@ class Network:
             answer = not isinstance(message, m.ChunkRequest)
             key = message.seq, message.chunk
             location = self.near.outgoing(message.dst, answer, key, packet.payload)
-        return frames.encode(packet, self._spec.run, location)
+        return frames.encode(packet, self._spec.settings.run, location)
 
     def _packet(self, arrival: Arrival) -> Packet | None:
         """Return the packet that has arrived; None if it is refused."""
@@ -145,10 +147,12 @@ class Network:
         """Return the packet that has arrived. Raises PeerRefused, ProtocolError."""
         spec = self._spec
         sender = arrival.dialled
-        if sender is None and arrival.name[0].endswith(b"/" + spec.run.encode()):
+        if sender is None and arrival.name[0].endswith(b"/" + spec.settings.run.encode()):
             sender = self._peers.get(arrival.name[1])  # according to the connection's name
         find = partial(self.near.find, sender)
-        packet = frames.decode(arrival.frames, spec.run, self._dtype, spec.limits.chunk, find)
+        packet = frames.decode(
+            arrival.frames, spec.settings.run, self._dtype, spec.settings.limits.chunk, find
+        )
         check_sender(arrival, packet.message, spec.me)
         if isinstance(packet.message, m.Look):  # its values are read from the sender's memory
             start = packet.message.chunk * self._chunk_bytes
@@ -167,7 +171,7 @@ class Network:
         else:
             self.worker.context.refuse(str(error))
         refusal = m.Refuse(src=self._spec.me, dst=-1, epoch=0, reason=m.shorten_reason(str(error)))
-        self._sockets.answer(arrival.route, frames.encode(Packet(refusal), self._spec.run))
+        self._sockets.answer(arrival.route, frames.encode(Packet(refusal), self._spec.settings.run))
 
     def _refuse_key(self, why: str) -> None:
         """Count a refused key; the first ones are also written to the trace."""

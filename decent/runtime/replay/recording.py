@@ -144,8 +144,9 @@ class Tape:
         """Return `spec` for a worker that follows the protocol of this recording."""
         if self._protocol is None:
             return spec
-        limits = replace(spec.limits, **self._protocol.limits)
-        return replace(spec, limits=limits, dynamics=self._protocol.dynamics(spec.dynamics))
+        dynamics = self._protocol.dynamics(spec.dynamics)
+        limits = replace(spec.settings.limits, **self._protocol.limits)
+        return replace(spec, settings=replace(spec.settings, limits=limits), dynamics=dynamics)
 
     def line_of(self, packet: Packet) -> Line:
         """Return the line that this recording has for `packet`, if that was sent next."""

@@ -304,7 +304,9 @@ class Replayed(Communicator):
             self.tape.advance()
             encoded = [bytes(frame) for frame in frames.encode(packet, "")]
             mark = recorded[2]  # the receiver's recording has the mark of the run
-            self._mailbox.put(mark, frames.decode(encoded, "", dtype, self.spec.limits.chunk))
+            self._mailbox.put(
+                mark, frames.decode(encoded, "", dtype, self.spec.settings.limits.chunk)
+            )
         self.worker.outbox.clear()
 
     def _tell(self, **message: Any) -> None:

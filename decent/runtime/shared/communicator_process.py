@@ -18,7 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from typing import Any
@@ -35,7 +35,7 @@ from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import describe_wait
 from decent.schedule import Schedule
 from decent.topology import Topology
-from decent.worker import Codec, Limits, Span
+from decent.worker import RunSettings, Span
 from decent.worker.ledger.probes import Mode, kept_chunks
 
 encode = msgspec.msgpack.Encoder(enc_hook=float).encode  # numpy's numbers
@@ -63,29 +63,21 @@ class Spec:
     topology: Topology
     dynamics: Dynamics
     schedule: Schedule
-    limits: Limits
+    settings: RunSettings
     values: int  # in the model
     dtype: str
-    digest: str  # of the model's layout
-    run: str
-    seed: int
-    steps: int | None
     origin_s: float  # monotonic time at which the trace begins
     folder: str  # of the run
     address: str  # to listen on
     announced: str = ""  # HOST or HOST:PORT at which other networks reach this worker
     phase: int = 1  # which training of the script this is
     weight: float = 1.0  # in means over all workers before the merge
-    lr_power: float = 0.0  # how far continuous means may raise the step size
     shared_memory: bool = True  # for payloads to workers of this machine
-    codec: Codec = field(default_factory=Codec)
     encrypt: bool = False
     key_file: str | None = None  # of its secret key; None: it makes a new pair
-    at_rest: bool = False  # let the drift end before the merge
     ledger: Mode = False
     trace: bool = True
     record: bool = False  # for `decent dev replay`
-    checkpoint_every: int = 0  # local steps
     span: Span | None = None  # the checkpoint to resume from
     rejoins: bool = False  # was restarted while the others run
     adopts: bool = False  # begins with a neighbour's parameters
@@ -95,7 +87,7 @@ class Spec:
     @property
     def kept(self) -> tuple[int, ...] | None:
         """The chunks whose local steps the ledger measures; None without a ledger."""
-        return kept_chunks(self.ledger, self.seed, self.values, self.limits.chunk)
+        return kept_chunks(self.ledger, self.settings.seed, self.values, self.settings.limits.chunk)
 
     def shared_state(self, fd: int | None = None) -> SharedState:
         """Return the memory that training and communicator share: new memory, or that behind the
@@ -104,7 +96,13 @@ class Spec:
         neighbours = sorted(self.topology.neighbours(self.me))
         measured_chunks = len(self.kept or ())
         return SharedState(
-            slots, self.values, self.dtype, fd, measured_chunks, neighbours, self.limits.chunk
+            slots,
+            self.values,
+            self.dtype,
+            fd,
+            measured_chunks,
+            neighbours,
+            self.settings.limits.chunk,
         )
 
 
@@ -124,7 +122,7 @@ class CommunicatorProcess:
         self._state = state
         self._meanwhile = meanwhile
         self._unread: list[dict[str, Any]] = []  # messages that came while we waited for another
-        self._patience_s = spec.limits.dead_s + STILL_S
+        self._patience_s = spec.settings.limits.dead_s + STILL_S
         self._pulse = 0
         self._still_s = 0.0
         self._checked_s = time.monotonic()

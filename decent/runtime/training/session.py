@@ -267,7 +267,11 @@ class PeerSession(Session):
         self._strides: StepMeter | None = None
         if spec.kept is not None:
             self._strides = StepMeter(
-                shared.state[0], spec.limits.chunk, spec.kept, Probes(spec.seed), shared.step_sums
+                shared.state[0],
+                spec.settings.limits.chunk,
+                spec.kept,
+                Probes(spec.settings.seed),
+                shared.step_sums,
             )
         inside = TurnCounter(shared) if spec.record else self._strides
         self._lock = TrainingLock(shared.fd, inside)
@@ -323,7 +327,7 @@ class PeerSession(Session):
 
         A worker that rejoins without a checkpoint takes that number from a neighbour.
         """
-        patience_s = self._spec.limits.start_s + ANSWER_S
+        patience_s = self._spec.settings.limits.start_s + ANSWER_S
         if self._spec.rejoins or self._spec.adopts:  # a large model may take long to arrive
             patience_s = math.inf
         ready = self._communicator.wait_for("ready", patience_s)
@@ -578,34 +582,35 @@ def spec_of(
         )
     apart = not configured.on_one_machine(config, topology)
     announced = configured.announced_address(config, world.me, world.here or [world.me])
+    settings = replace(
+        configured.run_settings(config, layout.numel, np.dtype(layout.dtype).itemsize, apart),
+        run=world.run,
+        digest=layout.digest,
+        steps=steps,
+        codec=method.codec,
+        lr_power=lr_power,
+        checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
+    )
     return Spec(
         me=world.me,
         topology=topology,
         dynamics=method.dynamics,
         schedule=method.schedule,
-        limits=configured.limits(config, layout.numel, np.dtype(layout.dtype).itemsize, apart),
+        settings=settings,
         values=layout.numel,
         dtype=layout.dtype,
-        digest=layout.digest,
-        run=world.run,
         phase=world.phase,
-        seed=config.seed,
-        steps=steps,
         weight=weight,
-        lr_power=lr_power,
         origin_s=world.origin_s,
         folder=str(world.folder),
         address=configured.address_of(config, topology, world.me, announced),
         announced=announced,
         shared_memory=runtime.shared_memory and not runtime.record,
         encrypt=configured.uses_encryption(config, topology),
-        codec=method.codec,
         key_file=configured.find_key_file(config, topology, world.me),
-        at_rest=config.merge.of == "rest",
         ledger=False if runtime.record else runtime.ledger,
         record=runtime.record,
         trace=runtime.trace,
-        checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
         span=world.span,
         rejoins=world.rejoins,
         here=world.here,
