@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -37,11 +38,19 @@ LAYERS = [
 ]
 """Lowest first: each may import those below it, not those beside it."""
 ANYTHING = {"testing", "", "__main__"}  # the public tools of tests; the package itself, lazily
+INNER_LAYERS = {
+    "runtime": ["data", "shared", "communicator", "world", "training", "replay", "process"],
+    "experts": [
+        *("extras", "data", "model", "output", "encoding", "folder", "training"),
+        *("task", "launch", "remote", "export", "benchmark"),
+    ],
+}
+"""the same inside two large packages"""
 RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
 
 TORCH = {
-    *("learning", "runtime", "simulation", "experts", "finetune", "integrations"),
-    *("bench", "reproduce"),
+    *("model", "learning", "merging", "tasks", "runtime", "simulation"),
+    *("experts", "integrations", "plan", "dev"),
 }
 BELOW_TORCH = ["topology", "schedule", "dynamics", "merge", "worker", "transport", "config"]
 
@@ -113,6 +122,28 @@ def test_imports_run_one_way() -> None:
     assert wrong == []
 
 
+@pytest.mark.parametrize("package", INNER_LAYERS)
+def test_imports_inside_a_large_package_run_one_way(package: str) -> None:
+    def rank(module: str) -> int:
+        return INNER_LAYERS[package].index(module.split(".")[2])
+
+    prefix = f"decent.{package}."
+    inside = [each for each in ALL if module_of(each.file).startswith(prefix)]
+    inside = [each for each in inside if each.module.startswith(prefix)]
+    assert [str(each) for each in inside if rank(each.module) > rank(module_of(each.file))] == []
+
+
+def test_only_the_command_line_imports_the_experts() -> None:
+    users = [each for each in ALL if each.module.startswith("decent.experts")]
+    assert {room(module_of(each.file)) for each in users} == {"cli", "experts"}
+
+
+def test_no_folder_is_crowded() -> None:
+    modules = Counter(file.parent for file in FILES if not file.name.startswith("__"))
+    assert modules[PACKAGE] <= 10
+    assert {folder: count for folder, count in modules.items() if count > 20} == {}
+
+
 def test_no_module_imports_itself_through_others() -> None:
     """Also under TYPE_CHECKING: two that need each other's types are one thought."""
     modules = {module_of(file) for file in FILES}
@@ -126,14 +157,14 @@ def test_no_module_imports_itself_through_others() -> None:
     [
         ("zmq", {"transport"}),
         ("torch", TORCH),
-        ("sklearn", {"learning", "experts"}),
+        ("sklearn", {"tasks", "experts"}),
         ("click", {"cli"}),
-        ("rich", {"cli", "observe"}),
+        ("rich", {"cli", "observe", "experts", "plan", "dev"}),
         ("networkx", {"topology"}),
-        ("scipy", {"topology", "simulation", "learning"}),
+        ("scipy", {"topology", "simulation", "merging"}),
         ("cvxpy", {"topology"}),
-        ("matplotlib", {"observe"}),
-        ("xxhash", {"digests", "worker", "experts"}),
+        ("matplotlib", {"observe", "experts"}),
+        ("xxhash", {"files", "worker", "experts"}),
         ("pickle", set()),
         ("cloudpickle", {"runtime"}),
     ],
@@ -161,7 +192,9 @@ def test_import_decent_is_light() -> None:
 
 
 def test_the_communicator_starts_without_torch() -> None:
-    loaded = _loaded_after("import decent.runtime.communicator.communicator")
+    folders = PACKAGE / "runtime" / "communicator", PACKAGE / "runtime" / "shared"
+    modules = [module_of(file) for file in FILES if file.parent in folders]
+    loaded = _loaded_after(f"import decent.runtime.process.communicator_main, {', '.join(modules)}")
     assert {"zmq", "numpy"} <= loaded
     assert not loaded & {"torch", "sklearn", "scipy", "networkx", "click", "rich"}
 

@@ -12,8 +12,8 @@ Each key is declared here once: as a field with its type, its default and, in th
 its description. The flags of the command line and the tables in docs/configuration.md are made from
 these declarations (see `decent.cli.declarations`).
 
-A `Config` is complete: `decent.config.averaging` fills in the method when it is created. It is checked
-before anything starts.
+A `Config` is complete: `decent.config.averaging` fills in the method when it is created. It is
+checked before anything starts.
 """
 
 from __future__ import annotations

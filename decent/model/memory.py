@@ -22,6 +22,11 @@ def local_part(tensor: Tensor) -> Tensor:
     return part
 
 
+def is_sharded(tensor: Tensor) -> bool:
+    """Return whether this process holds only a part of `tensor`."""
+    return local_part(tensor) is not tensor
+
+
 def digest_tensors(*tensors: Tensor) -> bytes:
     """Return a digest of the bits of these tensors, 16 bytes."""
     flat = (tensor.detach().cpu().contiguous().reshape(-1) for tensor in tensors)

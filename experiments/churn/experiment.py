@@ -31,7 +31,8 @@ Statuses = list[dict[str, Any]]
 
 def measure(settings: dict[str, Any], progress: Progress) -> Figures:
     steps = round(settings["duration_s"] / settings["step_s"])
-    task = f'task={{name = "decent.dev.chaos.task:PacedTask", step_s = {settings["step_s"]}, hidden = 32}}'
+    name = "decent.dev.chaos.task:PacedTask"
+    task = f'task={{name = "{name}", step_s = {settings["step_s"]}, hidden = 32}}'
     given = [f"{key}={json.dumps(value)}" for key, value in settings["run"].items()]
     config = configs.load(None, [task, f"steps={steps}", *given])
     churn = Churn(config.make_topology(), settings, progress)

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from decent.errors import ModelError
+from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
@@ -70,7 +71,11 @@ def synchronised(
     model: nn.Module, shared: SharedState, copies: Copies | None = None, thread: bool = False
 ) -> AsyncModelSync:
     return AsyncModelSync(
-        model, shared, lambda span: nullcontext(), copies or DelayedCopies(), thread=thread
+        inspect_model(model),
+        shared,
+        lambda span: nullcontext(),
+        copies or DelayedCopies(),
+        thread=thread,
     )
 
 
@@ -154,7 +159,7 @@ def test_changes_too_small_for_the_model_count_in_the_end() -> None:
         sync.synchronise_next()
     sync.sync()
     assert model.weight.item() == 1 + 2.0**-4
-    plain = ModelSync(model, shared)  # the vector is now equal to the model
+    plain = ModelSync(inspect_model(model), shared)  # the vector is now equal to the model
     for _ in range(64):
         shared.earlier.before_change(0, MIXED)
         vector += 2.0**-10
@@ -196,7 +201,7 @@ def test_an_error_in_the_thread_is_raised_in_training() -> None:
         raise OSError("the communicator is gone")
         yield
 
-    sync = AsyncModelSync(net(), SharedState(1, 26, "float32"), fail, NoCopies())
+    sync = AsyncModelSync(inspect_model(net()), SharedState(1, 26, "float32"), fail, NoCopies())
     sync.step()
     with pytest.raises(OSError, match="the communicator is gone"):
         sync.sync()

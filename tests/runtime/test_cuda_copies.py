@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
@@ -134,7 +135,7 @@ def test_where_cuda_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     vector = shared.state[0]
     lock = threading.RLock()
     with cuda:
-        sync = AsyncModelSync(model, shared, lambda span: lock, CudaCopies())
+        sync = AsyncModelSync(inspect_model(model), shared, lambda span: lock, CudaCopies())
         expected = to_vector(model)
         for step in range(50):
             with lock:
@@ -176,7 +177,9 @@ def test_a_step_that_a_graph_captures_calls_nothing(monkeypatch: pytest.MonkeyPa
     shared = SharedState(1, 26, "float32")
     vector = shared.state[0]
     with cuda:
-        sync = AsyncModelSync(model, shared, lambda span: nullcontext(), CudaCopies(), thread=False)
+        sync = AsyncModelSync(
+            inspect_model(model), shared, lambda span: nullcontext(), CudaCopies(), thread=False
+        )
         sync.step()
         sync.step()
         cuda.capturing = True
@@ -196,7 +199,9 @@ def test_a_copy_reads_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     before = to_vector(model)
     with cuda:
         shared = SharedState(1, 26, "float32")
-        sync = AsyncModelSync(model, shared, lambda span: nullcontext(), CudaCopies(), thread=False)
+        sync = AsyncModelSync(
+            inspect_model(model), shared, lambda span: nullcontext(), CudaCopies(), thread=False
+        )
         sync.step()
         with torch.no_grad():
             for each in model.parameters():

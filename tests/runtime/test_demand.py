@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from decent.dynamics import Gossip
+from decent.model.inventory import inspect_model
 from decent.runtime.communicator.demand import MAX_AGE, Demand
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training.model_sync import ModelSync
@@ -41,7 +42,7 @@ class TrainedWorker:
     def __init__(self, me: int, topology: Topology, schedule: Schedule, near: bool) -> None:
         self.model = nn.Linear(VALUES, 1, bias=False).double()
         self.shared = SharedState(1, VALUES, "float64", chunk=LIMITS.chunk)
-        self.sync = ModelSync(self.model, self.shared, self._lock)
+        self.sync = ModelSync(inspect_model(self.model), self.shared, self._lock)
         self.shared.begin(0)
         self.worker = Worker(
             me,

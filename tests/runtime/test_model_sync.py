@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
+from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
@@ -79,7 +80,7 @@ def test_no_change_is_lost(
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(model_sync, "BLOCK", block)
-        sync = ModelSync(model, shared, lock)
+        sync = ModelSync(inspect_model(model), shared, lock)
         expected = vector.astype(np.float64)
         for act, number in acts:
             if act == "sparse":
@@ -123,7 +124,7 @@ def test_no_change_is_lost(
 def test_sparse_changes_need_no_copy_of_the_model() -> None:
     model = nn.Linear(999, 100)
     shared = SharedState(1, 100_000, "float32", chunk=10_000)
-    sync = ModelSync(model, shared)
+    sync = ModelSync(inspect_model(model), shared)
     expected = to_vector(model)
     for _ in range(3):
         for position in range(0, 100_000, 100):
@@ -152,7 +153,7 @@ def test_a_step_that_nobody_asks_about_touches_nothing() -> None:
         yield
 
     model, shared = net(), SharedState(1, VALUES, "float32", chunk=10)
-    sync = ModelSync(model, shared, lock)
+    sync = ModelSync(inspect_model(model), shared, lock)
     shared.begin(0)
     start = to_vector(model)
     for _ in range(5):
@@ -178,7 +179,7 @@ def test_synchronising_takes_a_small_share_of_the_time(
     monkeypatch.setattr(model_sync.time, "monotonic", lambda: clock["s"])
     monkeypatch.setattr(model_sync.time, "thread_time", lambda: clock["work"])
     shared = SharedState(1, VALUES, "float32")
-    sync = ModelSync(net(), shared)
+    sync = ModelSync(inspect_model(net()), shared)
     count = 0
 
     def synchronise(part: slice, action: object) -> None:

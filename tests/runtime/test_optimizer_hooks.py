@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 from decent.errors import ModelError
+from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.locks import TrainingLock
 from decent.runtime.shared.shared_state import SharedState
@@ -30,8 +31,8 @@ def hooks(
     """The hooks for `model`, the state that its communicator would write, and its `ModelSync`."""
     shared = SharedState(slots, values, "float32")
     lock = TrainingLock(shared.fd)
-    sync = ModelSync(model, shared, lambda part: lock, every_step=has_residual)
-    made = OptimizerHooks(model, [*optimizers], sync, shared, lock, has_residual)
+    sync = ModelSync(inspect_model(model), shared, lambda part: lock, every_step=has_residual)
+    made = OptimizerHooks(inspect_model(model), [*optimizers], sync, shared, lock, has_residual)
     return made, shared, sync
 
 

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import nn
 
+from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
@@ -35,14 +36,18 @@ class Training:
         self.shared = SharedState(1, 26, "float32", chunk=CHUNK)
         if on_device:
             self.sync: ModelSync = AsyncModelSync(
-                self.model, self.shared, lambda span: nullcontext(), NoCopies(), thread=False
+                inspect_model(self.model),
+                self.shared,
+                lambda span: nullcontext(),
+                NoCopies(),
+                thread=False,
             )
         else:
-            self.sync = ModelSync(self.model, self.shared)
+            self.sync = ModelSync(inspect_model(self.model), self.shared)
         self.shared.begin(0)
         self.sync.watch_writes()
         self.hooks = OptimizerHooks(
-            self.model, self.optimizers, self.sync, self.shared, nullcontext()
+            inspect_model(self.model), self.optimizers, self.sync, self.shared, nullcontext()
         )
         self.hooks.register()
 
@@ -160,7 +165,9 @@ def test_a_parameter_of_any_size_is_sent_while_training(
     monkeypatch.setattr(async_model_sync, "MAX_SENT", 10)
     model = nn.ParameterList(torch.zeros(size) for size in sizes)
     shared = SharedState(1, 100, "float32")
-    sync = AsyncModelSync(model, shared, lambda span: nullcontext(), NoCopies(), thread=False)
+    sync = AsyncModelSync(
+        inspect_model(model), shared, lambda span: nullcontext(), NoCopies(), thread=False
+    )
     for step in range(1, 13):
         for parameter in model:
             parameter.data.fill_(step)

@@ -1,7 +1,7 @@
 """`decent dev bench`: measure decent on this machine, next to an alternative in the same run.
 
-Each measurement is a function in the module of its name in `decent.dev.bench`. The command's options
-are the arguments of that function, in the same order.
+Each measurement is a function in the module of its name in `decent.dev.bench`. The command's
+options are the arguments of that function, in the same order.
 """
 
 from __future__ import annotations

@@ -175,7 +175,8 @@ def _merge_findings(merged: Mapping[int, Sequence[int]]) -> Iterator[str]:
     for worker, among in merged.items():
         missing = sorted({*merged} - {*among})
         if missing:
-            yield f"the merged model of worker {worker} is without {formatting.format_workers(missing)}"
+            without = formatting.format_workers(missing)
+            yield f"the merged model of worker {worker} is without {without}"
     if len({tuple(among) for among in merged.values()}) > 1:
         yield f"the survivors have different merged models, of these workers: {merged}"
 

@@ -12,6 +12,7 @@ import torch
 from decent.config import Config
 from decent.learning import Trainer
 from decent.learning.scaled_rates import ScaledRates
+from decent.model.inventory import inspect_model
 from decent.model.vector import Layout, add_residual
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training.model_sync import ModelSync
@@ -41,7 +42,7 @@ class Training:
         self._shared = shared
         self._locked = 0  # how often training has locked the state
         self.locks_per_step = 2 if residual else 1
-        self.model_sync = ModelSync(self.trainer.model, shared, every_step=True)
+        self.model_sync = ModelSync(inspect_model(self.trainer.model), shared, every_step=True)
         self._read: tuple[Any, list[float]] | None = None  # state and residual, for the next step
         if residual:
             self.trainer.optimizer.register_step_pre_hook(self._add)

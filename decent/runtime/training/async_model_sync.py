@@ -30,7 +30,7 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 
-from decent.model.vector import learnable
+from decent.model.inventory import Inventory
 from decent.runtime.shared.earlier_values import LISTED, MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training.first_batch import is_capturing
@@ -133,14 +133,13 @@ def complete_copy(values: Tensor) -> Copy:
     return Copy(values, lambda: True, lambda: None)
 
 
-def copies_for(model: nn.Module, several_processes: bool) -> Copies | None:
-    """Return how the parameters of `model` reach the host; None if `ModelSync` suffices.
+def copies_for(inventory: Inventory, several_processes: bool) -> Copies | None:
+    """Return how the parameters of a model reach the host; None if `ModelSync` suffices.
 
     `several_processes` train the model together. They need buckets on the CPU too.
     """
-    for parameter in learnable(model).values():
-        if parameter.is_cuda:
-            return CudaCopies()
+    if any(device.type == "cuda" for device in inventory.devices):
+        return CudaCopies()
     return NoCopies() if several_processes else None
 
 
@@ -177,14 +176,14 @@ class AsyncModelSync(ModelSync):
 
     def __init__(
         self,
-        model: nn.Module,
+        inventory: Inventory,
         shared: SharedState,
         lock: PartLock,
         copies: Copies,
         access: ParameterAccess | None = None,
         thread: bool = True,
     ) -> None:
-        super().__init__(model, shared, lock, access, every_step=True)
+        super().__init__(inventory, shared, lock, access, every_step=True)
         shared.earlier.keep(LISTED)
         self._copies = copies
         self._wide = getattr(torch, self.layout.dtype)

@@ -20,7 +20,7 @@ from operator import itemgetter
 from typing import Any, NotRequired, Protocol, TypedDict
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from decent import formats
@@ -29,7 +29,7 @@ from decent.files import digests
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.files.writing import replacing_durably
-from decent.model.frozen import FrozenParameters
+from decent.model.inventory import Inventory
 from decent.model.memory import digest_tensors
 from decent.model.modules import plain_name
 from decent.runtime.shared.checkpoint_files import (
@@ -98,9 +98,9 @@ class Checkpointer:
     """
 
     def __init__(
-        self, world: World, workers: int, model: nn.Module, optimizers: list[Optimizer]
+        self, world: World, workers: int, inventory: Inventory, optimizers: list[Optimizer]
     ) -> None:
-        self._model = model
+        self._model = inventory.model
         self._readers = world.readers
         self._optimizers = optimizers
         self._objects: dict[str, Stateful] = {}
@@ -109,8 +109,8 @@ class Checkpointer:
         self._writer = BackgroundWriter()
         self._pauses_s: list[float] = []
         self._span = world.span or Span(0, 0)
-        self._owner = _owner(world, model, optimizers)
-        self._frozen = FrozenParameters(model)
+        self._owner = _owner(world, inventory, optimizers)
+        self._frozen = inventory.stored_once
         self._frozen_digests: dict[str, str] = {}
         self._can_resume = world.phase == 1
         """whether checkpoints are taken: only the first training of a script can be resumed"""
@@ -310,12 +310,11 @@ def _must_fit(what: str) -> AbstractContextManager[None]:
     return ModelError.about(f"{what} cannot take its state from the checkpoint", remedy=SAME_SCRIPT)
 
 
-def _owner(world: World, model: nn.Module, optimizers: list[Optimizer]) -> dict[str, list[Any]]:
+def _owner(world: World, inventory: Inventory, optimizers: list[Optimizer]) -> dict[str, list[Any]]:
     """Return what a checkpoint belongs to: run, worker, parameters and optimizers."""
     parameters = [
         f"{name} of shape {list(each.shape)}, {str(each.dtype).removeprefix('torch.')}"
-        for name, each in model.named_parameters()
-        if each.requires_grad
+        for name, each in inventory.learnable.items()
     ]
     return {
         "run": [world.run.partition("+")[0]],

@@ -26,7 +26,7 @@ from decent.errors import ModelError
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
 from decent.model import buffers
-from decent.model.frozen import FrozenParameters
+from decent.model.inventory import Inventory
 from decent.model.memory import digest_tensors, local_part
 from decent.model.modules import plain_name
 from decent.runtime.shared.contacts import Contacts
@@ -58,15 +58,16 @@ class FirstModel(TypedDict):
 
 
 def must_adopt(
-    world: World, model: nn.Module, shared: SharedState, meanwhile: Callable[[], None]
+    world: World, inventory: Inventory, shared: SharedState, meanwhile: Callable[[], None]
 ) -> bool:
-    """Compare the initial `model` with that of worker 0, and copy the tensors that do not learn.
+    """Compare the initial model with that of worker 0, and copy the tensors that do not learn.
 
     Return whether the learnable parameters have to be replaced too. Waits for worker 0 as long as
     for any peer, and calls `meanwhile` repeatedly. Raises ModelError if worker 0 has another model.
     """
+    model = inventory.model
     is_script = world.config.script.is_set
-    if world.span is not None or not (is_script or FrozenParameters(model).unchanged()):
+    if world.span is not None or not (is_script or inventory.stored_once.unchanged()):
         return False
     assert world.folder is not None
     path = RunFolder(world.folder).worker(0).first_model

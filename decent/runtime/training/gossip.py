@@ -33,15 +33,13 @@ from decent.learning.result import ResultWriter
 from decent.merge import Merge
 from decent.model.arithmetic import arithmetic_environment
 from decent.model.buffers import Replica
-from decent.model.frozen import FrozenParameters
-from decent.model.model_file import check_savable
+from decent.model.inventory import inspect_model
 from decent.model.modules import unfrozen
-from decent.model.vector import Layout, check_no_shared_memory, learnable
 from decent.runtime.shared.world import World, resolve
 from decent.runtime.training import phases, seeding, tracker
 from decent.runtime.training.checkpointer import Checkpointer, Stateful
 from decent.runtime.training.first_batch import FirstBatch
-from decent.runtime.training.method import Method, choose_method
+from decent.runtime.training.method import choose_method
 from decent.runtime.training.metrics import Metrics
 from decent.runtime.training.progress import RunProgress
 from decent.runtime.training.schedulers import Schedulers
@@ -83,6 +81,17 @@ class Gossip:
     another model.
     """
 
+    _closed = False
+    _trained = False
+    """whether step() was called"""
+    _is_overdue = False
+    """whether it was called after the run had ended at its last planned step"""
+    _first_batch: FirstBatch | None = None
+    """None before training and after the first step"""
+    _merged_on_exit = False
+    """whether the end of the `with` block has merged"""
+    _reported_s = -math.inf
+
     def __init__(
         self,
         model: nn.Module,
@@ -101,137 +110,157 @@ class Gossip:
         if batch_size is not None and not (isinstance(batch_size, Integral) and batch_size > 0):
             raise ConfigError(f"batch_size = {batch_size!r} is not a whole number above 0")
         self.world, self.topology = resolve(world, topology, steps)
-        check_savable(model)
-        check_no_shared_memory(model)
+        self._inventory = inspect_model(model)
         self._phase = self.world.add_gossip()
-        config = self.world.config
-        optimizers = unwrap_optimizers(optimizer)
-
-        self._model = model
+        self._optimizers = unwrap_optimizers(optimizer)
         self._samples = samples
-        planned = steps or self.world.steps
+
+        self._choose_method(averaging, topology, schedule, dynamics, merge)
+        self._prepare(steps or self.world.steps, int(batch_size or 0), topology is not None)
+        self._restore()
+        if self._workers > 1 and self._group.is_first:
+            self._join()
+        self._begin_training(steps)
+
+    # the five steps of the start
+
+    def _choose_method(
+        self,
+        averaging: Averaging | None,
+        topology: Topology | None,
+        schedule: Any,
+        dynamics: str | Dynamics | None,
+        merge: str | Merge | None,
+    ) -> None:
+        """Combine the configuration of the run with the script's arguments."""
+        config = self.world.config
         own_merge = merge_package.get(merge) if isinstance(merge, str) else merge
         self._merge = own_merge or config.make_merge()
         merge_package.check_live(self._merge)
-        method = choose_method(config, averaging, topology, schedule, dynamics)
-        self._apart = self.world.keeps_apart(self._merge, method.schedule)
-        workers = 1 if self._apart else self.topology.n
+        self._method = choose_method(config, averaging, topology, schedule, dynamics)
+        self._apart = self.world.keeps_apart(self._merge, self._method.schedule)
+        self._workers = 1 if self._apart else self.topology.n
         """how many exchange with each other"""
-        self.world = phases.begin(self.world, self._phase.number, workers)
+        self._lr_power = 0.0
+        if self._workers > 1:
+            self._lr_power = scaled_rates.power_for(self._method.schedule, self._optimizers)
+        self.world = phases.begin(self.world, self._phase.number, self._workers)
 
-        self._group = group_of(self.world, model, optimizers)
-        self._whole_model = self._group.whole_model(model)
+    def _prepare(self, planned: int | None, batch_size: int, has_own_topology: bool) -> None:
+        """Create what a worker needs even without peers: checkpoints, progress and results."""
+        world = self.world
+        inventory = self._inventory
+        optimizers = self._optimizers
+        self._group = group_of(world, inventory, optimizers)
+        self._whole_model = self._group.whole_model(inventory.model)
         self._checkpointer = Checkpointer(
-            self.world, workers, model, self._group.whole_optimizers(optimizers)
+            world, self._workers, inventory, self._group.whole_optimizers(optimizers)
         )
-        self._schedulers = Schedulers(self.world.folder, self.world.me, optimizers)
+        self._schedulers = Schedulers(world.folder, world.me, optimizers)
         self._progress = RunProgress(
-            self.world, planned, int(batch_size or 0), self._schedulers, self._while_waiting
+            world, planned, batch_size, self._schedulers, self._while_waiting
         )
         self._progress.begin(self._checkpointer.steps, self._checkpointer.steps)
-        self._learnable = [*learnable(model).values()]
+        self._learnable = [*inventory.learnable.values()]
         self._result = ResultWriter(
-            self.world.me,
-            self.world.folder,
+            world.me,
+            world.folder,
             planned,
             self._checkpointer.measured,
             self._learnable,
-            self.world.here,
-            FrozenParameters(model),
+            world.here,
+            inventory.stored_once,
         )
-        self._metrics = Metrics(self._checkpointer.journal, planned, tracker.of(self.world))
-        uses_process_group = not self._apart and workers == 1 and self.world.ranks == 1
-        self._session = Session(self.world, model, uses_process_group)
-
+        self._metrics = Metrics(self._checkpointer.journal, planned, tracker.of(world))
+        uses_process_group = not self._apart and self._workers == 1 and world.ranks == 1
+        self._session = Session(world, inventory.model, uses_process_group)
         self._progress.connect(self._session, is_shared=False, knows_all=False)
+        scaled = optimizers if self._lr_power else []
+        self._rates = scaled_rates.ScaledRates(scaled, self._progress.share)
 
-        self._reported_s = -np.inf
-        layout = Layout.of(model)
+        names = self._method.names
         self._status: Status = {
-            "worker": self.world.me,
+            "worker": world.me,
             "gossip": True,
-            "parameters": layout.numel,
-            "dtype": layout.dtype,
-            "method": method.names,
+            "parameters": inventory.layout.numel,
+            "dtype": inventory.layout.dtype,
+            "method": names,
         }
-        self._result.note(method=method.names)
-        if topology is not None:
-            self._result.note(topology=summarise_topology(method.names["graph"], topology))
-        if self.world.phase > 1:
-            self._status["phase"] = self.world.phase
-            self._result.note(phase=self.world.phase)
+        self._result.note(method=names)
+        if has_own_topology:
+            self._result.note(topology=summarise_topology(names["graph"], self.topology))
+        if world.phase > 1:
+            self._status["phase"] = world.phase
+            self._result.note(phase=world.phase)
         self._stats: dict[str, Any] = {}
         self._pid = os.getpid()
-        self._closed = False
-        self._trained = False
-        """whether step() was called"""
-        self._is_overdue = False
-        """whether it was called after the run had ended at its last planned step"""
-        self._first_batch: FirstBatch | None = None
-        """None before training and after the first step"""
-        self._merged_on_exit = False
-        """whether the end of the `with` block has merged"""
         atexit.register(self.close)
 
-        lr_power = scaled_rates.power_for(method.schedule, optimizers) if workers > 1 else 0.0
-        self._rates = scaled_rates.ScaledRates(optimizers if lr_power else [], self._progress.share)
+    def _restore(self) -> None:
+        """Load the checkpoint, if this process resumes from one."""
         self._checkpointer.restore()
         found = self._checkpointer.found
         if found and found.get("progress"):
             self._progress.restore(found["progress"])
-        if workers > 1 and self._group.is_first:
-            self._join(method, optimizers, lr_power)
-        self._synchronise_group()
-        read = found.get("read") if found else None
-        self._resumed: bool
-        begun = self._group.broadcast((self._progress.counts, bool(found), read))
-        counts, self._resumed, read = begun
-        self._progress.begin(*counts)
-        self.world.readers.begin(model, self.steps, planned, read)
-        self.world.readers.before_pass = self._progress.before_pass
-        seeding.seed_worker(self.world, steps, self._steps)
-        if workers > 1 and config.script.is_set:
-            self._first_batch = FirstBatch(model)
-        seeding.save_initial_model(self.world, model, self._steps)
-        self._checkpointer.begin(self._session, self._progress.state)
-        self._report(state="training")
-        self.world.stop.patient = True
 
-    def _join(self, method: Method, optimizers: list[Optimizer], lr_power: float) -> None:
+    def _join(self) -> None:
         """Start the communicator, and wait until all workers can begin."""
-        layout = Layout.of(self._model)
+        world = self.world
+        method = self._method
+        layout = self._inventory.layout
         self._result.note(parameters=layout.numel)
-        if self.world.config.runtime.record:
+        if world.config.runtime.record:
             self._result.note(arithmetic=arithmetic_environment())
         weight = self._merge.weight(self._samples)
         spec = spec_of(
-            self.world, self.topology, method, layout, self._progress.planned, weight, lr_power
+            world, self.topology, method, layout, self._progress.planned, weight, self._lr_power
         )
         self._session = session = PeerSession(
-            self.world,
+            world,
             spec,
-            self._model,
-            optimizers,
+            self._inventory,
+            self._optimizers,
             self._steps,
             self._while_waiting,
             self._group.access,
         )
         self._report(state="starting", communicator=session.pid)
-        config = self.world.config
-        is_shared = config.shares_progress_with(method.names["averaging"])
-        knows_all = len(self.topology.neighbours(self.world.me)) == self.topology.n - 1
+        is_shared = world.config.shares_progress_with(method.names["averaging"])
+        knows_all = len(self.topology.neighbours(world.me)) == self.topology.n - 1
         self._progress.connect(session, is_shared, knows_all)
         steps = session.start()
         if self._checkpointer.found is None:
-            has_joined = is_shared and self.world.rejoins
+            has_joined = is_shared and world.rejoins
             self._progress.begin(session.joined_at if has_joined else steps, steps)
             self._progress.joined_after = steps
         if isinstance(method.schedule, Continuous) and method.schedule.scale_lr:
-            largest = largest_factor(self.topology.n, lr_power)
-            told = scaled_rates.describe(optimizers, lr_power, largest)
-            print(f"worker {self.world.me}: {told}", flush=True)
+            largest = largest_factor(self.topology.n, self._lr_power)
+            told = scaled_rates.describe(self._optimizers, self._lr_power, largest)
+            print(f"worker {world.me}: {told}", flush=True)
         self._report(state="ready")
-        self.world.wait_for_start()
+        world.wait_for_start()
+
+    def _begin_training(self, steps: int | None) -> None:
+        """Bring all processes of this worker, their data and their seeds to the first step."""
+        world = self.world
+        model = self._inventory.model
+        self._synchronise_group()
+        found = self._checkpointer.found
+        read = found.get("read") if found else None
+        counts, resumed, read = self._group.broadcast((self._progress.counts, bool(found), read))
+        self._resumed: bool = resumed
+        self._progress.begin(*counts)
+        world.readers.begin(model, self.steps, self._progress.planned, read)
+        world.readers.before_pass = self._progress.before_pass
+        seeding.seed_worker(world, steps, self._steps)
+        if self._workers > 1 and world.config.script.is_set:
+            self._first_batch = FirstBatch(model)
+        seeding.save_initial_model(world, self._inventory, self._steps)
+        self._checkpointer.begin(self._session, self._progress.state)
+        self._report(state="training")
+        world.stop.patient = True
+
+    # training
 
     def step(self, **metrics: Any) -> None:
         """Count a local step and synchronise the model with peers; call it after each step.
@@ -614,9 +643,9 @@ class Gossip:
             return
         with suppress(RuntimeFault):  # the launcher has ended
             self._report(state="keeping")
-        whole = self._whole_model is self._model
+        whole = self._whole_model is self._inventory.model
         with unfrozen(self._learnable):
-            self._result.save_unmerged_model(self._model, self.steps, whole)
+            self._result.save_unmerged_model(self._inventory.model, self.steps, whole)
 
     def _write_result(self) -> None:
         result = self._result.write(

@@ -40,7 +40,8 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.model.vector import Layout, check_finite, learnable
+from decent.model.inventory import Inventory
+from decent.model.vector import check_finite
 from decent.runtime.shared.earlier_values import LISTED, MIXED, NOTHING
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training.script_writes import ScriptWrites
@@ -95,19 +96,19 @@ class ModelSync:
 
     def __init__(
         self,
-        model: nn.Module,
+        inventory: Inventory,
         shared: SharedState,
         lock: PartLock | None = None,
         access: ParameterAccess | None = None,
         every_step: bool = False,
     ) -> None:
-        self._model = model
+        self._model = inventory.model
         self._shared = shared
         self._vector = shared.state[0]
         self._lock: PartLock = (lambda part: nullcontext()) if lock is None else lock
         self._every_step = every_step
-        self.layout = Layout.of(model)
-        self.parameters = learnable(model)
+        self.layout = inventory.layout
+        self.parameters = inventory.learnable
         self._ordered = list(self.parameters.values())
         self._dtypes = [each.dtype for each in self._ordered]
         self._rounds = any(each != getattr(torch, self.layout.dtype) for each in self._dtypes)

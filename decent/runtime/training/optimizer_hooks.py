@@ -23,6 +23,7 @@ from torch.optim.optimizer import (
 from torch.utils.hooks import RemovableHandle
 
 from decent.errors import ModelError
+from decent.model.inventory import Inventory
 from decent.model.vector import add_residual
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training.model_sync import ModelSync
@@ -52,7 +53,7 @@ class OptimizerHooks:
 
     def __init__(
         self,
-        model: nn.Module,
+        inventory: Inventory,
         optimizers: list[Optimizer],
         model_sync: ModelSync,
         shared: SharedState,
@@ -65,7 +66,7 @@ class OptimizerHooks:
         self._lock = lock
         self._has_residual = has_residual
         self._learnable = {id(each) for each in model_sync.parameters.values()}
-        self._frozen = [each for each in model.parameters() if id(each) not in self._learnable]
+        self._frozen = [*inventory.frozen]
         self._running: dict[Optimizer, set[int]] = {}
         """optimizers whose step has begun and not ended: one may call the step of another"""
         self._stepped = set[Optimizer]()

@@ -18,11 +18,10 @@ import random
 
 import numpy as np
 import torch
-from torch import nn
 
 from decent.config import Config
 from decent.files.run_folder import RunFolder
-from decent.model.frozen import FrozenParameters
+from decent.model.inventory import Inventory
 from decent.model.model_file import save_run_model
 from decent.runtime.shared.world import World
 from decent.schedule import stream
@@ -74,8 +73,8 @@ def _seed(for_python: int, for_numpy: int, for_torch: int) -> None:
     torch.manual_seed(for_torch)
 
 
-def save_initial_model(world: World, model: nn.Module, steps: int) -> None:
+def save_initial_model(world: World, inventory: Inventory, steps: int) -> None:
     """Save the initial model if the merge needs it; `steps` local steps were done so far."""
     if world.config.merge.base and world.folder and world.me == 0 and not steps:
-        frozen = FrozenParameters(model).unchanged()
-        save_run_model(RunFolder(world.folder).initial, model, without=frozen)
+        frozen = inventory.stored_once.unchanged()
+        save_run_model(RunFolder(world.folder).initial, inventory.model, without=frozen)

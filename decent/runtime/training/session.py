@@ -26,6 +26,7 @@ from decent.dynamics.outer import ANCHOR
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.files.records import Status
 from decent.learning.optimizer import check_step_size
+from decent.model.inventory import Inventory
 from decent.model.run_adapters import has_adapters, merge_adapters
 from decent.model.vector import Layout, load_vector, to_vector
 from decent.runtime.data.leases import Neighbour
@@ -233,7 +234,7 @@ class PeerSession(Session):
         self,
         world: World,
         spec: Spec,
-        model: nn.Module,
+        inventory: Inventory,
         optimizers: list[Optimizer],
         steps: int,
         meanwhile: Callable[[], None],
@@ -249,7 +250,7 @@ class PeerSession(Session):
                 remedy="use other dynamics, such as a2cid2",
             )
         self._world = world
-        self._model = model
+        self._model = inventory.model
         self._is_finishing = False
         self._has_asked = False
         """whether an answer about the neighbours is under way"""
@@ -276,7 +277,7 @@ class PeerSession(Session):
         inside = TurnCounter(shared) if spec.record else self._strides
         self._lock = TrainingLock(shared.fd, inside)
         every_step = spec.record or has_residual
-        self._model_sync = self._make_model_sync(model, access, every_step)
+        self._model_sync = self._make_model_sync(inventory, access, every_step)
         self._is_continuous = isinstance(spec.schedule, Continuous)
         # With continuous means it is nearly the merged model, and a large one takes long to write.
         is_large = shared.state[0].nbytes > configured.WHOLE_MERGE_BYTES[False]
@@ -285,13 +286,13 @@ class PeerSession(Session):
         if uses_writes and not spec.record:  # a replay could not repeat when they are seen
             self._model_sync.watch_writes()
         self._hooks = OptimizerHooks(
-            model, optimizers, self._model_sync, shared, self._lock, has_residual
+            inventory, optimizers, self._model_sync, shared, self._lock, has_residual
         )
         self.waits_s = self._lock.waits_s
         self.wait_ms = self._lock.wait_ms
         self.notes = self._hooks.notes
 
-        adopts = common_start.must_adopt(world, model, shared, meanwhile)
+        adopts = common_start.must_adopt(world, inventory, shared, meanwhile)
         self._spec = spec = replace(spec, adopts=adopts)
         shared.state[1:] = spec.dynamics.initial(shared.state[0])[1:]
         shared.begin(steps)
@@ -300,12 +301,12 @@ class PeerSession(Session):
         self._hooks.register()
 
     def _make_model_sync(
-        self, model: nn.Module, access: ParameterAccess | None, every_step: bool
+        self, inventory: Inventory, access: ParameterAccess | None, every_step: bool
     ) -> ModelSync:
-        copies = async_model_sync.copies_for(model, access is not None)
+        copies = async_model_sync.copies_for(inventory, access is not None)
         if copies is None:
-            return ModelSync(model, self._shared, self._lock_part, access, every_step)
-        return AsyncModelSync(model, self._shared, self._lock_part, copies, access)
+            return ModelSync(inventory, self._shared, self._lock_part, access, every_step)
+        return AsyncModelSync(inventory, self._shared, self._lock_part, copies, access)
 
     @contextmanager
     def _lock_part(self, span: slice) -> Iterator[None]:

@@ -19,8 +19,8 @@ from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 
 from decent.errors import ConfigError
-from decent.model.memory import local_part
-from decent.model.vector import Layout, learnable
+from decent.model.inventory import Inventory
+from decent.model.memory import is_sharded, local_part
 from decent.runtime.shared.world import World
 from decent.runtime.training.model_sync import READ, SET, ParameterAccess, access_tensors
 
@@ -65,34 +65,33 @@ class SingleProcess:
         """Copy the states of these objects from rank 0 to all ranks."""
 
 
-def group_of(world: World, model: nn.Module, optimizers: Sequence[Optimizer]) -> SingleProcess:
+def group_of(world: World, inventory: Inventory, optimizers: Sequence[Optimizer]) -> SingleProcess:
     """Return the group of processes that trains this worker.
 
     Raises ConfigError if there are several and torch.distributed is not initialised.
     """
     if world.ranks > 1:
-        return WorkerGroup(world, model, optimizers)
+        return WorkerGroup(world, inventory, optimizers)
     return SingleProcess()
 
 
 class WorkerGroup(SingleProcess):
     """The group, as one of its ranks uses it."""
 
-    def __init__(self, world: World, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(self, world: World, inventory: Inventory, optimizers: Sequence[Optimizer]) -> None:
         _check_process_group(world.ranks)
         self.is_first = world.rank == 0
         self._commands = distributed.new_group(backend="gloo")
-        self._model = model
+        self._model = inventory.model
         self._optimizers = optimizers
-        self._wide = getattr(torch, Layout.of(model).dtype)
+        self._wide = getattr(torch, inventory.layout.dtype)
 
-        self._sharded = any(_is_sharded(each) for each in model.parameters())
-        trained = list(learnable(model).values())
-        ids = {*map(id, trained)}
-        frozen = [each for each in model.parameters() if id(each) not in ids]
-        self._parameters = trained + [each for each in frozen if _is_sharded(each)]
+        self._sharded = inventory.is_sharded
+        trained = [*inventory.learnable.values()]
+        frozen = inventory.frozen
+        self._parameters = trained + [each for each in frozen if is_sharded(each)]
         """all that `access` can reach: the learnable ones first, in the order of the vector"""
-        self._whole_frozen = [each for each in frozen if not _is_sharded(each)]
+        self._whole_frozen = [each for each in frozen if not is_sharded(each)]
         self._gathered: dict[int, Tensor] = {}
         """copies of frozen parameters that are sharded, by number"""
 
@@ -130,7 +129,7 @@ class WorkerGroup(SingleProcess):
         For a frozen parameter that is sharded this is a copy. Changes to it reach all ranks before
         they continue.
         """
-        if parameter.requires_grad or not _is_sharded(parameter):
+        if parameter.requires_grad or not is_sharded(parameter):
             return parameter
         number = next(k for k, each in enumerate(self._parameters) if each is parameter)
         if number not in self._gathered:
@@ -253,10 +252,6 @@ def _check_process_group(ranks: int) -> None:
         raise ConfigError(
             f"gpus_per_worker = {ranks}, but the process group has {size} processes", remedy=remedy
         )
-
-
-def _is_sharded(parameter: Tensor) -> bool:
-    return local_part(parameter) is not parameter
 
 
 def _whole_on_cpu() -> Any:

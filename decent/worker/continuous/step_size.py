@@ -60,8 +60,8 @@ def warmth(step: int, planned: int) -> float:
 class StepSize:
     """The factors `lr_factor` (f) and `gain` (g) of one of so many `workers`.
 
-    `power` stands for the optimizer (see `learning.scaled_rates`): 1 for Adam and the like, less for
-    SGD with momentum. With 0, both factors stay 1.
+    `power` stands for the optimizer (see `learning.scaled_rates`): 1 for Adam and the like, less
+    for SGD with momentum. With 0, both factors stay 1.
     """
 
     def __init__(self, workers: int, values: int, power: float) -> None:
