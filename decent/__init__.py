@@ -20,7 +20,7 @@ _HOMES = {
     "View": "decent.schedule",
     "DecentError": "decent.errors",
     "run": "decent.execution",
-    "world": "decent.runtime.shared.world:here",
+    "world": "decent.runtime.world:here",
     "shard": "decent.runtime.training.sharding",
     "first": "decent.runtime.training.preparing",
 }
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from decent.config import Config as Config
     from decent.errors import DecentError as DecentError
     from decent.execution import run as run
-    from decent.runtime.shared.world import here as here
     from decent.runtime.training.gossip import Gossip as Gossip
     from decent.runtime.training.preparing import first as first
     from decent.runtime.training.sharding import shard as shard
+    from decent.runtime.world import here as here
     from decent.schedule import View as View
     from decent.topology import Topology as Topology
 

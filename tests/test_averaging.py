@@ -23,7 +23,7 @@ from decent.errors import ConfigError
 from decent.launcher import invitation
 from decent.launcher.agreement import Terms
 from decent.launcher.resume import flatten_settings
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 
 
 class Method(NamedTuple):

@@ -176,7 +176,6 @@ MODULES: dict[str, str] = {
     "decent.runtime.usage": "decent.runtime.shared.resource_usage",
     "decent.runtime.warm": "decent.runtime.process.warm",
     "decent.runtime.worker_group": "decent.runtime.training.worker_group",
-    "decent.runtime.world": "decent.runtime.shared.world",
     "decent.script": "decent.config.script",
     "decent.streams": "decent.files.streams",
     "decent.testbed": "decent.dev.testbed",

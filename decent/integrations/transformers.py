@@ -30,8 +30,8 @@ from torch.utils.data import IterableDataset
 
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
-from decent.runtime.shared.world import here
 from decent.runtime.training import gossip
+from decent.runtime.world import here
 
 try:
     from transformers import Trainer, TrainerCallback, TrainerState

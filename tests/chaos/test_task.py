@@ -13,7 +13,7 @@ from decent.dev.chaos.steps import Damage, Step, StepListener, announce_step
 from decent.dev.chaos.task import PacedTask
 from decent.learning import Trainer
 from decent.model.vector import to_vector
-from decent.runtime.shared import world
+from decent.runtime import world
 
 
 def updates(run: Path, damage: Damage) -> tuple[list[np.ndarray], list[Step]]:

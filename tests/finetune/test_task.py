@@ -17,8 +17,8 @@ from decent.learning import Trainer
 from decent.learning.task import built_in_tasks, load
 from decent.model.devices import find_devices
 from decent.model.vector import learnable
-from decent.runtime.shared import world
-from decent.runtime.shared.world import World
+from decent.runtime import world
+from decent.runtime.world import World
 from decent.tasks.finetune import task as module
 from decent.tasks.finetune.task import Finetune
 

@@ -25,8 +25,8 @@ from decent.runtime.communicator.communicator_files import CommunicatorFiles
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import BackgroundWriter, Checkpoints, resume_points
 from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.shared.world import World
 from decent.runtime.training.gossip import Gossip
+from decent.runtime.world import World
 from decent.schedule import Poisson
 from decent.testing import Network, cluster
 from decent.topology import Link, family

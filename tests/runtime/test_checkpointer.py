@@ -21,9 +21,9 @@ from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, DamagedFile, ModelError
 from decent.files import digests
 from decent.runtime.shared.checkpoint_files import resume_points
-from decent.runtime.shared.world import World
 from decent.runtime.training.gossip import Gossip
 from decent.runtime.training.storable import CONTAINERS, FACTORIES, storable
+from decent.runtime.world import World
 from decent.worker import Span
 
 KEYS = st.one_of(st.integers(), st.text(max_size=4), st.tuples(st.integers(), st.booleans()))

@@ -15,7 +15,7 @@ from decent.errors import ModelError
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import read_json
 from decent.model.model_file import load_metadata, load_state
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 from decent.topology import family
 
 

@@ -19,7 +19,7 @@ from decent.errors import ConfigError, ModelError
 from decent.files import journal
 from decent.files.writing import read_json
 from decent.model.model_file import load_state
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 from decent.topology import family
 
 SCRIPT = """

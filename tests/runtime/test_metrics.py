@@ -22,9 +22,9 @@ from decent.config import from_dict
 from decent.errors import InputError, MissingExtra
 from decent.files.journal import Journal
 from decent.files.writing import read_json
-from decent.runtime.shared.world import World
 from decent.runtime.training import tracker
 from decent.runtime.training.metrics import Metrics, numbers
+from decent.runtime.world import World
 from decent.topology import family
 
 GRAPH = torch.ones(3, requires_grad=True).mean()

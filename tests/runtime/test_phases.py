@@ -10,8 +10,8 @@ import pytest
 from decent.config import load
 from decent.files.run_folder import RunFolder
 from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.shared.world import Phase, World
 from decent.runtime.training import phases
+from decent.runtime.world import Phase, World
 
 NEVER = 1e9
 

@@ -12,8 +12,8 @@ from decent.errors import RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.shared.world import Phase, World, set_current
 from decent.runtime.training import preparing
+from decent.runtime.world import Phase, World, set_current
 
 
 @pytest.fixture(autouse=True)

@@ -14,8 +14,8 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 import decent
-from decent.runtime.shared import world
-from decent.runtime.shared.world import World
+from decent.runtime import world
+from decent.runtime.world import World
 
 SAMPLES = 24
 

@@ -19,9 +19,9 @@ import decent
 from decent.config import load
 from decent.config.script import Script
 from decent.errors import ConfigError, TaskError
+from decent.runtime import world
 from decent.runtime.process import environment
-from decent.runtime.shared import world
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 
 
 class Stream(IterableDataset[int]):

@@ -20,9 +20,9 @@ from torch.multiprocessing import reductions
 from torch.nn.utils import parametrizations, parametrize, prune, vector_to_parameters
 
 from decent.errors import ModelError
-from decent.runtime.shared.world import World
 from decent.runtime.training import session as session_module
 from decent.runtime.training.gossip import Gossip
+from decent.runtime.world import World
 from decent.topology import family
 from runtime.scripts import Always, Nothing, Peer, Script, net, vector_in
 from runtime.training_loops import SCRIPTS, TrainingLoop, a_copy_is_trained, updates_per_step

@@ -40,7 +40,7 @@ class PacedTask:
     @contextmanager
     def around_update(self, trainer: Trainer) -> Iterator[None]:
         """Let the faults of this step begin, and do their damage to the update."""
-        from decent.runtime.shared import world
+        from decent.runtime import world
 
         run = world.here().folder
         damage = Damage()

@@ -27,20 +27,21 @@ from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
+from decent.runtime import world
 from decent.runtime.process import communicator_main
 from decent.runtime.process.comparison import ModelComparison
 from decent.runtime.process.environment import set_environment
 from decent.runtime.process.input_warnings import collecting_warnings
 from decent.runtime.process.program import be_main_process, end_program, run_main, show_error
 from decent.runtime.process.ranks import other_ranks
-from decent.runtime.shared import communicator_process, world
+from decent.runtime.shared import communicator_process
 from decent.runtime.shared.assignment import Assignment
 from decent.runtime.shared.communicator_process import has_room
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
 from decent.runtime.shared.tuning import set_blas_threads
-from decent.runtime.shared.world import World
 from decent.runtime.training import preparing, seeding
 from decent.runtime.training.gossip import Gossip
+from decent.runtime.world import World
 
 SUPERVISOR_ENDED = "the launcher has ended, so this worker stops too"
 LOG_LOCK_S = 30.0

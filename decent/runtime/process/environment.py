@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from decent.config.script import IN_WORKER
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 
 LIBRARIES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
 VISIBLE = "CUDA_VISIBLE_DEVICES"

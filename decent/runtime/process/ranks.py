@@ -18,7 +18,7 @@ from torch.multiprocessing.spawn import ProcessContext, ProcessException, spawn
 
 from decent.runtime.shared.assignment import Assignment
 from decent.runtime.shared.processes import FAILED
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 
 Main = Callable[[int, Assignment], None]
 POLL_S = 1.0

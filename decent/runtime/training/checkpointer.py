@@ -38,7 +38,6 @@ from decent.runtime.shared.checkpoint_files import (
     BackgroundWriter,
     Checkpoints,
 )
-from decent.runtime.shared.world import World
 from decent.runtime.training.session import Session
 from decent.runtime.training.storable import (
     CONTAINERS,
@@ -47,6 +46,7 @@ from decent.runtime.training.storable import (
     restore_random_states,
     storable,
 )
+from decent.runtime.world import World
 from decent.worker import Span
 
 SAME_SCRIPT = "resume with the script that the run was started with"

@@ -31,7 +31,7 @@ from decent.model.memory import digest_tensors, local_part
 from decent.model.modules import plain_name
 from decent.runtime.shared.contacts import Contacts
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 
 SMALL = 1 << 16
 """bytes of a tensor that is published itself, and not only its digest"""

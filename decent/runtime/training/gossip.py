@@ -35,7 +35,6 @@ from decent.model.arithmetic import arithmetic_environment
 from decent.model.buffers import Replica
 from decent.model.inventory import inspect_model
 from decent.model.modules import unfrozen
-from decent.runtime.shared.world import World, resolve
 from decent.runtime.training import phases, seeding, tracker
 from decent.runtime.training.checkpointer import Checkpointer, Stateful
 from decent.runtime.training.first_batch import FirstBatch
@@ -45,6 +44,7 @@ from decent.runtime.training.progress import RunProgress
 from decent.runtime.training.schedulers import Schedulers
 from decent.runtime.training.session import PeerSession, Session, spec_of
 from decent.runtime.training.worker_group import group_of
+from decent.runtime.world import World, resolve
 from decent.schedule import Continuous
 from decent.topology import Topology
 from decent.topology.summary import summarise_topology

@@ -20,7 +20,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 
 POLL_S = 0.1
 ALIVE_S = 5.0

@@ -30,7 +30,7 @@ from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
 from decent.runtime.shared.contacts import Contacts
-from decent.runtime.shared.world import World, here
+from decent.runtime.world import World, here
 
 POLL_S = 0.1
 LOG_S = 30.0

@@ -23,7 +23,7 @@ from decent.config import Config
 from decent.files.run_folder import RunFolder
 from decent.model.inventory import Inventory
 from decent.model.model_file import save_run_model
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 from decent.schedule import stream
 
 

@@ -33,12 +33,12 @@ from decent.runtime.data.leases import Neighbour
 from decent.runtime.shared.communicator_process import CommunicatorProcess, Spec
 from decent.runtime.shared.contacts import Contacts
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
-from decent.runtime.shared.world import World
 from decent.runtime.training import async_model_sync, common_start
 from decent.runtime.training.async_model_sync import AsyncModelSync
 from decent.runtime.training.method import Method
 from decent.runtime.training.model_sync import ModelSync, ParameterAccess
 from decent.runtime.training.optimizer_hooks import OptimizerHooks
+from decent.runtime.world import World
 from decent.schedule import Continuous
 from decent.topology import Topology
 from decent.transport import configured

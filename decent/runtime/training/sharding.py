@@ -22,7 +22,7 @@ from decent.errors import TaskError
 from decent.learning.fingerprint import fingerprint
 from decent.runtime.data.division import Division, LoaderData
 from decent.runtime.data.readers import Reader, Share
-from decent.runtime.shared.world import World, here
+from decent.runtime.world import World, here
 from decent.schedule import stream
 
 REPLACED = ("dataset", "shuffle", "sampler", "batch_sampler")

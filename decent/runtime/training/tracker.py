@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from decent.errors import ConfigError, MissingExtra
 from decent.files.run_folder import RunFolder
-from decent.runtime.shared.world import World
+from decent.runtime.world import World
 
 
 class Tracker(NamedTuple):

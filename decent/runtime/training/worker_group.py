@@ -21,8 +21,8 @@ from torch.optim import Optimizer
 from decent.errors import ConfigError
 from decent.model.inventory import Inventory
 from decent.model.memory import is_sharded, local_part
-from decent.runtime.shared.world import World
 from decent.runtime.training.model_sync import READ, SET, ParameterAccess, access_tensors
+from decent.runtime.world import World
 
 CONTINUE, ACCESS, MODEL_STATE, OPTIMIZER_STATE, LOAD_OPTIMIZER = range(5)
 """the commands of rank 0"""

@@ -31,7 +31,7 @@ from decent.extras import import_extra, install_command
 from decent.inputs.numbers import Count, Fraction, Positive, Spread
 from decent.learning.task import Options, check_worker
 from decent.model.modules import evaluation_mode
-from decent.runtime.shared import world
+from decent.runtime import world
 from decent.tasks.finetune.packing import pack
 from decent.tasks.finetune.rows import Problems, describe_problems
 from decent.tasks.finetune.samples import Sample, is_held_out, read_samples
