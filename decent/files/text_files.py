@@ -43,6 +43,18 @@ class Encoding(NamedTuple):
     guessed: bool = False
 
 
+def find_files(root: Path, pattern: str = "*") -> list[Path]:
+    """Return the file `root`, or the files in this folder and its subfolders that are not hidden,
+    sorted by their paths."""
+    if root.is_file():
+        return [root]
+    return [
+        path
+        for path in sorted(root.rglob(pattern))
+        if path.is_file() and not any(part.startswith(".") for part in path.relative_to(root).parts)
+    ]
+
+
 def read(path: Path) -> str:
     """Return the text in a file. Warns if its encoding had to be guessed."""
     data = path.read_bytes()

@@ -375,7 +375,18 @@ COMMANDS: dict[str, str] = {
     "trace": "report --trace FILE",
 }
 
-EXPERIMENTS: dict[str, str] = {"wide-area": "worth", "outer-race": "worth"}
+EXPERIMENTS: dict[str, str] = {
+    "adapter-homes": "adapters",
+    "ddm-emoji": "ddm-images",
+    "ddm-glyphs": "ddm-partition",
+    "ddm-mixed": "ddm-exact",
+    "homes": "worth",
+    "inner-optimizers": "worth",
+    "outer-race": "worth",
+    "outer-steps": "worth",
+    "overlap": "worth",
+    "wide-area": "worth",
+}
 """experiments of `decent dev reproduce` → those that replace them"""
 
 KEYS: dict[str, str] = {

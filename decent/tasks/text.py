@@ -172,15 +172,8 @@ def _read(root: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def _files(root: Path) -> list[Path]:
-    """Return the files in `root` that are not hidden; of Python's library, its sources without its
-    tests."""
-    if root.is_file():
-        return [root]
-    found = []
-    for path in root.rglob("*.py" if root == LIBRARY else "*"):
-        parts = path.relative_to(root).parts
-        hidden = any(part.startswith(".") for part in parts)
-        excluded = root == LIBRARY and EXCLUDED & {*parts}
-        if path.is_file() and not (hidden or excluded):
-            found.append(path)
-    return sorted(found)
+    """Return the files in `root`; of Python's library, its sources without its tests."""
+    if root != LIBRARY:
+        return text_files.find_files(root)
+    sources = text_files.find_files(root, "*.py")
+    return [path for path in sources if not EXCLUDED.intersection(path.relative_to(root).parts)]

@@ -43,13 +43,7 @@ def find_files(root: Path) -> list[Path]:
     """
     if not root.exists():
         raise TaskError(f"there is no file or folder {root}", remedy="check task.data")
-    if root.is_file():
-        return [root]
-    found = [
-        path
-        for path in sorted(root.rglob("*"))
-        if path.is_file() and not any(part.startswith(".") for part in path.relative_to(root).parts)
-    ]
+    found = text_files.find_files(root)
     if not found:
         raise TaskError(f"the folder {root} has no files", remedy="check task.data")
     return found

@@ -44,7 +44,7 @@ from decent.worker.slots import Array, Slots, copy_in_slices
 from decent.worker.wire import messages as m
 
 PARTS = 16
-"""parts of a mean, if the model has as many chunks (experiments/overlap compares it with one)"""
+"""parts of a mean, if the model has as many chunks"""
 AHEAD = 2
 """parts that may be under way at the same time, so that the links are always in use"""
 REMEMBERED = 64
