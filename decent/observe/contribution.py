@@ -25,7 +25,6 @@ REMEDIES = {
     "bandwidth": "lower topology.rate, or choose an exchange.codec that sends less",
 }
 """a reason for skipped exchanges → what to do"""
-MORE_OFTEN = "average more often: by a lower schedule.every, or in pairs by a higher topology.rate"
 
 
 def contribution(
@@ -108,5 +107,15 @@ def _explain(result: WorkerResult) -> str:
         why = "it was not merged, and completed no exchange"
     if reason:
         why += f" (skipped {skipped[reason]} times: {reason})"
-    remedy = REMEDIES.get(reason, MORE_OFTEN)
-    return f"{why}. To lose less, {remedy}"
+    return f"{why}. To lose less, {REMEDIES.get(reason) or _remedy_for_method(result)}"
+
+
+def _remedy_for_method(result: WorkerResult) -> str:
+    """Return how a worker with this method shares more of its steps."""
+    method = result.get("method")
+    if method is not None and method["schedule"] == "continuous":
+        return "check the connection to its peers"
+    takes_means = (result.get("stats") or {}).get("means_due")
+    if takes_means or (method is not None and method["averaging"] == "all"):
+        return "average more often, with a lower schedule.every"
+    return "exchange more often, with a higher topology.rate"

@@ -49,7 +49,7 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     parts: list[RenderableType] = [
         Text(headline(summary), style="bold"),
         Text(describe_duration(summary) + "\n", style="dim"),
-        _fitting_table(workers, width),
+        _fitting_table(workers, width, summary["averaging"] == "pairs"),
     ]
     hidden = len(workers) - len(_shown(workers))
     if hidden:
@@ -146,6 +146,8 @@ def headline(summary: Summary) -> str:
         return f"{what} · {workers}, not merged"
     if topology["n"] > 1:
         workers += f" (graph: {topology['name']})"
+    if summary["schedule"] == "continuous":
+        return f"{what} · {workers} · continuous means"
     text = f"{what} · {workers} · {summary['dynamics']}, {summary['schedule']}"
     if summary["averaging"] != "pairs":  # only pairs follow the topology's rates
         return text
@@ -255,10 +257,10 @@ def _shown(workers: list[WorkerSummary]) -> list[WorkerSummary]:
     return workers if len(workers) <= MOST else workers[:FEW]
 
 
-def _fitting_table(workers: list[WorkerSummary], width: int) -> Table:
+def _fitting_table(workers: list[WorkerSummary], width: int, in_pairs: bool) -> Table:
     """Return the widest table of workers that fits, or the narrowest one."""
     shown = _shown(workers)
-    columns = _columns(shown)
+    columns = _columns(shown, in_pairs)
     if all(each.get("contribution") in (None, 1.0) for each in shown):
         del columns["steps\nshared"]
     unlimited = make_console(width=1000)
@@ -270,9 +272,9 @@ def _fitting_table(workers: list[WorkerSummary], width: int) -> Table:
     return table
 
 
-def full_table(workers: list[WorkerSummary]) -> Table:
-    """Return a table with a row for each of these workers, and all columns."""
-    columns = _columns(workers)
+def full_table(workers: list[WorkerSummary], in_pairs: bool) -> Table:
+    """Return a table with a row for each of these workers, and all columns of their method."""
+    columns = _columns(workers, in_pairs)
     return _rows(workers, {LONGER.get(name, name): cell for name, cell in columns.items()})
 
 
@@ -285,7 +287,10 @@ def _rows(workers: list[WorkerSummary], columns: Columns, gap: int = 2) -> Table
     return table
 
 
-def _columns(workers: list[WorkerSummary]) -> Columns:
+def _columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
+    """Return the columns for these workers. Unless they average `in_pairs`, those for exchanges
+    are left out if there were none."""
+
     def exchanges(key: Literal["started", "answered", "means"]) -> Callable[[WorkerSummary], str]:
         def cell(worker: WorkerSummary) -> str:
             counts = worker["exchanges"]
@@ -308,21 +313,26 @@ def _columns(workers: list[WorkerSummary]) -> Columns:
         return format_value(sum(counts["skipped"].values()) if counts else None, "d")
 
     metrics = dict.fromkeys(name for each in workers for name in each["metrics"])
-    with_means = any(each["exchanges"] and each["exchanges"].get("means") for each in workers)
-    return {
+    counts = [each["exchanges"] for each in workers if each["exchanges"]]
+    columns: Columns = {
         "worker": lambda worker: str(worker["name"]),
         "steps": lambda worker: format_value(worker["steps"], "d"),
         "steps\nshared": lambda worker: format_share(worker.get("contribution")),
         "train\nloss": lambda worker: format_value(worker["loss"], ".3f"),
         "started": exchanges("started"),
         "exchanges\nanswered": exchanges("answered"),
-        **({"means": exchanges("means")} if with_means else {}),
+        "means": exchanges("means"),
         "skipped": skipped,
         "models\nsent": lambda worker: format_value(worker["models_sent"], ".1f"),
         "MB\nsent": megabytes("sent"),
         "MB\nrecv": megabytes("received"),
         **{f"local\n{name}": measure(name) for name in metrics},
     }
+    if not any(each.get("means") for each in counts):
+        del columns["means"]
+    if not (in_pairs or any(each["started"] or each["answered"] for each in counts)):
+        del columns["started"], columns["exchanges\nanswered"], columns["skipped"]
+    return columns
 
 
 def format_metric(name: str, value: float | None) -> str:

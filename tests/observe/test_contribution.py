@@ -47,6 +47,21 @@ def test_one_warning_for_all_workers_that_contributed_little() -> None:
     assert find_warnings({"results": results, "interrupted": True}) == []
 
 
+@pytest.mark.parametrize(
+    ("averaging", "schedule", "advice"),
+    [
+        ("all", "continuous", "check the connection"),
+        ("all", "everyone", "schedule.every"),
+        ("pairs", "poisson", "topology.rate"),
+    ],
+)
+def test_the_advice_fits_the_method(averaging: str, schedule: str, advice: str) -> None:
+    method = {"method": {"averaging": averaging, "schedule": schedule}}
+    [warning] = contribution.warn_of_low([result(me, 10) | method for me in range(2)])
+    assert advice in warning
+    assert warning.count("schedule.every") + warning.count("topology.rate") <= 1
+
+
 def test_the_summary_has_it() -> None:
     made = outcome(3, dead=(2,))
     made["results"][2]["shared_steps"] = 101.5

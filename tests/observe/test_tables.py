@@ -46,6 +46,18 @@ def test_a_row_has_the_figures_of_its_worker() -> None:
     assert "3 1000 0.400 20 21 3 43.0 1.6 1.5 55.0 % 1.400" in rows
 
 
+@pytest.mark.parametrize("averaging", ["all", "pairs"])
+def test_only_pairs_have_columns_for_exchanges_if_there_were_none(averaging: str) -> None:
+    config = from_dict({"averaging": averaging})
+    ended = outcome()
+    for each in ended["results"]:
+        each["stats"] |= {"started": 0, "answered": 0, "means": 7 if averaging == "all" else 0}
+    text = drawn(render_results(summarise(config, config.make_topology(), ended)))
+    for heading in ("started", "answered", "skipped"):
+        assert (heading in text) == (averaging == "pairs")
+    assert ("means" in text) == (averaging == "all")
+
+
 def test_narrow_terminals_lose_columns_not_digits() -> None:
     text = drawn(render_results(summary(), 60), 60)
     assert "recv" not in text

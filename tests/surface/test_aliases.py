@@ -14,6 +14,7 @@ from click.shell_completion import ShellComplete
 
 from decent.cli import main
 from decent.cli.old import aliases as old_commands
+from decent.dev.reproduce.experiment import find_experiment
 from decent.formats import aliases, renamed
 from decent.observe.audit import render
 
@@ -50,6 +51,31 @@ print(decent.old.place is again is decent.files.keys, is_key is decent.files.key
     printed, warnings = run(program, MODULES={"decent.old.place": "decent.files.keys"})
     assert printed == ["True True"]
     assert warnings == ["decent.old.place is now decent.files.keys"]
+
+
+def test_a_module_that_moved_is_still_an_attribute_of_its_package() -> None:
+    program = """
+import decent.worker
+from decent.bench import forecast
+print(decent.worker.exchange.codecs.__name__, forecast.__name__)
+"""
+    assert run(program)[0] == ["decent.worker.codecs decent.plan.forecast"]
+
+
+def test_a_module_that_became_a_package_keeps_its_names() -> None:
+    program = """
+from decent.runtime.communicator import Communicator, network
+print(Communicator.__module__, network.__name__)
+"""
+    printed, warnings = run(program)
+    package = "decent.runtime.communicator"
+    assert printed == [f"{package}.communicator {package}.network"]
+    assert warnings == [f"{package}.Communicator is now {package}.communicator.Communicator"]
+
+
+def test_the_name_of_a_removed_experiment_runs_its_replacement() -> None:
+    for old, new in aliases.EXPERIMENTS.items():
+        assert find_experiment(old).name == new
 
 
 def test_the_modules_of_a_package_move_with_it() -> None:

@@ -123,7 +123,8 @@ def _one_run(run: Run) -> Iterator[str]:
     title = "Each worker"
     if len(members) > MOST:
         title += f" (the first {MOST})"
-    table = markup.html_table(full_table(members[:MOST]))
+    in_pairs = summary["averaging"] == "pairs"
+    table = markup.html_table(full_table(members[:MOST], in_pairs))
     yield markup.html_folding_section(title, table, len(members) <= FEW)
 
 
