@@ -27,6 +27,7 @@ MOVED = {
     "design": "architecture",
     "docstrings": "api",
     "glossary": "concepts",
+    "language-models": "tasks",
     "objectives": "tasks",
     "rounds": "dynamics",
     "serving": "experts",

@@ -8,7 +8,7 @@ import runpy
 import shlex
 import tomllib
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -170,7 +170,7 @@ def test_what_comes_with_decent_can_be_used(path: Path) -> None:
 
 
 def test_the_summary_is_documented() -> None:
-    page = (ROOT / "docs" / "run-folder.md").read_text()
+    page = (ROOT / "docs" / "files.md").read_text()
     outcome = {"results": [{"id": 0, "stats": {"started": 1}}], "virtual_s": 1.0}
     summary = summarise(Config(workers=1), family("ring", 1), outcome)
     worker = summary["workers"][0]
@@ -180,7 +180,7 @@ def test_the_summary_is_documented() -> None:
 
 def test_the_trace_is_documented() -> None:
     """Every event that anything in decent traces has a row, and no row is made up."""
-    page = (ROOT / "docs" / "run-folder.md").read_text()
+    page = (ROOT / "docs" / "files.md").read_text()
     section = page.split("\n## trace.jsonl\n")[1].split("\n## ")[0]
     events = {
         node.args[0].value
@@ -234,24 +234,8 @@ def test_links_to_former_pages_lead_to_present_ones() -> None:
     assert present >= {*moved.values()}
 
 
-ARCHITECTURE = (ROOT / "docs" / "architecture.md").read_text()
-WHERE = re.findall(r"^\| (.+?) \| `(decent/\S+)` \| `([\w.]+)` \|$", ARCHITECTURE, re.M)
-
-
-@pytest.mark.parametrize(("question", "file", "name"), WHERE)
-def test_code_is_where_the_page_says(question: str, file: str, name: str) -> None:
-    body: Any = ast.parse((ROOT / file).read_text()).body
-    for part in name.split("."):
-        found = [each for each in body if part in _names(each)]
-        assert found, f"{question} {part} is not in {file}"
-        body = getattr(found[0], "body", [])
-
-
-def test_twenty_questions_are_answered() -> None:
-    assert len(WHERE) >= 20
-
-
-def _names(node: ast.stmt) -> list[str]:
-    """What a statement defines."""
-    targets = [*getattr(node, "targets", []), getattr(node, "target", None)]
-    return [getattr(node, "name", ""), *(getattr(each, "id", "") for each in targets)]
+def test_the_files_that_pages_name_exist() -> None:
+    text = "\n".join(prose(page) for page in PAGES)
+    named = set(re.findall(r"`((?:decent|tests|examples)/[\w/]+(?:\.py)?)`", text))
+    assert len(named) > 15
+    assert {name for name in named if not (ROOT / name).exists() and "COMMIT" not in name} == set()

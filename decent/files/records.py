@@ -1,7 +1,7 @@
 """The records of a run: what workers report, what a run returns, and what its summary contains.
 
 They are dictionaries with known keys, because programs index them, and files store them as JSON.
-docs/run-folder.md explains each key of `WorkerResult` and `Summary`.
+docs/files.md explains each key of `WorkerResult` and `Summary`.
 """
 
 from __future__ import annotations

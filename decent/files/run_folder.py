@@ -1,4 +1,4 @@
-"""The names of all files in a run folder. docs/run-folder.md explains what they contain."""
+"""The names of all files in a run folder. docs/files.md explains what they contain."""
 
 from __future__ import annotations
 

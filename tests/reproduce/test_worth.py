@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize(
-    ("table", "page"), [("many workers", "choosing.md"), ("unequal workers", "unequal.md")]
+    ("table", "page"), [("many workers", "means-or-pairs.md"), ("unequal workers", "unequal.md")]
 )
 def test_a_page_has_the_measured_table(table: str, page: str) -> None:
     results = json.loads((ROOT / "experiments/worth/results/figures.json").read_text())
