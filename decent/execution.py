@@ -145,18 +145,18 @@ def run(
         plan = make_plan(config, words, arguments=arguments, out=out, real=real, scripts=real)
     elif config is None and out is None and not arguments:
         plan = plan_to_resume(Path(resume), words)
-        engine = partial(engine, resume=_checkpoints(plan, words, real))
+        engine = partial(engine, resume=_prepare_resuming(plan, words, real))
     else:
         raise ConfigError(
             "a resumed run keeps its own configuration and folder",
             remedy="leave out config, out and arguments",
         )
     if not isinstance(config, Mapping | Config):
-        check_insecure(plan.config, confirmed=_runtime(words).insecure)
+        check_insecure(plan.config, confirmed=_runtime_settings(words).insecure)
     if compare:
         check_comparable(plan.config)
 
-    result = carry_out(plan, engine, lambda folder: nullcontext(on_status or _ignore))
+    result = carry_out(plan, engine, lambda folder: nullcontext(on_status or _ignore_statuses))
     if result.summary["interrupted"]:
         raise KeyboardInterrupt(f"the run in {result.folder} was interrupted")
     if compare:
@@ -171,7 +171,7 @@ def run(
     return result
 
 
-def _checkpoints(plan: Plan, words: Iterable[str], real: bool) -> launcher.Run | bool:
+def _prepare_resuming(plan: Plan, words: Iterable[str], real: bool) -> launcher.Run | bool:
     """Return what the engine needs to resume the run of the `plan`; warn of damaged checkpoints."""
     assert plan.out is not None
     if not real:
@@ -179,13 +179,13 @@ def _checkpoints(plan: Plan, words: Iterable[str], real: bool) -> launcher.Run |
             message = f"{plan.out}: only ideal simulations have checkpoints"
             raise ConfigError(message, remedy="start the simulation again")
         return True
-    found = launcher.prepare_resume(plan.out, _runtime(words).restarts)
+    found = launcher.prepare_resume(plan.out, _runtime_settings(words).restarts)
     for damage in found.damaged:
         warnings.warn(f"{damage}. The checkpoint before it is used", stacklevel=3)
     return found
 
 
-def _ignore(statuses: list[Status]) -> None:
+def _ignore_statuses(statuses: list[Status]) -> None:
     """Ignore the statuses of a run."""
 
 
@@ -196,7 +196,7 @@ def _as_words(settings: Mapping[str, Any] | Iterable[str]) -> list[str]:
     return [settings] if isinstance(settings, str) else [*settings]
 
 
-def _runtime(words: Iterable[str]) -> configs.RuntimeTable:
+def _runtime_settings(words: Iterable[str]) -> configs.RuntimeTable:
     """Return the settings `runtime.…` given as KEY=VALUE, with defaults for all others."""
     return configs.load(None, [each for each in words if each.startswith("runtime.")]).runtime
 

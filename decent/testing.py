@@ -195,7 +195,7 @@ def pause(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
         else:
             cluster.resume(worker)
 
-    return _temporary(f"worker {worker} pauses", at_s, for_s, act)
+    return _temporary_fault(f"worker {worker} pauses", at_s, for_s, act)
 
 
 def occupy(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
@@ -206,7 +206,7 @@ def occupy(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
         assert isinstance(guard, Guard)
         guard.busy = on
 
-    return _temporary(f"worker {worker} is in its optimizer", at_s, for_s, act)
+    return _temporary_fault(f"worker {worker} is in its optimizer", at_s, for_s, act)
 
 
 def slow(worker: int, factor: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
@@ -215,7 +215,7 @@ def slow(worker: int, factor: float, at_s: float = 0.0, for_s: float = math.inf)
     def act(cluster: Cluster, on: bool) -> None:
         cluster.slowdown[worker] = factor if on else 1.0
 
-    return _temporary(f"worker {worker} is {factor} times slower", at_s, for_s, act)
+    return _temporary_fault(f"worker {worker} is {factor} times slower", at_s, for_s, act)
 
 
 def cut(i: int, j: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
@@ -228,35 +228,35 @@ def cut(i: int, j: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
         else:
             cluster.network.cut.discard(edge)
 
-    return _temporary(f"link {i}–{j} is cut", at_s, for_s, act)
+    return _temporary_fault(f"link {i}–{j} is cut", at_s, for_s, act)
 
 
 def lose(share: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Lose a further share of all messages."""
-    return _share("loss", share, at_s, for_s)
+    return _message_fault("loss", share, at_s, for_s)
 
 
 def duplicate(share: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Deliver a further share of all messages twice."""
-    return _share("duplicate", share, at_s, for_s)
+    return _message_fault("duplicate", share, at_s, for_s)
 
 
 def corrupt(share: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Flip one bit in a further share of all payloads."""
-    return _share("corrupt", share, at_s, for_s)
+    return _message_fault("corrupt", share, at_s, for_s)
 
 
-def _share(name: str, share: float, at_s: float, for_s: float) -> Fault:
+def _message_fault(name: str, share: float, at_s: float, for_s: float) -> Fault:
     """Return a fault that increases the network's share of messages with this problem."""
 
     def act(cluster: Cluster, on: bool) -> None:
         before = getattr(cluster.network, name)
         setattr(cluster.network, name, before + (share if on else -share))
 
-    return _temporary(f"{name} rises by {share}", at_s, for_s, act)
+    return _temporary_fault(f"{name} rises by {share}", at_s, for_s, act)
 
 
-def _temporary(
+def _temporary_fault(
     what: str, at_s: float, for_s: float, switch: Callable[[Cluster, bool], None]
 ) -> Fault:
     """Return a fault that `switch` turns on, and off after `for_s`."""
@@ -341,7 +341,7 @@ def _replace_steps(
 
 def graphs(largest: int = 10) -> SearchStrategy[Topology]:
     """Generate connected graphs: a random tree plus some edges, with rates over three decades."""
-    st = _hypothesis("strategies")
+    st = _import_hypothesis("strategies")
 
     def graph(draw: DrawFn) -> Topology:
         n = draw(st.integers(1, largest))
@@ -361,8 +361,8 @@ def systems(max_slots: int = len(SLOTS)) -> SearchStrategy[System]:
     Rates of drift are 0 or at least 1e-5, so none is lost to rounding. The kick of slot 0 is 0 or
     at least 0.5, since dividing by a tiny one would amplify rounding errors.
     """
-    st = _hypothesis("strategies")
-    arrays = _hypothesis("extra.numpy").arrays
+    st = _import_hypothesis("strategies")
+    arrays = _import_hypothesis("extra.numpy").arrays
 
     def system(draw: DrawFn) -> System:
         size = draw(st.integers(1, max_slots))
@@ -387,7 +387,7 @@ def schedules(averaging: Averaging = "pairs") -> SearchStrategy[Schedule]:
     Some of the latter have exchanges between the means. Those with a window need a planned number
     of steps.
     """
-    st = _hypothesis("strategies")
+    st = _import_hypothesis("strategies")
     s = schedule_
     periods = st.none() | st.floats(0.1, 4)
     plain = st.builds(s.Poisson) | st.builds(s.Periodic) | st.builds(s.OnePeer, periods)
@@ -407,7 +407,7 @@ def methods(averaging: Averaging | None = None) -> SearchStrategy[tuple[Dynamics
 
     Those over "all" workers have no exchanges in pairs between their means.
     """
-    st = _hypothesis("strategies")
+    st = _import_hypothesis("strategies")
     diloco = st.builds(Diloco, momentum=st.sampled_from([0.5, 0.0]))
     only_means = st.builds(schedule_.Everyone, st.floats(2, 8))
     ways = {
@@ -424,7 +424,7 @@ def fault_scripts(
 
     Workers die only with `deaths`, and restart only with `restarts`.
     """
-    st = _hypothesis("strategies")
+    st = _import_hypothesis("strategies")
     worker = st.integers(0, workers - 1)
     share = st.floats(0, 0.4)
     time = st.floats(0, until_s)
@@ -454,7 +454,7 @@ def step_faults(
     some rejoin. With `damage`, workers get values that are not finite, and the last worker makes
     huge updates.
     """
-    st = _hypothesis("strategies")
+    st = _import_hypothesis("strategies")
     worker = st.integers(0, workers - 1)
     step = st.integers(1, steps)
     span_s = st.floats(0, 2)
@@ -486,10 +486,12 @@ def _kill_at_step(worker: int, step: int, down_s: float) -> Fault:
         else:
             cluster.rejoin(worker)
 
-    return after_step(worker, step, _temporary(f"worker {worker} is down", 0.0, down_s, switch))
+    return after_step(
+        worker, step, _temporary_fault(f"worker {worker} is down", 0.0, down_s, switch)
+    )
 
 
-def _hypothesis(module: str) -> Any:
+def _import_hypothesis(module: str) -> Any:
     try:
         return importlib.import_module(f"hypothesis.{module}")
     except ImportError:

@@ -48,15 +48,15 @@ def settings(root: str = "Config") -> dict[str, Setting]:
     for file in FILES[root]:
         tree = ast.parse((PACKAGE / file).read_text(encoding="utf-8"))
         classes.update({node.name: node for node in tree.body if isinstance(node, ast.ClassDef)})
-    return _fields(classes, root)
+    return _declared_settings(classes, root)
 
 
-def _fields(classes: dict[str, ast.ClassDef], name: str) -> dict[str, Setting]:
+def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str, Setting]:
     """Return the settings in the class `name`, and in the tables that are its fields."""
     found: dict[str, Setting] = {}
     for base in classes[name].bases:
         if isinstance(base, ast.Name) and base.id in classes:
-            found |= _fields(classes, base.id)
+            found |= _declared_settings(classes, base.id)
     for field, below in pairwise([*classes[name].body, ast.Pass()]):
         if not isinstance(field, ast.AnnAssign) or not isinstance(field.target, ast.Name):
             continue
@@ -64,10 +64,10 @@ def _fields(classes: dict[str, ast.ClassDef], name: str) -> dict[str, Setting]:
         names = {node.id for node in ast.walk(field.annotation) if isinstance(node, ast.Name)}
         tables = names & classes.keys()
         if tables:
-            inner = _fields(classes, tables.pop())
+            inner = _declared_settings(classes, tables.pop())
             found |= {f"{key}.{inner_key}": setting for inner_key, setting in inner.items()}
             continue
-        description = _text(below)
+        description = _description_in(below)
         if not description and key in found:  # a class that only changes the default
             description = found[key].description
         default = None
@@ -80,7 +80,7 @@ def _fields(classes: dict[str, ast.ClassDef], name: str) -> dict[str, Setting]:
     return found
 
 
-def _text(statement: ast.stmt) -> str:
+def _description_in(statement: ast.stmt) -> str:
     """Return the string that `statement` consists of, in one line; "" if it is something else."""
     if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant):
         return " ".join(str(statement.value.value).split())

@@ -58,20 +58,20 @@ class Decent(click.Group):
         try:
             return super().invoke(ctx)
         except InputError as error:
-            _fail(ctx, str(error), 2)
+            _exit_with_error(ctx, str(error), 2)
         except DecentError as error:
-            _fail(ctx, str(error), 1)
+            _exit_with_error(ctx, str(error), 1)
         except BrokenPipeError:
             raise  # click exits without a message
         except OSError as error:  # such as a full disk, or missing permissions
             message = error.strerror or str(error)
             if error.filename:
                 message = f"{error.filename}: {message}"
-            _fail(ctx, message, 1)
+            _exit_with_error(ctx, message, 1)
         except (MemoryError, RuntimeError) as error:
             if not isinstance(error, MemoryError) and "allocate" not in str(error):
                 raise
-            _fail(ctx, f"not enough memory ({describe_exception(error)})", 1)
+            _exit_with_error(ctx, f"not enough memory ({describe_exception(error)})", 1)
         except KeyboardInterrupt:
             click.echo("decent: interrupted", err=True)
             ctx.exit(INTERRUPTED)
@@ -87,6 +87,6 @@ def _show_warning(
         otherwise(message, kind, *more)
 
 
-def _fail(ctx: click.Context, message: str, code: int) -> NoReturn:
+def _exit_with_error(ctx: click.Context, message: str, code: int) -> NoReturn:
     click.echo(f"decent: error: {' '.join(message.split())}", err=True)
     ctx.exit(code)

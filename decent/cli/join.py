@@ -85,7 +85,7 @@ def _receive_files(offer: Offer, arguments: Sequence[str], confirmed: bool) -> P
         _show_files(offer, arguments)
         click.echo(f"\nAll of it is in {folder}", err=True)
         if not confirmed:
-            _ask(offer)
+            _confirm_received_files(offer)
         offer.allow_code(folder)
     return folder
 
@@ -106,7 +106,7 @@ def _show_files(offer: Offer, arguments: Sequence[str]) -> None:
         click.echo(f"  … and {len(lines) - SHOWN_LINES} more lines", err=True)
 
 
-def _ask(offer: Offer) -> None:
+def _confirm_received_files(offer: Offer) -> None:
     """Ask the user whether to run the received files. Ends the command if not."""
     from decent.errors import ConfigError
 

@@ -34,12 +34,12 @@ class ScriptCommand(click.Command):
     `-m MODULE`; all words after these are the script's arguments, and are put in `ctx.meta`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        end = self._end(args)
+        end = self._words_up_to_script(args)
         ctx.meta[SCRIPT_ARGUMENTS] = tuple(args[end:])
         ctx.meta[COMMAND_LINE] = (args[:end], args[end:])
         return super().parse_args(ctx, args[:end])
 
-    def _end(self, args: list[str]) -> int:
+    def _words_up_to_script(self, args: list[str]) -> int:
         """Return the number of words up to the script, including it."""
         own = [each for each in self.params if isinstance(each, click.Option)]
         with_value = {name for each in own if not each.is_flag for name in each.opts}

@@ -111,7 +111,7 @@ def merge(
     merged = sum(1 for weight in numbers if weight)
     click.echo(f"{target}: {merged} models merged, {target.stat().st_size / 1e6:.1f} MB")
     if done.layers is not None:
-        for line in _describe(done.layers):
+        for line in _describe_adapter_merge(done.layers):
             click.echo(line)
         if done.layers.config is not None and not folders:
             click.echo(f"use the merged adapter with {done.layers.config.path}")
@@ -143,7 +143,7 @@ def _read_rank(text: str | None) -> Rank:
     raise ConfigError(message, remedy="give the rank of the merged adapter, as in --rank 16")
 
 
-def _describe(layers: MergedLayers) -> Iterator[str]:
+def _describe_adapter_merge(layers: MergedLayers) -> Iterator[str]:
     """Yield what was done with the low-rank layers, line by line."""
     ranks = f"rank {min(layers.ranks)}"
     if len(layers.ranks) > 1:

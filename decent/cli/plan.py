@@ -137,12 +137,12 @@ def check_machine(
         options.print_result([each._asdict() for each in found], as_json)
     else:
         options.print_result(
-            make_label_table({each.about: _described(each) for each in found}), as_json
+            make_label_table({each.about: _format_finding(each) for each in found}), as_json
         )
     return 1 if any(each.fails for each in found) else 0
 
 
-def _described(finding: MachineFinding) -> Text:
+def _format_finding(finding: MachineFinding) -> Text:
     """Return the finding with the remedy in a second line."""
     from rich.text import Text
 

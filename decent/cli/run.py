@@ -112,13 +112,13 @@ def execute(
         ):
             result = execution.add_comparison(plan, result)
     print_summary(result.summary, result.folder, options.as_json, again)
-    click.echo(_report(result), err=options.as_json)
+    click.echo(_write_report_if_long(result), err=options.as_json)
     if interrupted:
         return 128 + (result.outcome.get("signal") or SIGINT)
     return 0 if result.ok else 1
 
 
-def _report(result: Result) -> str:
+def _write_report_if_long(result: Result) -> str:
     """Write the report of a run that took long enough, and return a line about it.
 
     An error here does not make the run fail.

@@ -52,7 +52,7 @@ def simulate(
 
     target = options.target_of(targets)
     if events is not None:
-        _replay(events, given["as_json"])
+        _replay_events(events, given["as_json"])
         return
     if resume is not None and target is not None:
         raise click.UsageError("--resume uses the configuration of that run: give no other")
@@ -71,7 +71,7 @@ def simulate(
     ctx.exit(run.execute(plan, engine, own))
 
 
-def _replay(file: Path, as_json: bool) -> None:
+def _replay_events(file: Path, as_json: bool) -> None:
     """Run DADAO on the events in `file`, and print how far it is from the recorded trajectory."""
     from decent.simulation.ideal.replay import replay
 

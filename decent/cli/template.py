@@ -60,17 +60,17 @@ def template(
         "processors": plan.config.runtime.threads + 1,
         "folder": str(Path.cwd()).replace("%", "%%"),  # only systemd's unit has these two
         "python": _in_systemd_unit([sys.executable]),
-        "source": json.dumps(_clone(), ensure_ascii=False),
+        "source": json.dumps(_clone_path(), ensure_ascii=False),
         "words": shlex.join(words),
         "command": COMMANDS.get(cluster, shlex.join)(command),
     }
     for line in files[cluster].read_text().splitlines():
         copies = workers if "{{worker}}" in line else 1
         for worker in range(copies):
-            click.echo(_filled(line, {**values, "worker": worker}))
+            click.echo(_fill_placeholders(line, {**values, "worker": worker}))
 
 
-def _clone() -> str:
+def _clone_path() -> str:
     """Return the clone that decent runs from, or a placeholder if it was installed as a copy."""
     root = included_folder("launch").parent
     if (root / "pyproject.toml").is_file():
@@ -78,7 +78,7 @@ def _clone() -> str:
     return "/YOUR-CLONE-OF-DECENT"
 
 
-def _filled(line: str, values: Mapping[str, object]) -> str:
+def _fill_placeholders(line: str, values: Mapping[str, object]) -> str:
     """Return the line with the value of each {{name}} in it.
 
     If a value has several lines, the others are indented like the first, as YAML requires.

@@ -326,7 +326,9 @@ class Config(Strict, frozen=True):
     simulation: SimulationTable = SimulationTable()
 
     def __post_init__(self) -> None:
-        chosen = _averaging.complete(self._keys(), self.defaulted, self.workers, self.method.name)
+        chosen = _averaging.complete(
+            self._averaging_keys(), self.defaulted, self.workers, self.method.name
+        )
         for name, value in self._fields_with(*chosen).items():
             msgspec.structs.force_setattr(self, name, value)
         if not (self.steps or self.script.is_set):
@@ -359,7 +361,7 @@ class Config(Strict, frozen=True):
                 message, remedy="remove one of them", key="runtime.insecure", value=True
             )
 
-    def _keys(self) -> Keys:
+    def _averaging_keys(self) -> Keys:
         """Return the keys that say how workers average."""
         names = (*_averaging.TABLES, "exchange")
         tables = {name: msgspec.structs.asdict(getattr(self, name)) for name in names}
@@ -392,7 +394,7 @@ class Config(Strict, frozen=True):
 
     def with_arguments(self, arguments: Keys) -> Config:
         """Return this configuration as the `arguments` of a script's `Gossip` change it."""
-        chosen = _averaging.with_arguments(self._keys(), self.defaulted, arguments)
+        chosen = _averaging.with_arguments(self._averaging_keys(), self.defaulted, arguments)
         return msgspec.structs.replace(self, **self._fields_with(*chosen))
 
     def _check_record(self) -> None:
@@ -535,7 +537,7 @@ def load(
 
     Raises ConfigError, which names the key.
     """
-    data = _read(source)
+    data = _read_tables(source)
     settings = []
     for override in overrides:
         key, equals, value = override.partition("=")
@@ -546,10 +548,10 @@ def load(
     _overrides.apply(data, settings)
     if script.is_set:
         data["script"] = msgspec.to_builtins(script)
-    return from_dict(_absolute(data, Path()))
+    return from_dict(_with_absolute_paths(data, Path()))
 
 
-def _read(source: Source) -> dict[str, Any]:
+def _read_tables(source: Source) -> dict[str, Any]:
     """Return the tables of a `source`, in the present format and with absolute paths."""
     data: dict[str, Any]
     if source is None:
@@ -557,12 +559,14 @@ def _read(source: Source) -> dict[str, Any]:
     if isinstance(source, Mapping):
         data = formats.upgrade_data("configuration", deepcopy(dict(source)))
     elif isinstance(source, tuple):
-        data, changes = map(_read, source)
+        data, changes = map(_read_tables, source)
         _remove_replaced_defaults(data, changes, chosen_by_user=True)
         _overrides.apply(data, _overrides.as_settings(changes))
     else:
         path = finder.find_file("configuration", source, "launch", ConfigError)
-        data = _absolute(formats.upgrade_data("configuration", toml.read(path), path), path.parent)
+        data = _with_absolute_paths(
+            formats.upgrade_data("configuration", toml.read(path), path), path.parent
+        )
         if path in finder.included_files("launch").values():  # the user has not set its keys
             data.setdefault("defaulted", [*_averaging.keys_in(data)])
     return data
@@ -632,7 +636,7 @@ def from_dict(data: dict[str, Any]) -> Config:
     return validation.convert(_script.with_steps_unknown(tables), Config)
 
 
-def _absolute(data: dict[str, Any], home: Path) -> dict[str, Any]:
+def _with_absolute_paths(data: dict[str, Any], home: Path) -> dict[str, Any]:
     """Return `data` with absolute paths of the files that it names relative to `home`.
 
     A copy of the configuration in another folder then finds them too.

@@ -71,15 +71,15 @@ def keys_in(tables: Mapping[str, Any]) -> Keys:
     the averaging can replace."""
     keys = {"averaging": tables.get("averaging")}
     for name in TABLES:
-        keys |= {f"{name}.{key}": value for key, value in _table(tables.get(name)).items()}
-    keys["exchange.codec"] = _table(tables.get("exchange")).get("codec")
-    keys["exchange.clip"] = _table(tables.get("exchange")).get("clip") or None
+        keys |= {f"{name}.{key}": value for key, value in _flat_options(tables.get(name)).items()}
+    keys["exchange.codec"] = _flat_options(tables.get("exchange")).get("codec")
+    keys["exchange.clip"] = _flat_options(tables.get("exchange")).get("clip") or None
     keys.pop("topology.seed", None)
     return {key: value for key, value in keys.items() if _is_set(key, value)}
 
 
-def _table(value: Any) -> dict[str, Any]:
-    """Return a table with its options next to its name; an empty one for an invalid value."""
+def _flat_options(value: Any) -> dict[str, Any]:
+    """Return a table of a configuration as one flat dictionary; an empty one if it is invalid."""
     if isinstance(value, str):
         return {"name": value}
     if not isinstance(value, Mapping):
@@ -159,7 +159,7 @@ def complete(
     if not is_chosen:
         keys["averaging"] = _averaging_of_schedule(keys) or "pairs"
         defaulted.add("averaging")
-    _check(keys, defaulted)
+    _check_keys_fit(keys, defaulted)
     return keys, defaulted
 
 
@@ -234,7 +234,7 @@ def _averaging_of_schedule(keys: Keys) -> Averaging | None:
     whose code must not run while a configuration is read."""
     name = keys.get("schedule.name")
     if name == "window":
-        name = _table(keys.get("schedule.base")).get("name", "poisson")
+        name = _flat_options(keys.get("schedule.base")).get("name", "poisson")
     if not isinstance(name, str) or ":" in name:
         return None
     return "all" if name in SCHEDULES_OF_ALL else "pairs"
@@ -243,7 +243,7 @@ def _averaging_of_schedule(keys: Keys) -> Averaging | None:
 # contradictions
 
 
-def _check(keys: Keys, defaulted: Collection[str]) -> None:
+def _check_keys_fit(keys: Keys, defaulted: Collection[str]) -> None:
     """Raise ConfigError if a key does not fit the averaging."""
     schedule = keys["schedule.name"]
     averaging = _averaging_of_schedule(keys)

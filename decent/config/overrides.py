@@ -29,7 +29,7 @@ def apply(tables: dict[str, Any], settings: Sequence[str]) -> None:
     last value of a key counts."""
     spelled_out = [_with_name_key(setting) for setting in settings]
     new = as_tables(spelled_out)
-    whole = {_key(setting) for setting in settings}
+    whole = {_key_of_setting(setting) for setting in settings}
     for name, independent in INDEPENDENT_OF_NAME.items():
         if not isinstance(new.get(name), dict):
             continue
@@ -90,13 +90,13 @@ def table_with_options(tables: dict[str, Any], name: str) -> dict[str, Any]:
     return table
 
 
-def _key(setting: str) -> str:
+def _key_of_setting(setting: str) -> str:
     return setting.partition("=")[0].strip()
 
 
 def _with_name_key(setting: str) -> str:
     """Return "task.name=text" for "task=text", and any other setting as it is."""
-    key = _key(setting)
+    key = _key_of_setting(setting)
     if key not in INDEPENDENT_OF_NAME:
         return setting
     alone: dict[str, Any] = {}

@@ -76,7 +76,7 @@ class Dadao:
         chi_2 = self.safety * chi_2
         nu = self.mu / 2
         L = self.L
-        slack = self._slack(chi_1 * chi_2)
+        slack = self._rate_shortfall(chi_1 * chi_2)
         slow = math.sqrt(nu / (slack * L))
         fast = math.sqrt(L / (slack * nu))
         eta = alpha_tilde = slow / 8
@@ -108,7 +108,7 @@ class Dadao:
         state[:2] = x
         return state
 
-    def _slack(self, product: float) -> float:
+    def _rate_shortfall(self, product: float) -> float:
         """Return 2·max(χ₁χ₂, ½): 1 if exchanges are as frequent as in the paper, more if they are
         rarer."""
         if self.parameters == "general":

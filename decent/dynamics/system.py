@@ -62,11 +62,11 @@ class System:
         if size == 0 or len(set(self.slots)) < size:
             message = f"a system needs at least one slot, and different names, not {self.slots!r}"
             raise DynamicsError(message)
-        object.__setattr__(self, "flow", _constant("flow", self.flow, (size, size)))
+        object.__setattr__(self, "flow", _checked_constant("flow", self.flow, (size, size)))
         for name in ("probe", "residual", "kick", "message", "mix"):
-            object.__setattr__(self, name, _constant(name, getattr(self, name), (size,)))
+            object.__setattr__(self, name, _checked_constant(name, getattr(self, name), (size,)))
         if self.outer is not None:
-            object.__setattr__(self, "outer", _constant("outer", self.outer, (size, size)))
+            object.__setattr__(self, "outer", _checked_constant("outer", self.outer, (size, size)))
         if not self.every > 0:
             raise DynamicsError(f"every must be a positive number, not {self.every}")
         if self.outer is None and self.every != math.inf:
@@ -74,13 +74,13 @@ class System:
         if self.outer is not None and self.every == math.inf and not self.at_means:
             message = "a system with an outer step needs the number of steps between two of them"
             raise DynamicsError(message, remedy="set every")
-        if not np.isfinite(self._shear).all():
+        if not np.isfinite(self._kick_ratio_matrix).all():
             problem = "the first entry of kick is 0 or negligible, but another one is not"
             remedy = "list the slot at which the gradient is computed first"
             raise DynamicsError(f"{problem}: {self.kick.tolist()}", remedy=remedy)
 
     @cached_property
-    def _shear(self) -> Array:
+    def _kick_ratio_matrix(self) -> Array:
         """[S, S]: column 0 has k_s / k_0 for s ≥ 1; all other entries are 0."""
         shear = np.zeros_like(self.flow)
         if self.kick.any():
@@ -92,12 +92,12 @@ class System:
     def basis(self) -> Array:
         """T [S, S]: the coordinates w_0 = slot_0, w_s = slot_s − (k_s/k_0)·slot_0. In these, a
         gradient changes slot 0 only, so the other slots do not have to follow."""
-        return _frozen(np.eye(len(self.slots)) - self._shear)
+        return _read_only(np.eye(len(self.slots)) - self._kick_ratio_matrix)
 
     @cached_property
     def inverse(self) -> Array:
         """T⁻¹ [S, S]: from the coordinates of `basis` to the slots."""
-        return _frozen(np.eye(len(self.slots)) + self._shear)
+        return _read_only(np.eye(len(self.slots)) + self._kick_ratio_matrix)
 
     @cached_property
     def relative(self) -> System:
@@ -124,11 +124,11 @@ class System:
         speeds = np.abs(np.linalg.eigvals(self.flow))
         moving = speeds[speeds > _NEGLIGIBLE * max(1.0, float(speeds.max(initial=0.0)))]
         if not len(moving):
-            return None if self.flow.any() else _frozen(np.eye(len(self.slots)))
+            return None if self.flow.any() else _read_only(np.eye(len(self.slots)))
         with np.errstate(over="ignore", invalid="ignore"):
-            limit = _exponential(self.flow * (_SETTLED / float(moving.min())))
+            limit = _matrix_exponential(self.flow * (_SETTLED / float(moving.min())))
             at_rest = np.abs(limit @ limit - limit) <= _NEGLIGIBLE * np.abs(limit).max()
-        return _frozen(limit) if np.isfinite(limit).all() and at_rest.all() else None
+        return _read_only(limit) if np.isfinite(limit).all() and at_rest.all() else None
 
     @cached_property
     def drifts(self) -> bool:
@@ -139,7 +139,7 @@ class System:
         """Return expm(A·dt) [S, S], the effect of `dt` units of time on the state."""
         if not 0 <= dt < math.inf:
             raise DynamicsError(f"drift needs a finite time of 0 or more, not {dt!r}")
-        return _exponential(self.flow * dt)
+        return _matrix_exponential(self.flow * dt)
 
     def steps(self, start: float, end: float) -> list[float]:
         """Return the times of the outer steps between two times. A step at `start` is included; one
@@ -192,7 +192,7 @@ def conserved_projection(flow: Array, *among: Array) -> Array:
     return np.where(np.abs(projection) > _NEGLIGIBLE, projection, 0.0)
 
 
-def _exponential(matrix: Array) -> Array:
+def _matrix_exponential(matrix: Array) -> Array:
     """Return expm by scaling and squaring: exp(M/2ⁿ)^(2ⁿ), with a Taylor series for |M/2ⁿ| < 1."""
     identity = np.eye(len(matrix))
     norm = float(np.abs(matrix).sum(axis=0).max())
@@ -208,7 +208,7 @@ def _exponential(matrix: Array) -> Array:
     return power
 
 
-def _constant(name: str, value: Any, shape: tuple[int, ...]) -> Array:
+def _checked_constant(name: str, value: Any, shape: tuple[int, ...]) -> Array:
     """Return a read-only copy of `value`, which must be finite and have this shape."""
     try:
         array = np.array(value, dtype=np.float64)
@@ -219,10 +219,10 @@ def _constant(name: str, value: Any, shape: tuple[int, ...]) -> Array:
         raise DynamicsError(message)
     if not np.isfinite(array).all():
         raise DynamicsError(f"{name} must have finite numbers, not {array.tolist()}")
-    return _frozen(array)
+    return _read_only(array)
 
 
-def _frozen(array: Array) -> Array:
+def _read_only(array: Array) -> Array:
     array.setflags(write=False)
     return array
 
@@ -262,26 +262,30 @@ def system_on(dynamics: Dynamics, topology: Topology, pace: float = 1.0) -> Syst
     uses_chi = getattr(dynamics, "uses_chi", True)
     chi = (topology.chi_1 / pace, topology.chi_2 / pace) if uses_chi else (1.0, 1.0)
     call = "system(χ₁, χ₂)"
-    system = _call(dynamics, call, lambda: dynamics.system(*chi))
+    system = _call_user_method(dynamics, call, lambda: dynamics.system(*chi))
     if not isinstance(system, System):
-        raise _invalid(dynamics, call, f"returned a {type(system).__name__}, not a System")
+        raise _invalid_dynamics_error(
+            dynamics, call, f"returned a {type(system).__name__}, not a System"
+        )
     call = "initial(x)"
     x = np.array([1.0, -2.0, 0.5])
     slots = len(system.slots)
-    state = _call(dynamics, call, lambda: dynamics.initial(x.copy()))
+    state = _call_user_method(dynamics, call, lambda: dynamics.initial(x.copy()))
     if not isinstance(state, np.ndarray) or state.shape != (slots, len(x)):
         given = f"a {type(state).__name__} of shape {np.shape(state)} for x of length 3"
         expected = f"an array of shape ({slots}, 3), with one row for each slot"
-        raise _invalid(dynamics, call, f"returned {given}, not {expected}")
+        raise _invalid_dynamics_error(dynamics, call, f"returned {given}, not {expected}")
     if not np.isfinite(state.astype(np.float64)).all():
-        raise _invalid(dynamics, call, f"returned numbers that are not finite: {state.tolist()}")
+        raise _invalid_dynamics_error(
+            dynamics, call, f"returned numbers that are not finite: {state.tolist()}"
+        )
     if not np.array_equal(state[0], x):
         problem = f"must have x = {x.tolist()} in row 0, but returned {state.tolist()}"
-        raise _invalid(dynamics, call, problem)
+        raise _invalid_dynamics_error(dynamics, call, problem)
     return system
 
 
-def _call(dynamics: Dynamics, what: str, function: Callable[[], Any]) -> Any:
+def _call_user_method(dynamics: Dynamics, what: str, function: Callable[[], Any]) -> Any:
     """Call a method of a user's dynamics, and turn its errors into DynamicsError."""
     try:
         return function()
@@ -289,10 +293,10 @@ def _call(dynamics: Dynamics, what: str, function: Callable[[], Any]) -> Any:
         raise
     except Exception as error:
         problem = f"failed with {type(error).__name__}: {error}"
-        raise _invalid(dynamics, what, problem) from error
+        raise _invalid_dynamics_error(dynamics, what, problem) from error
 
 
-def _invalid(dynamics: Dynamics, what: str, problem: str) -> DynamicsError:
+def _invalid_dynamics_error(dynamics: Dynamics, what: str, problem: str) -> DynamicsError:
     return DynamicsError(f"{what} of dynamics {dynamics.name!r} {problem}")
 
 

@@ -62,7 +62,7 @@ CHECKPOINT_EVERY = 500
 """steps between checkpoints"""
 
 
-def _table(settings: Settings, name: str) -> TrainingTable:
+def _training_table(settings: Settings, name: str) -> TrainingTable:
     """Return the default settings for training the network called `name`."""
     if name == ROUTER:
         return settings.router
@@ -89,7 +89,7 @@ def training_config(
     It follows the settings in the ensemble's `folder`, except for the arguments that are given.
     """
     chosen = reading.read_settings(folder)
-    table = _table(chosen, name)
+    table = _training_table(chosen, name)
     options = {"folder": str(folder), "expert": name, "from_experts": from_experts}
     return Config(
         seed=chosen.seed,
@@ -123,7 +123,7 @@ class Expert:
         self._given = expert
         self._from_experts = from_experts
         if expert is not None:
-            known = [*map(store.expert_name, range(self._divided.manifest.experts))]
+            known = [*map(store.expert_name, range(self._opened_partition.manifest.experts))]
             if self.which not in (*known, ROUTER, DENSE, STUDENT):
                 raise ConfigError(
                     f"there is no {self.which} in {folder}",
@@ -167,7 +167,7 @@ class Expert:
                 remedy='leave it out, or set schedule = "poisson" and merge = "mean"',
             )
         own.device = device
-        table = own._table
+        table = own._training_table
         trainer = PreviewTrainer(
             own,
             worker=0,
@@ -184,39 +184,43 @@ class Expert:
         return trainer
 
     @cached_property
-    def _divided(self) -> Partition:
+    def _opened_partition(self) -> Partition:
         return open_partition(self.folder)
 
     @property
     def _settings(self) -> Settings:
-        return self._divided.settings
+        return self._opened_partition.settings
 
     @cached_property
-    def _table(self) -> TrainingTable:
-        return _table(self._settings, self.which)
+    def _training_table(self) -> TrainingTable:
+        return _training_table(self._settings, self.which)
 
     @cached_property
     def _log_pi(self) -> Tensor | None:
         """log π [K] if the clusters are equally frequent in the batches, else None."""
-        if isinstance(self._table, RouterTable) and self._table.balanced:
-            return torch.tensor(self._divided.manifest.pi).log()
+        if isinstance(self._training_table, RouterTable) and self._training_table.balanced:
+            return torch.tensor(self._opened_partition.manifest.pi).log()
         return None
 
     @cached_property
     def _record(self) -> Record:
         """The record of the network before training."""
-        found = self._divided.manifest
+        found = self._opened_partition.manifest
         classes = found.classes if self._settings.data.conditional else 0
         outputs = found.experts if self.which == ROUTER else None
         return start.describe_network(
-            self._table, self._divided.shape, classes, outputs, self._divided.text
+            self._training_table,
+            self._opened_partition.shape,
+            classes,
+            outputs,
+            self._opened_partition.text,
         )
 
     # model and data
 
     def model(self) -> nn.Module:
         """Return the network as it is before training."""
-        return start.build_network(self._record, self._table.start)
+        return start.build_network(self._record, self._training_table.start)
 
     def data(self, worker: int, workers: int) -> TensorDataset:
         """Return a worker's part of the samples: latents, clusters, and conditions if there are
@@ -234,9 +238,9 @@ class Expert:
     @cached_property
     def _samples(self) -> list[Any]:
         """x [n, *Z], clusters [n], and conditions [n] if the models get any."""
-        divided = self._divided
+        divided = self._opened_partition
         if self.which == ROUTER and self._from_experts:
-            return self._generated()
+            return self._draw_expert_samples()
         which = divided.manifest.training()
         if self.which.startswith("expert_"):
             which = divided.manifest.indices(int(self.which.removeprefix("expert_")))
@@ -247,7 +251,7 @@ class Expert:
             samples.append(conditions)
         return samples
 
-    def _generated(self) -> list[Tensor]:
+    def _draw_expert_samples(self) -> list[Tensor]:
         """Let the experts draw the samples. The data are not needed, and may be on other
         machines."""
         pipeline = store.open_pipeline(self.folder, self.device)
@@ -282,10 +286,12 @@ class Expert:
         x, clusters, *given = batch
         labels = given[0] if given else None
         if self.which == ROUTER:
-            return flow.router_loss(model, x, clusters, labels, self._table, self._log_pi)
+            return flow.router_loss(model, x, clusters, labels, self._training_table, self._log_pi)
         if self.which == STUDENT:
-            return flow.student_loss(model, x, clusters, labels, self._table, self._experts)
-        return flow.expert_loss(model, x, labels, self._table)
+            return flow.student_loss(
+                model, x, clusters, labels, self._training_table, self._experts
+            )
+        return flow.expert_loss(model, x, labels, self._training_table)
 
     @cached_property
     def _experts(self) -> list[Model]:
@@ -296,15 +302,15 @@ class Expert:
     def evaluate(self, model: nn.Module) -> dict[str, float]:
         """Return the paired loss of an expert on held-out samples of its cluster, if there are
         any."""
-        if self._paired is None:
+        if self._paired_loss is None:
             return {}
         with evaluation_mode(model):
-            return {"loss": self._paired(model).mean().item()}
+            return {"loss": self._paired_loss(model).mean().item()}
 
     @cached_property
-    def _paired(self) -> PairedLoss | None:
+    def _paired_loss(self) -> PairedLoss | None:
         try:
-            x, given, clusters = held_out_samples(self._divided)
+            x, given, clusters = held_out_samples(self._opened_partition)
         except TaskError:
             return None
         if clusters is None or not self.which.startswith("expert_"):
@@ -314,12 +320,12 @@ class Expert:
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Return AdamW with the ensemble's settings."""
-        table = self._table
+        table = self._training_table
         return torch.optim.AdamW(model.parameters(), lr=table.lr, weight_decay=table.weight_decay)
 
     def keep(self, model: nn.Module, trainer: Trainer) -> None:
         """Store the trained network."""
-        condition = example_condition(self._record.classes, **self._divided.text)
+        condition = example_condition(self._record.classes, **self._opened_partition.text)
         record = msgspec.structs.replace(
             self._record,
             ema=None if trainer.recipe is None else trainer.recipe.ema or None,
@@ -336,7 +342,7 @@ class Expert:
     @cached_property
     def _previews(self) -> Previews | None:
         """What draws images while the network is trained; None for a router, and for other data."""
-        divided = self._divided
+        divided = self._opened_partition
         if self.which == ROUTER or not has_previews(divided.settings, divided.manifest.shape):
             return None
         conditions = self._samples[2] if len(self._samples) > 2 else None

@@ -54,12 +54,12 @@ def write_keys(keys: Keys, name: str) -> tuple[Path, Path]:
             raise ConfigError(f"{path} exists already", remedy="choose another name with -o")
     number = f"{formats.KEY} = {formats.FORMAT}\n"
     pair = f'public = "{keys.public}"\nsecret = "{keys.secret}"\n'
-    _create(secret, 0o600, SECRET + number + pair)
-    _create(public, 0o644, f'{PUBLIC}key = "{keys.public}"\n')
+    _create_with_mode(secret, 0o600, SECRET + number + pair)
+    _create_with_mode(public, 0o644, f'{PUBLIC}key = "{keys.public}"\n')
     return secret, public
 
 
-def _create(path: Path, mode: int, text: str) -> None:
+def _create_with_mode(path: Path, mode: int, text: str) -> None:
     """Create a file that has this `mode` from the start."""
     with ConfigError.about(path, remedy="choose another name with -o"):
         handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
@@ -80,10 +80,10 @@ def read_keys(path: Path) -> Keys:
             f"{path}: other users can read this secret key (mode {mode:o})",
             remedy=f"run chmod 600 {path}, and create new keys if someone may have read it",
         )
-    return _parsed(path, data)
+    return _parse_keys(path, data)
 
 
-def _parsed(path: Path, data: bytes) -> Keys:
+def _parse_keys(path: Path, data: bytes) -> Keys:
     try:
         table = tomllib.loads(text_files.decode(data))
     except (ValueError, RecursionError):

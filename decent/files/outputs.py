@@ -35,7 +35,7 @@ def check_file(path: Path, *, replace: bool = False, option: str = "-o") -> None
         if path.exists() and not replace:
             message = f"{option} {path}: this file exists already"
             raise ConfigError(message, remedy=f"remove it, or {another}")
-        _try(path.parent, f".{path.name}.")
+        _try_creating_file(path.parent, f".{path.name}.")
 
 
 def check_folder(path: Path, *, replace: bool = False) -> None:
@@ -50,7 +50,7 @@ def check_folder(path: Path, *, replace: bool = False) -> None:
         if path.is_dir() and not replace and any(path.iterdir()):
             remedy = "choose a new or an empty folder for -o"
             raise ConfigError(f"-o {path}: the folder is not empty", remedy=remedy)
-        _try(path, "")
+        _try_creating_file(path, "")
 
 
 @contextmanager
@@ -63,7 +63,7 @@ def explaining_write_errors(path: Path, option: str = "-o") -> Iterator[None]:
         raise ConfigError(message, remedy=f"choose another place with {option}") from None
 
 
-def _try(folder: Path, prefix: str) -> None:
+def _try_creating_file(folder: Path, prefix: str) -> None:
     """Create and remove a file with this `prefix` in `folder`, or in the nearest that exists."""
     if "\0" in f"{folder}{prefix}":
         raise OSError("a name with a null character")

@@ -54,13 +54,13 @@ def replacing(path: Path, durable: bool = False, mode: int = 0o666) -> Iterator[
         yield temporary
         temporary.chmod(mode)  # the block may have created the file again
         if durable:
-            _sync(temporary)
+            _flush_to_disk(temporary)
         os.replace(temporary, path)
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise
     if durable:
-        _sync(path.parent)
+        _flush_to_disk(path.parent)
 
 
 def is_disk_full(error: OSError) -> bool:
@@ -76,7 +76,7 @@ def remove_incomplete_files(folder: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def _sync(path: Path) -> None:
+def _flush_to_disk(path: Path) -> None:
     """Make a file, or the names in a folder, survive a loss of power."""
     handle = os.open(path, os.O_RDONLY)
     try:

@@ -36,11 +36,11 @@ def from_1(data: dict[str, Any]) -> dict[str, Any]:
             continue
         value = inner.pop(name)
         if value != DEFAULTS.get(old):
-            _put(tables, present_key(old), value)
+            _set_renamed_key(tables, present_key(old), value)
     return tables
 
 
-def _put(tables: dict[str, Any], dotted: str, value: Any) -> None:
+def _set_renamed_key(tables: dict[str, Any], dotted: str, value: Any) -> None:
     """Set a key, unless it is the name of a method that was chosen beside the old key."""
     table, name = dotted.split(".")
     inner = tables.get(table) or {}

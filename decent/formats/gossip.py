@@ -75,11 +75,11 @@ def from_1(tree: Tree) -> Tree:
     for peer, exchange in tree["open"].items():
         passed_s = tree["s"] - exchange["started_s"]
         passed = passed_s / clock["step_s"] if clock["step_s"] else 0.0
-        started[peer] = _exchange(exchange, clock["steps"] - passed, agreed.get(peer, {}))
+        started[peer] = _upgrade_exchange(exchange, clock["steps"] - passed, agreed.get(peer, {}))
     return {
         "me": tree["me"],
         "epoch": tree["epoch"],
-        "whose": _whose(tree),
+        "whose": _checkpoint_owner(tree),
         "s": tree["s"],
         "since": tree["since"],
         "cut": tree["cut"],
@@ -89,14 +89,14 @@ def from_1(tree: Tree) -> Tree:
         "agenda": {"made": 0, **tree["agenda"]},
         "stats": tree["stats"],
         "momentum": {"pace": tree["pace"], "meter": {"delay": tree["delay"], **meter}},
-        "peers": {peer: _peer(each) for peer, each in tree["peers"].items()},
+        "peers": {peer: _upgrade_peer(each) for peer, each in tree["peers"].items()},
         "exchanges": {"open": started, "mixing": mixing},
-        "ledger": {"lines": 0, "answered": _answered(tree)},
+        "ledger": {"lines": 0, "answered": _unsettled_chunks(tree)},
         "files": {"trace": tree["files"]["trace"], "books": 0},
     }
 
 
-def _whose(tree: Tree) -> Tree:
+def _checkpoint_owner(tree: Tree) -> Tree:
     """Return what the checkpoint belongs to, as far as format 1 tells."""
     array = tree["slots"]["array"]
     return {
@@ -121,7 +121,7 @@ def _chunk_kib(slots: Tree) -> int | None:
     return kib if 1 < chunks == len(slots["times"]) else None
 
 
-def _peer(peer: Tree) -> Tree:
+def _upgrade_peer(peer: Tree) -> Tree:
     """Return a peer's record in format 2, in which an answer is only its payload."""
     answers = dict(peer["answers"])
     answers["replies"] = {chunk: payload for chunk, (_, payload) in answers["replies"].items()}
@@ -129,7 +129,7 @@ def _peer(peer: Tree) -> Tree:
     return {"epoch": peer["epoch"], "seq": peer["seq"], "state": state, "answers": answers}
 
 
-def _answered(tree: Tree) -> list[Tree]:
+def _unsettled_chunks(tree: Tree) -> list[Tree]:
     """Return the chunks mixed here that the peer who asked may not have mixed yet."""
     return [
         {
@@ -143,7 +143,7 @@ def _answered(tree: Tree) -> list[Tree]:
     ]
 
 
-def _exchange(exchange: Tree, started: float, agreed: Tree) -> Tree:
+def _upgrade_exchange(exchange: Tree, started: float, agreed: Tree) -> Tree:
     """Return the record of an exchange that this worker has started, at local time `started`."""
     said: dict[int, Tree | None] = {}
     for chunk, flight in exchange["flying"].items():

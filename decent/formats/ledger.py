@@ -33,7 +33,7 @@ def from_1(line: Line) -> Line:
     match line:
         case {"event": "opened", "chunks": _}:
             kept = [chunk for chunk, _ in line["kept"]]
-            return line | {"kept": kept, "chunk": _chunk(line), "dense": DENSE}
+            return line | {"kept": kept, "chunk": _infer_chunk_size(line), "dense": DENSE}
         case {"event": "exchange", "kept": kept}:
             moved = dict(zip(line["chunks"], line["moved"], strict=True))
             for chunk, part in kept:
@@ -43,11 +43,11 @@ def from_1(line: Line) -> Line:
         case {"event": "in flight", "chunks": chunks}:
             return line | {"chunks": [*chunks, *(WHOLE + chunk for chunk in chunks)]}
         case {"event": "balance", "conserved": basis, "held": held} if len(basis) < len(held):
-            return line | {"conserved": _projection(basis, len(held))}
+            return line | {"conserved": _projection_matrix(basis, len(held))}
     return line
 
 
-def _chunk(opened: Line) -> int | None:
+def _infer_chunk_size(opened: Line) -> int | None:
     """Return the size of a chunk, if it follows from their number and the usual choice of it."""
     values, chunks = opened["values"], opened["chunks"]
     if chunks == 1:
@@ -60,7 +60,7 @@ def _chunk(opened: Line) -> int | None:
     return size if -(-values // size) == chunks else None
 
 
-def _projection(basis: list[list[float]], slots: int) -> list[list[float]]:
+def _projection_matrix(basis: list[list[float]], slots: int) -> list[list[float]]:
     """Return the matrix [slots, slots] that projects onto the rows of `basis`."""
     rows = np.array(basis, np.float64).reshape(-1, slots)
     found: list[list[float]] = (np.linalg.pinv(rows) @ rows).tolist()

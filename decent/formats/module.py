@@ -14,14 +14,14 @@ def from_1(data: dict[str, Any]) -> dict[str, Any]:
     """Describe a latent space, and a balanced router, like any other network."""
     data = {key: value for key, value in data.items() if not key.startswith("_")}
     if "data_shape" in data:
-        return _latent(data)
+        return _upgrade_latent_record(data)
     if data.get("network") == "prior_corrected":
         inner: dict[str, Any] = data["options"]
         return data | inner
     return data
 
 
-def _latent(data: dict[str, Any]) -> dict[str, Any]:
+def _upgrade_latent_record(data: dict[str, Any]) -> dict[str, Any]:
     """Return the record of a latent space: the data themselves, or their principal components."""
     size = None if data["kind"] == "none" else data["shape"][0]
     return {

@@ -65,7 +65,7 @@ def _is_internal(frame: FrameType) -> bool:
 def with_present_names(function: Callable[..., Any], given: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments in `given` under the names that `function` has for them today."""
     if isinstance(function, type):
-        function = getattr(function, _constructor(function))
+        function = getattr(function, _constructor_name(function))
     renamed: dict[str, str] = getattr(function, "renamed", {})
     for old in renamed.keys() & given.keys():
         new = renamed[old]
@@ -77,7 +77,7 @@ def with_present_names(function: Callable[..., Any], given: dict[str, Any]) -> d
     return given
 
 
-def _constructor(kind: type) -> str:
+def _constructor_name(kind: type) -> str:
     """Return the name of the method that takes the arguments when a `kind` is made."""
     return "__new__" if kind.__init__ is object.__init__ else "__init__"  # type: ignore[misc]
 
@@ -96,9 +96,9 @@ class _OldNames:
         """Make the old names work in `module`, which has just run."""
         for member, new in self.members.items():
             owner, _, old = member.rpartition(".")
-            setattr(_find(module, owner), old, _OldMember(member, f"{owner}.{new}"))
+            setattr(_find_attribute(module, owner), old, _OldMember(member, f"{owner}.{new}"))
         for function, renamed in self.arguments.items():
-            _accept(module, function, renamed)
+            _accept_old_arguments(module, function, renamed)
         if self.names or self.modules or self.former:
             self._add_getattr(module)
 
@@ -146,28 +146,30 @@ class _OldMember:
         setattr(instance, self._name, value)
 
 
-def _find(module: ModuleType, path: str) -> Any:
+def _find_attribute(module: ModuleType, path: str) -> Any:
     """Return the object at `path` in `module`, such as Class.method."""
     return functools.reduce(getattr, path.split("."), module)
 
 
-def _accept(module: ModuleType, path: str, renamed: dict[str, str]) -> None:
+def _accept_old_arguments(module: ModuleType, path: str, renamed: dict[str, str]) -> None:
     """Let the function, method or class at `path` also take the old names of its arguments."""
-    found = _find(module, path)
+    found = _find_attribute(module, path)
     if hasattr(found, "__struct_fields__"):
         raise TypeError(f"{path} is a msgspec.Struct, which cannot take old names of arguments")
     if isinstance(found, type):
-        path = f"{path}.{_constructor(found)}"
+        path = f"{path}.{_constructor_name(found)}"
     home, _, name = path.rpartition(".")
-    owner = _find(module, home) if home else module
+    owner = _find_attribute(module, home) if home else module
     function = vars(owner).get(name, getattr(owner, name))
     if isinstance(function, (classmethod, staticmethod)):
-        setattr(owner, name, type(function)(_accepting(function.__func__, renamed)))
+        setattr(owner, name, type(function)(_with_old_arguments(function.__func__, renamed)))
     else:
-        setattr(owner, name, _accepting(function, renamed))
+        setattr(owner, name, _with_old_arguments(function, renamed))
 
 
-def _accepting(function: Callable[..., Any], renamed: dict[str, str]) -> Callable[..., Any]:
+def _with_old_arguments(
+    function: Callable[..., Any], renamed: dict[str, str]
+) -> Callable[..., Any]:
     @functools.wraps(function)
     def call(*args: Any, **given: Any) -> Any:
         return function(*args, **with_present_names(call, given))
@@ -179,7 +181,7 @@ def _accepting(function: Callable[..., Any], renamed: dict[str, str]) -> Callabl
 # finding modules
 
 
-def _entry(module: str) -> str | None:
+def _moved_ancestor(module: str) -> str | None:
     """Return the name in the table of modules that covers `module`: its own, or a package's."""
     while module:
         if module in aliases.MODULES:
@@ -190,7 +192,7 @@ def _entry(module: str) -> str | None:
 
 def _present_module(module: str) -> str:
     """Return the present name of `module`."""
-    entry = _entry(module)
+    entry = _moved_ancestor(module)
     return module if entry is None else aliases.MODULES[entry] + module[len(entry) :]
 
 
@@ -225,7 +227,9 @@ class _Finder:
     def __init__(self) -> None:
         self.old = _by_module()
         self.packages = {
-            package for module in (*aliases.MODULES, *self.old) for package in _packages(module)
+            package
+            for module in (*aliases.MODULES, *self.old)
+            for package in _parent_packages(module)
         }
         """packages that may no longer exist, while a module inside them has an alias"""
 
@@ -233,7 +237,7 @@ class _Finder:
         if not name.startswith("decent."):
             return None
         loader: Any = _Moved()
-        if _entry(name) is not None:
+        if _moved_ancestor(name) is not None:
             return ModuleSpec(name, loader)
         if name not in self.old and name not in self.packages:
             return None
@@ -256,7 +260,7 @@ class _Finder:
         loader.exec_module = run_and_add
 
 
-def _packages(module: str) -> list[str]:
+def _parent_packages(module: str) -> list[str]:
     """Return the packages that `module` lies in, without decent itself."""
     parts = module.split(".")
     return [".".join(parts[:count]) for count in range(2, len(parts))]
@@ -269,7 +273,7 @@ class _Moved:
         """Let Python create a module, which `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
-        entry = _entry(module.__name__)
+        entry = _moved_ancestor(module.__name__)
         assert entry is not None
         warn(entry, aliases.MODULES[entry])
         sys.modules[module.__name__] = import_module(_present_module(module.__name__))

@@ -14,7 +14,7 @@ Dict = dict[str, Any]
 def from_1(summary: Dict) -> Dict:
     """Return a summary with all that format 2 has, as far as it follows from the rest."""
     added: Dict = {"environment": {}, "buffers": {}, "notices": []}
-    workers = [_worker(each, summary) for each in summary["workers"]]
+    workers = [_upgrade_worker(each, summary) for each in summary["workers"]]
     return {**added, **summary, "workers": workers}
 
 
@@ -33,8 +33,8 @@ def from_3(summary: Dict) -> Dict:
     return {"averaging": averaging, "method": method, "codec": None, "left_out": [], **summary}
 
 
-def _worker(worker: Dict, summary: Dict) -> Dict:
-    added: Dict = {"ended": _ended(worker, summary), "notes": []}
+def _upgrade_worker(worker: Dict, summary: Dict) -> Dict:
+    added: Dict = {"ended": _infer_ending(worker, summary), "notes": []}
     waits = worker["wait_ms"]
     if waits and "total" not in waits:
         estimate = waits["median"] * (worker["steps"] or 0)
@@ -42,7 +42,7 @@ def _worker(worker: Dict, summary: Dict) -> Dict:
     return {**added, **worker}
 
 
-def _ended(worker: Dict, summary: Dict) -> str:
+def _infer_ending(worker: Dict, summary: Dict) -> str:
     if worker["id"] in summary["merged_among"]:
         return "merged"
     if summary["merge"] == "apart" and worker["alive"]:

@@ -17,10 +17,10 @@ def from_1(data: dict[str, Any]) -> dict[str, Any]:
     edges = data.get("edge")
     if not isinstance(edges, list):
         return data
-    return data | {"edge": [_edge(each) for each in edges]}
+    return data | {"edge": [_upgrade_edge(each) for each in edges]}
 
 
-def _edge(attributes: Any) -> Any:
+def _upgrade_edge(attributes: Any) -> Any:
     if not isinstance(attributes, dict):
         return attributes
     edge = dict(attributes)

@@ -34,11 +34,11 @@ def from_1(tree: dict[str, Any]) -> dict[str, Any]:
     tree["random"] = tree["random"] | {"numpy": state}
     trainer = tree["kept"].get("trainer")
     if isinstance(trainer, dict) and trainer.keys() >= TRAINER:
-        tree["kept"] = tree["kept"] | {"trainer": _trainer(trainer)}
+        tree["kept"] = tree["kept"] | {"trainer": _upgrade_trainer_state(trainer)}
     return tree
 
 
-def _trainer(state: dict[str, Any]) -> dict[str, Any]:
+def _upgrade_trainer_state(state: dict[str, Any]) -> dict[str, Any]:
     """Return the state of a Trainer. That of a diffusion expert had another one inside."""
     inner = state.get("training")
     if inner is None:

@@ -79,7 +79,7 @@ def load_object(reference: str, error: type[InputError], kind: str = "") -> Any:
     """
     module, _, attribute = reference.rpartition(":")
     try:
-        found = getattr(_module(module), attribute)
+        found = getattr(_import_module_or_file(module), attribute)
     except Exception as cause:
         raise error(
             f"{kind} {reference!r} cannot be loaded ({type(cause).__name__}: {cause})".strip(),
@@ -89,7 +89,7 @@ def load_object(reference: str, error: type[InputError], kind: str = "") -> Any:
     return found
 
 
-def _module(name: str) -> ModuleType:
+def _import_module_or_file(name: str) -> ModuleType:
     """Import the module `name`, or the file if it ends in .py."""
     if not name.endswith(".py"):
         if str(Path.cwd()) not in sys.path and "" not in sys.path:

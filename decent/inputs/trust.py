@@ -60,19 +60,19 @@ def _same_file(named: str, trusted: str) -> bool:
 
 def check(tables: Any, source: Path) -> None:
     """Raise UntrustedCode if nested tables, which were read from `source`, name untrusted code."""
-    unknown = sorted(name for name in _references(tables) if not is_trusted(name))
+    unknown = sorted(name for name in _code_references(tables) if not is_trusted(name))
     if unknown:
         refuse(unknown[0], source)
 
 
-def _references(value: Any) -> list[str]:
+def _code_references(value: Any) -> list[str]:
     """Return all texts in nested tables that could be names of code to import."""
     if isinstance(value, str):
         return [value] if is_reference(value) else []
     if isinstance(value, Mapping):
         value = list(value.values())
     if isinstance(value, (list, tuple)):
-        return [name for each in value for name in _references(each)]
+        return [name for each in value for name in _code_references(each)]
     return []
 
 

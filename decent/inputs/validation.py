@@ -32,7 +32,7 @@ def convert(data: Any, kind: type[Table], error: type[InputError] = ConfigError)
     try:
         return msgspec.convert(data, kind)
     except msgspec.ValidationError as cause:
-        raise _explained(str(cause), data, kind, error) from None
+        raise _explain_validation_error(str(cause), data, kind, error) from None
 
 
 def _with_options(value: Any, kind: Any, path: str, default: Any, error: type[InputError]) -> Any:
@@ -40,7 +40,7 @@ def _with_options(value: Any, kind: Any, path: str, default: Any, error: type[In
 
     A named table without a name gets that of its `default`.
     """
-    fields = _fields(kind)
+    fields = _struct_fields(kind)
     is_named = {"name", "options"} <= fields.keys()
     if is_named and isinstance(value, str):
         return {"name": value}
@@ -70,26 +70,26 @@ def _with_options(value: Any, kind: Any, path: str, default: Any, error: type[In
 # types
 
 
-def _fields(kind: Any) -> dict[str, msgspec.structs.FieldInfo]:
+def _struct_fields(kind: Any) -> dict[str, msgspec.structs.FieldInfo]:
     """Return the fields of the struct in a type such as `Struct | None`; none without a struct."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return {field.name: field for field in msgspec.structs.fields(kind)}
-    return next(filter(None, map(_fields, get_args(kind))), {})
+    return next(filter(None, map(_struct_fields, get_args(kind))), {})
 
 
-def _alternatives(kind: Any) -> list[Any]:
+def _union_members(kind: Any) -> list[Any]:
     """Return the types in a union, without None and without bounds."""
     if get_origin(kind) in (Union, UnionType):
-        return [each for part in get_args(kind) for each in _alternatives(part)]
+        return [each for part in get_args(kind) for each in _union_members(part)]
     if get_origin(kind) is Annotated and not get_args(kind)[1].description:
-        return _alternatives(get_args(kind)[0])
+        return _union_members(get_args(kind)[0])
     return [] if kind is NoneType else [kind]
 
 
-def _words(kind: Any) -> str:
+def _describe_type(kind: Any) -> str:
     """Return what a type takes, in words: 'a number or "own"'."""
     words = []
-    for each in _alternatives(kind):
+    for each in _union_members(kind):
         if each in WORDS:
             words.append(WORDS[each])
         elif get_origin(each) is Annotated:
@@ -100,7 +100,7 @@ def _words(kind: Any) -> str:
         elif get_origin(each) in (list, tuple):
             words.append("a list")
         else:
-            words.append("a name or a table" if "options" in _fields(each) else "a table")
+            words.append("a name or a table" if "options" in _struct_fields(each) else "a table")
     return " or ".join(words)
 
 
@@ -116,12 +116,12 @@ class TableEntry(NamedTuple):
     default: Any = None
 
 
-def _find(place: str, data: Any, kind: Any) -> TableEntry:
+def _value_at(place: str, data: Any, kind: Any) -> TableEntry:
     """Return the value at `place`, which msgspec writes like ".worker[2].name"."""
     found = TableEntry("", data, kind)
     for name, index in re.findall(r"\.(\w+)|\[(\d+)\]", place):
         if name:
-            field = _fields(found.kind).get(name)
+            field = _struct_fields(found.kind).get(name)
             key = f"{found.key}.{name}".removeprefix(".")
             value = found.value[name]
             found = TableEntry(key, value, Any)
@@ -133,10 +133,12 @@ def _find(place: str, data: Any, kind: Any) -> TableEntry:
     return found
 
 
-def _explained(text: str, data: Any, kind: Any, error: type[InputError]) -> InputError:
+def _explain_validation_error(
+    text: str, data: Any, kind: Any, error: type[InputError]
+) -> InputError:
     """Return a validation error of msgspec as an `error` that says what to do."""
     cause, _, place = text.partition(" - at `$")
-    found = _find(place, data, kind)
+    found = _value_at(place, data, kind)
     key = found.key
     value = found.value
     unknown = re.search(r"unknown field `(.*)`", cause)
@@ -146,7 +148,7 @@ def _explained(text: str, data: Any, kind: Any, error: type[InputError]) -> Inpu
         return error(f"unknown key {key}", remedy=remedy, key=key, value=value[unknown[1]])
     missing = re.search(r"missing required field `(.*)`", cause)
     if missing:
-        remedy = f"the keys here are {', '.join(_fields(found.kind))}"
+        remedy = f"the keys here are {', '.join(_struct_fields(found.kind))}"
         message = f"{key or 'the file'} has no {missing[1]}"
         return error(message, remedy=remedy, key=key, value=value)
     given = f"{key or 'the file'} = {shorten_value(value)}"
@@ -157,7 +159,7 @@ def _explained(text: str, data: Any, kind: Any, error: type[InputError]) -> Inpu
         return error(f"{given} is too {size}", remedy=remedy, key=key, value=value)
     is_in_free_table = "[...]" in place  # a table with any keys, of which msgspec names none
     if not is_in_free_table and (bound or "enum value" in cause or ", got " in cause):
-        message = f"{given} is not {_words(found.kind)}"
+        message = f"{given} is not {_describe_type(found.kind)}"
         return error(message, remedy=_value_that_was_meant(found), key=key, value=value)
     remedy = f"correct it: {cause[:1].lower()}{cause[1:]}"
     return error(f"{given} is not valid", remedy=remedy, key=key, value=value)
@@ -165,7 +167,7 @@ def _explained(text: str, data: Any, kind: Any, error: type[InputError]) -> Inpu
 
 def _key_that_was_meant(table: TableEntry, name: str, root: Any) -> str:
     """Return the remedy for the unknown key `name` in a table."""
-    known = [key for key in _fields(table.kind) if key != "options"]
+    known = [key for key in _struct_fields(table.kind) if key != "options"]
     near = closest_match(name, known)
     value = table.value[name]
     wanted = name
@@ -182,17 +184,17 @@ def _key_that_was_meant(table: TableEntry, name: str, root: Any) -> str:
 
 def find_keys(kind: Any, name: str) -> list[str]:
     """Return the dotted keys of a struct, and of the tables in it, that end with `name`."""
-    return [key for key in _dotted(kind) if key.rpartition(".")[2] == name]
+    return [key for key in _dotted_keys(kind) if key.rpartition(".")[2] == name]
 
 
-def _dotted(kind: Any, prefix: str = "") -> list[str]:
+def _dotted_keys(kind: Any, prefix: str = "") -> list[str]:
     """Return the dotted keys of a struct and of the tables in it, but not tables without a name."""
     keys = []
-    for name, field in _fields(kind).items():
-        inner = _fields(field.type)
+    for name, field in _struct_fields(kind).items():
+        inner = _struct_fields(field.type)
         if not inner or "name" in inner:
             keys.append(prefix + name)
-        keys += _dotted(field.type, f"{prefix}{name}.")
+        keys += _dotted_keys(field.type, f"{prefix}{name}.")
     return keys
 
 
@@ -200,10 +202,10 @@ def _value_that_was_meant(wrong: TableEntry) -> str:
     """Return the remedy for a value of the wrong type."""
     key = wrong.key
     value = wrong.value
-    fields = _fields(wrong.kind)
+    fields = _struct_fields(wrong.kind)
     if fields:
         return f"set a key of this table, such as {key}.{next(iter(fields))}"
-    kinds = _alternatives(wrong.kind)
+    kinds = _union_members(wrong.kind)
     choices = [choice for each in kinds if get_origin(each) is Literal for choice in get_args(each)]
     if isinstance(value, str):
         near = closest_match(value, [each for each in choices if isinstance(each, str)])
@@ -220,14 +222,14 @@ def _value_that_was_meant(wrong: TableEntry) -> str:
         if {int, float} & {*kinds}:
             return f"write a number, or one of {listed}"
         return f"choose one of {listed}"
-    return f"write it like {key} = {json.dumps(_example(wrong))}"
+    return f"write it like {key} = {json.dumps(_example_value(wrong))}"
 
 
-def _example(wrong: TableEntry) -> Any:
+def _example_value(wrong: TableEntry) -> Any:
     """Return a value that a field takes: its default if it has one."""
     if isinstance(wrong.default, (int, float, str, tuple)):
         return wrong.default
-    for each in _alternatives(wrong.kind):
+    for each in _union_members(wrong.kind):
         if get_origin(each) is Annotated:
             return get_args(each)[1].examples[0]
         if each in EXAMPLES:

@@ -70,10 +70,10 @@ class Gossip(Callback):
                 self.gossip.plan(int(planned))
             self.gossip.catch_up()
         if not self._loops_restored:
-            self._continue(trainer, planned)
+            self._set_loop_counters(trainer, planned)
         self._steps = trainer.global_step
 
-    def _continue(self, trainer: Trainer, planned: float) -> None:
+    def _set_loop_counters(self, trainer: Trainer, planned: float) -> None:
         """Set Lightning's loops to the number of steps, if there is no checkpoint of them."""
         assert self.gossip is not None
         steps = self.gossip.steps

@@ -162,7 +162,7 @@ class Gossip(TrainerCallback):
         if "steps" not in self._options:  # otherwise the plan is not the Trainer's
             self.gossip.catch_up()
         if self.gossip.steps > state.global_step:
-            self._continue(args, state, given["train_dataloader"])
+            self._continue_trainer(args, state, given["train_dataloader"])
 
     def _begin_again(self, state: Any, scheduler: Any) -> None:
         """Continue with the same model and optimizer, because the Trainer has begun again.
@@ -177,7 +177,7 @@ class Gossip(TrainerCallback):
         self._scheduler.current = scheduler
         self._progress.state = state
 
-    def _continue(self, args: Any, state: Any, loader: Any) -> None:
+    def _continue_trainer(self, args: Any, state: Any, loader: Any) -> None:
         """Let the Trainer continue after the steps that were done before."""
         assert self.gossip is not None
         steps = self.gossip.steps
@@ -202,9 +202,9 @@ class Gossip(TrainerCallback):
             self._progress.epoch_began = steps - steps_in_epoch
             if steps >= state.max_steps:  # nothing is left
                 batches = length
-        self._skip(loader, epochs, batches)
+        self._skip_read_batches(loader, epochs, batches)
 
-    def _skip(self, loader: Any, epochs: int, batches: int) -> None:
+    def _skip_read_batches(self, loader: Any, epochs: int, batches: int) -> None:
         """Let the loader begin after so many epochs, and batches of the next one."""
         sampler = getattr(loader.batch_sampler, "sampler", None)
         size = getattr(loader.batch_sampler, "batch_size", None)

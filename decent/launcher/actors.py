@@ -69,7 +69,7 @@ def launch(
     Each actor has `threads` processors, and `gpus` GPUs if the cluster has enough for all. Returns
     the highest exit code.
     """
-    ray = _connected()
+    ray = _connect_to_ray()
     enough = ray.cluster_resources().get("GPU", 0) >= gpus * workers
     actor_type = ray.remote(Actor).options(
         num_cpus=threads,
@@ -85,10 +85,10 @@ def launch(
         given = os.getcwd(), token, [*own, *arguments]
         actors = [actor_type.remote(worker) for worker in range(workers)]
         runs = [actor.run.remote(*given) for actor in actors]
-        return _watch(ray, actors, runs, print_text)
+        return _wait_for_workers(ray, actors, runs, print_text)
 
 
-def _connected() -> Any:
+def _connect_to_ray() -> Any:
     """Return the module `ray`, connected to the cluster that it finds, or to a new local one."""
     try:
         import ray
@@ -110,7 +110,7 @@ def _rendezvous_server(host: str, token: str) -> Iterator[str]:
         server.close()
 
 
-def _watch(
+def _wait_for_workers(
     ray: Any, actors: Sequence[Any], runs: Sequence[Any], print_text: Callable[[str], object]
 ) -> int:
     """Wait until all workers have ended; return the highest exit code. Ctrl-C, or invalid input at
@@ -121,7 +121,7 @@ def _watch(
     while left:
         try:
             (ended,), left = ray.wait(left)
-            code, text = _outcome(ray, ended)
+            code, text = _worker_outcome(ray, ended)
             codes.append(code)
             if text and (ended == runs[0] or code == FAILED):
                 print_text(text)
@@ -136,7 +136,7 @@ def _watch(
     return max(codes)
 
 
-def _outcome(ray: Any, run: Any) -> tuple[int, str]:
+def _worker_outcome(ray: Any, run: Any) -> tuple[int, str]:
     """Return the exit code of a worker, and its summary or Ray's error."""
     try:
         code, summary = ray.get(run)

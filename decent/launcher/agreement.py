@@ -103,13 +103,13 @@ class Terms(msgspec.Struct, frozen=True):
         """Return the terms of a machine that runs these workers with `config`."""
         tables = script.without_unused_tables(msgspec.to_builtins(config))
         settings = dict(flatten_settings(tables))
-        code = {"script": _digest(config.script.file or config.script.module or "")}
+        code = {"script": _source_digest(config.script.file or config.script.module or "")}
         for table in NAMED:
             name = str(settings.get(f"{table}.name"))
             if is_reference(name):
                 place, _, attribute = name.rpartition(":")
                 settings[f"{table}.name"] = f"{Path(place).name}:{attribute}"
-                code[f"{table}.name"] = _digest(place)
+                code[f"{table}.name"] = _source_digest(place)
         settings["topology.name"] = Path(config.topology.name).name
         return cls(
             decent=__version__,
@@ -119,7 +119,9 @@ class Terms(msgspec.Struct, frozen=True):
             settings={key: value for key, value in settings.items() if must_agree(key, value)},
             graph=digest_of(config.make_topology()),
             code={key: digest for key, digest in code.items() if digest},
-            modules={name: _digest(str(file)) for name, file in find_modules(config).items()},
+            modules={
+                name: _source_digest(str(file)) for name, file in find_modules(config).items()
+            },
             arguments=[*config.script.arguments],
             inherited={key: settings[key] for key in INHERITED if settings.get(key) is not None},
         )
@@ -137,9 +139,9 @@ class Terms(msgspec.Struct, frozen=True):
             theirs = other.settings.get(key)
             if (ours or None) != (theirs or None):
                 raise ConfigError(
-                    f"this machine was started with {_setting(key, ours)}, but {whose} with "
-                    f"{_setting(key, theirs)}",
-                    remedy=_remedy(key, theirs),
+                    f"this machine was started with {_format_setting(key, ours)}, but {whose} with "
+                    f"{_format_setting(key, theirs)}",
+                    remedy=_remedy_for_setting(key, theirs),
                 )
         if self.graph != other.graph:
             raise ConfigError(
@@ -179,7 +181,7 @@ def must_agree(key: str, value: Any) -> bool:
     return not {key, key.partition(".")[0]} & {*MAY_DIFFER}
 
 
-def _setting(key: str, value: Any) -> str:
+def _format_setting(key: str, value: Any) -> str:
     """Return `key = value`, with all characters printable."""
     if value is None:
         return f"no {_printable(key)}"
@@ -190,7 +192,7 @@ def _printable(text: str) -> str:
     return json.dumps(text)[1:-1]
 
 
-def _remedy(key: str, value: Any) -> str:
+def _remedy_for_setting(key: str, value: Any) -> str:
     """Return what to do on this machine if the setting `key` has to be `value`."""
     if value is None or not re.fullmatch(r"[\w.]+", key):
         return "use the same configuration and options on all machines"
@@ -198,7 +200,7 @@ def _remedy(key: str, value: Any) -> str:
     return f"add --set {shlex.quote(_printable(f'{key}={text}'))}, or restart the other machines"
 
 
-def _digest(name: str) -> str:
+def _source_digest(name: str) -> str:
     """Return the digest of a script or module, without importing anything; empty if its file is
     not found."""
     path = Path(name)
@@ -242,7 +244,7 @@ class Agreement:
         first = self._first_machine()
         if first is None:
             return
-        theirs = self._read(first)
+        theirs = self._read_terms(first)
         if theirs is None:
             return
         whose = f"the machine of worker {first}"
@@ -258,7 +260,7 @@ class Agreement:
         self._tell_at_s = math.inf
         found = {*self._here}
         for worker in range(self._workers):
-            terms = self._read(worker)
+            terms = self._read_terms(worker)
             if terms is not None:
                 found.update(terms.workers)
         missing = [str(worker) for worker in range(self._workers) if worker not in found]
@@ -292,16 +294,16 @@ class Agreement:
             for worker in range(self._workers)
             if worker not in self._here and self._files.worker(worker).terms.exists()
         ]
-        training = [worker for worker in others if self._trains(worker)]
+        training = [worker for worker in others if self._has_begun_training(worker)]
         if training:
             return training[0]
         return others[0] if others and others[0] < min(self._here) else None
 
-    def _trains(self, worker: int) -> bool:
+    def _has_begun_training(self, worker: int) -> bool:
         path = self._files.worker(worker).ready
         return path.exists() and bool(read_json(path)["began"])
 
-    def _read(self, worker: int) -> Terms | None:
+    def _read_terms(self, worker: int) -> Terms | None:
         """Return the terms of another machine; None if it has not published any valid ones."""
         try:
             return msgspec.convert(read_json(self._files.worker(worker).terms), Terms)

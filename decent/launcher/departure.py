@@ -14,7 +14,7 @@ from decent.files.writing import is_locked, read_stored
 POLL_S = 0.3
 
 
-def _states(folder: Path) -> dict[int, str]:
+def _worker_states(folder: Path) -> dict[int, str]:
     """Return the state of each worker of this machine. Raises ConfigError if no run trains."""
     files = RunFolder(folder)
     if not (files.config.is_file() and is_locked(folder) and files.status.is_file()):
@@ -25,13 +25,13 @@ def _states(folder: Path) -> dict[int, str]:
 
 def all_wait(folder: Path) -> bool:
     """Return whether all workers of this machine have ended their training, and wait for others."""
-    return {*_states(folder).values()} == {"merging"}
+    return {*_worker_states(folder).values()} == {"merging"}
 
 
 def ask_to_finish(folder: Path) -> None:
     """Ask the workers of the run in `folder` to end the training of all. Raises ConfigError if no
     run trains there."""
-    for worker in _states(folder):
+    for worker in _worker_states(folder):
         RunFolder(folder).worker(worker).finish.touch()
 
 
@@ -53,7 +53,7 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
     Raises ConfigError if that is not possible.
     """
     files = RunFolder(folder)
-    here = [*_states(folder)]
+    here = [*_worker_states(folder)]
     config = configs.load(files.config)
     if config.apart or config.runtime.gpus_per_worker > 1:
         raise ConfigError(

@@ -151,12 +151,12 @@ def ssh_commands(hosts: Sequence[Host], arguments: Sequence[str]) -> dict[str, l
         worker = ["env", path, sys.executable, "-m", "decent", "worker", *own]
         command = shlex.join([*worker, "--attached", "ssh", *arguments])
         remote_command = f"cd {shlex.quote(os.getcwd())} && echo {BEGINNING} && exec {command}"
-        found[f"{host.name}:{first}"] = [*_ssh(), *OPTIONS, host.name, remote_command]
+        found[f"{host.name}:{first}"] = [*_ssh_client(), *OPTIONS, host.name, remote_command]
         first = last + 1
     return found
 
 
-def _ssh() -> list[str]:
+def _ssh_client() -> list[str]:
     """Return the command of the ssh client, which DECENT_SSH may replace."""
     return shlex.split(os.environ.get("DECENT_SSH", "ssh"))
 
@@ -172,7 +172,9 @@ def send_line(process: subprocess.Popen[str], text: str) -> None:
 def host_address(host: str) -> str:
     """Return the address of a host, whose name may be an alias in the user's ssh configuration."""
     try:
-        told = subprocess.run([*_ssh(), "-G", host], capture_output=True, text=True, check=True)
+        told = subprocess.run(
+            [*_ssh_client(), "-G", host], capture_output=True, text=True, check=True
+        )
     except FileNotFoundError:
         raise ConfigError(
             "--hosts needs an ssh client, and none was found", remedy="install OpenSSH"
@@ -207,11 +209,11 @@ def own_folder(out: Path, worker: int, launch: str) -> Iterator[Path]:
     home folder. `worker` is one of this host's, and `launch` identifies the command that has
     started all hosts. A host that continues a run finds the folder that it had before.
     """
-    for folder in takewhile(Path.exists, _numbered(out)):
+    for folder in takewhile(Path.exists, _numbered_folders(out)):
         if RunFolder(folder).worker(worker).log.exists():
             yield folder
             return
-    for folder in _numbered(out):
+    for folder in _numbered_folders(out):
         taken = folder.with_name(f".{folder.name}.{launch}")
         try:
             taken.mkdir(parents=True)  # only one host succeeds, also on a network file system
@@ -224,7 +226,7 @@ def own_folder(out: Path, worker: int, launch: str) -> Iterator[Path]:
         return
 
 
-def _numbered(folder: Path) -> Iterator[Path]:
+def _numbered_folders(folder: Path) -> Iterator[Path]:
     """Yield `folder`, `folder-2`, `folder-3` and so on."""
     yield folder
     for number in count(2):

@@ -73,12 +73,12 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
         for character in text.strip():
             digit = ALPHABET.find(character)
             if digit < 0:
-                raise _damaged()
+                raise _incomplete_invitation_error()
             number = number * len(ALPHABET) + digit
         whole = number.to_bytes((number.bit_length() + 7) // 8)
         data, checksum = whole[:-4], whole[-4:]
         if not data or zlib.crc32(data).to_bytes(4) != checksum:
-            raise _damaged()
+            raise _incomplete_invitation_error()
         if data[0] != VERSION:
             raise ConfigError(
                 "this invitation was made by a newer version of decent",
@@ -87,10 +87,10 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
         try:
             return msgspec.msgpack.decode(data[1:], type=cls)
         except msgspec.DecodeError:
-            raise _damaged() from None
+            raise _incomplete_invitation_error() from None
 
 
-def _damaged() -> ConfigError:
+def _incomplete_invitation_error() -> ConfigError:
     return ConfigError(
         "this is not a complete invitation",
         remedy="copy the whole line `decent join …` again, and run it as it is",

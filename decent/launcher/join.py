@@ -98,7 +98,7 @@ def find_run(code: Code, interface: str | None = None) -> FoundRun:
     for address in addresses:
         published = _published_files(address, code.token)
         if published is not None:
-            found = _read(published, address, code.token)
+            found = _read_offered_run(published, address, code.token)
             return replace(found, interface=interface)
     raise _no_answer(addresses)
 
@@ -126,7 +126,7 @@ def _published_files(address: RendezvousAddress, token: str) -> dict[int, dict[s
         client.close()
 
 
-def _read(
+def _read_offered_run(
     published: Mapping[int, Mapping[str, str]], address: RendezvousAddress, token: str
 ) -> FoundRun:
     """Return the run that its workers have described in these files."""

@@ -37,28 +37,30 @@ def find_modules(config: Config) -> dict[str, Path]:
     found: dict[str, Path] = {}
     if config.script.file is not None:
         script = Path(config.script.file).resolve()
-        found |= _follow(_imported_names(script), script.parent)
+        found |= _follow_imports(_imported_names(script), script.parent)
     if config.script.module is not None:
-        found |= _follow([config.script.module, f"{config.script.module}.__main__"], here)
+        found |= _follow_imports([config.script.module, f"{config.script.module}.__main__"], here)
     for reference in find_references(config).values():
         place = reference.rpartition(":")[0]
-        found |= _follow(_imported_names(here / place) if place.endswith(".py") else [place], here)
+        found |= _follow_imports(
+            _imported_names(here / place) if place.endswith(".py") else [place], here
+        )
     return found
 
 
-def _follow(names: Iterable[str], folder: Path) -> dict[str, Path]:
+def _follow_imports(names: Iterable[str], folder: Path) -> dict[str, Path]:
     """Return the modules in `folder` that are imported by these names, directly or not."""
     found: dict[str, Path] = {}
     left = [*names]
     while left:
-        for module, file in _locate(left.pop(), folder):
+        for module, file in _locate_modules(left.pop(), folder):
             if module not in found:
                 found[module] = file
                 left += _imported_names(file, module)
     return found
 
 
-def _locate(name: str, folder: Path) -> Iterator[tuple[str, Path]]:
+def _locate_modules(name: str, folder: Path) -> Iterator[tuple[str, Path]]:
     """Yield the modules in `folder` that `import name` runs: the packages around a module, too.
 
     The last part of `name` may also be something in a module.

@@ -134,7 +134,7 @@ class Rendezvous:
         self._heard = False  # whether a text with our token has come
         self._server: RendezvousServer | None = None
         if 0 in workers:
-            with suppress(OSError):  # another server runs there; if not, `_join` raises
+            with suppress(OSError):  # another server runs there; if not, `_register_workers` raises
                 host = "" if everywhere else address.host
                 self._server = RendezvousServer(host, address.port, token)
         self._link = _Link(RendezvousClient(address.host, address.port))
@@ -142,11 +142,13 @@ class Rendezvous:
         self._closing = threading.Event()
         self._lock = threading.Lock()
         self._threads = [
-            threading.Thread(target=self._repeat, args=each, name="rendezvous", daemon=True)
+            threading.Thread(
+                target=self._repeat_until_closed, args=each, name="rendezvous", daemon=True
+            )
             for each in ((self.sync, SYNC_S), (self._sync_backups, BACKUP_S))
         ]
         try:
-            self._join(patience_s)
+            self._register_workers(patience_s)
         except BaseException:
             self.close()
             raise
@@ -171,7 +173,7 @@ class Rendezvous:
         if self._server is not None:
             self._server.close(patience_s)
 
-    def _join(self, patience_s: float) -> None:
+    def _register_workers(self, patience_s: float) -> None:
         """Register the workers of this machine."""
         if self._server is not None:  # if it was restarted, others know the run's id
             time.sleep(REJOIN_S)
@@ -239,7 +241,7 @@ class Rendezvous:
             f"{remedy}"
         )
 
-    def _repeat(self, action: Callable[[], object], every_s: float) -> None:
+    def _repeat_until_closed(self, action: Callable[[], object], every_s: float) -> None:
         while not self._closing.wait(every_s):
             with suppress(OSError):  # a file that could not be written is requested again
                 action()
@@ -247,7 +249,7 @@ class Rendezvous:
     def sync(self, leaving: Leaving = "") -> Response | None:
         """Send our files if they have changed, and write those of others. Returns None if no server
         answers. `leaving` is explained in `Request`."""
-        response = self._exchange(self._link, leaving)
+        response = self._exchange_files(self._link, leaving)
         self.unreachable = response is None
         return response
 
@@ -260,20 +262,22 @@ class Rendezvous:
                     data = worker.server.read_bytes()
                     self._add_backup(*msgspec.json.decode(data, type=tuple[str, int]))
         for link in self._backups.values():
-            self._exchange(link, leaving, reads=self.unreachable)
+            self._exchange_files(link, leaving, reads=self.unreachable)
 
     def _add_backup(self, host: str, port: int) -> None:
         """Use the server at a host and port, if it is new and answers."""
         if (host, port) in self._backups:
             return
         link = _Link(RendezvousClient(host, port))
-        if self._exchange(link, reads=False) is None:
+        if self._exchange_files(link, reads=False) is None:
             link.client.close()
             return
         self._backups[host, port] = link
         self._list_relays()
 
-    def _exchange(self, link: _Link, leaving: Leaving = "", reads: bool = True) -> Response | None:
+    def _exchange_files(
+        self, link: _Link, leaving: Leaving = "", reads: bool = True
+    ) -> Response | None:
         """Send our files to a server if they have changed. Write those of others if it `reads`."""
         files = self._published_files()
         request = Request(
@@ -290,7 +294,7 @@ class Rendezvous:
             return response
         with self._lock:
             for text in response.texts:
-                self._write(text)
+                self._write_peer_files(text)
         if response.count < link.count:  # the server was restarted, and has lost all texts
             link.sent = ""
             link.count = 0
@@ -309,7 +313,7 @@ class Rendezvous:
                     files[path.name] = path.read_text()
         return msgspec.json.encode(found).decode()
 
-    def _write(self, message: str) -> None:
+    def _write_peer_files(self, message: str) -> None:
         """Write the files of another machine. Files of our own workers come from a machine that ran
         them before: they are written only if we have sent none, and have none of that name."""
         found = read_message(message, self._token, self.address.name)
@@ -371,7 +375,7 @@ def route(host: str) -> str:
     """
     host = host.strip("[]")
     try:
-        family = _family(host)
+        family = _address_family(host)
     except socket.gaierror as error:
         raise ConfigError(
             f"host {host!r} cannot be found: {error.strerror}",
@@ -407,7 +411,7 @@ def own_address(host: str) -> str:
     try:
         if host in interfaces:
             return _interface_address(host)
-        with socket.create_server((host.strip("[]"), 0), family=_family(host)):
+        with socket.create_server((host.strip("[]"), 0), family=_address_family(host)):
             return host
     except OSError:
         raise ConfigError(
@@ -416,5 +420,5 @@ def own_address(host: str) -> str:
         ) from None
 
 
-def _family(host: str) -> socket.AddressFamily:
+def _address_family(host: str) -> socket.AddressFamily:
     return socket.getaddrinfo(host.strip("[]"), 1, type=socket.SOCK_DGRAM)[0][0]

@@ -185,7 +185,7 @@ def read_unfinished_run(out: Path, option: str = "--resume") -> Run:
             f"files {files.config.name} and {files.identity.name}",
             remedy="check the path",
         )
-    if _finished(out):
+    if _is_run_finished(out):
         raise ConfigError(
             f"{option} {out}: this run has finished, so it cannot be resumed",
             remedy="its models are in the folder; start a new run to train more",
@@ -221,7 +221,7 @@ def read_configuration(out: Path, overrides: Iterable[str] = ()) -> Config:
     return configs.from_dict(tables)
 
 
-def _finished(out: Path) -> bool:
+def _is_run_finished(out: Path) -> bool:
     """Return whether the workers were merged or, if they train apart, have all finished."""
     files = RunFolder(out)
     if files.merged.exists():
@@ -267,7 +267,7 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> Run:
     missing = [worker for worker in range(run.workers) if worker not in spans]
     if missing and not restarts and not run.apart:
         raise ConfigError(
-            "; ".join([*damaged, f"--resume {out}: {_inconsistent(missing)}"]),
+            "; ".join([*damaged, f"--resume {out}: {_describe_missing_checkpoints(missing)}"]),
             remedy="add --restarts 1 to let them rejoin with a neighbour's model",
         )
     run = msgspec.structs.replace(
@@ -277,10 +277,10 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> Run:
         damaged=tuple(damaged),
         location=folder_identity(out),
     )
-    return run if run.config is not None else _completed(run, out, config)
+    return run if run.config is not None else _with_missing_fields(run, out, config)
 
 
-def _inconsistent(workers: list[int]) -> str:
+def _describe_missing_checkpoints(workers: list[int]) -> str:
     """Return a sentence about workers that have no usable checkpoint."""
     if len(workers) == 1:
         return (
@@ -293,7 +293,7 @@ def _inconsistent(workers: list[int]) -> str:
     )
 
 
-def _completed(run: Run, out: Path, config: Config) -> Run:
+def _with_missing_fields(run: Run, out: Path, config: Config) -> Run:
     """Return `run` with the fields that older versions did not store in `run.json`."""
     if run.group_size > 1 and config.runtime.chunk_kib == "auto":
         worker, span = next(iter(run.spans.items()))
@@ -318,7 +318,7 @@ def check_unchanged(out: Path, config: Config) -> None:
 
     Settings of where and how the workers run may change.
     """
-    changed = _changes(out, config)
+    changed = _config_changes(out, config)
     if changed:
         raise ConfigError(
             f"--resume {out}: the configuration has changed since the run began: "
@@ -339,7 +339,7 @@ def check_same_run(out: Path, config: Config) -> None:
     if not RunFolder(out).identity.is_file():
         return  # it was interrupted before it began
     read_unfinished_run(out, "-o")
-    changed = _changes(out, config)
+    changed = _config_changes(out, config)
     if changed:
         raise ConfigError(
             f"-o {out}: this folder has another run: {'; '.join(changed[:3])}",
@@ -347,7 +347,7 @@ def check_same_run(out: Path, config: Config) -> None:
         )
 
 
-def _changes(out: Path, config: Config) -> list[str]:
+def _config_changes(out: Path, config: Config) -> list[str]:
     """Return how `config` differs from the configuration that the run in `out` began with."""
     run = read_run_file(out)
     if run.config is None:

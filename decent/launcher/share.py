@@ -136,7 +136,7 @@ class Share:
             outcome = supervisor.launch(config, out, on_status=watch, resume=run, here=self.workers)
             rendezvous.finished = bool(outcome["merged_among"]) or config.apart
             least = config.runtime.min_workers or workers
-            return outcome | self._combined(outcome, out, workers, least, rendezvous)
+            return outcome | self._combine_outcomes(outcome, out, workers, least, rendezvous)
 
     def _new_run(self, config: Config, out: Path, workers: int) -> Run:
         """Return a new run. If other machines have begun to train already, or have run our workers
@@ -204,7 +204,7 @@ class Share:
             )
         return config
 
-    def _combined(
+    def _combine_outcomes(
         self, outcome: Outcome, out: Path, workers: int, least: int, rendezvous: Rendezvous
     ) -> Outcome:
         """Return the results and faults of all machines, as far as these have published theirs."""

@@ -154,9 +154,9 @@ class Supervisor:
         prepare()
         for process in self.processes:
             worker = process.worker
-            self._start(process, self._run.spans.get(worker), self._run.rejoins(worker))
+            self._start_worker(process, self._run.spans.get(worker), self._run.rejoins(worker))
 
-    def _start(self, process: WorkerProcess, span: Span | None, rejoins: bool) -> None:
+    def _start_worker(self, process: WorkerProcess, span: Span | None, rejoins: bool) -> None:
         """Start a worker at the checkpoint `span`, if there is one. `rejoins`: it takes over a
         neighbour's model, because the others run already."""
         assignment: Assignment = {
@@ -187,7 +187,7 @@ class Supervisor:
     def watch(self, on_status: OnStatus) -> None:
         """Return when every worker has ended. Raises the InputError that a worker reports."""
         while self.running:
-            self._receive(self.running)
+            self._receive_reports(self.running)
             for process in self.running:
                 code = process.child.exitcode
                 if code is not None:
@@ -199,7 +199,7 @@ class Supervisor:
             self._release_stopped_workers()
             on_status(self.status)
 
-    def _receive(self, processes: list[WorkerProcess]) -> None:
+    def _receive_reports(self, processes: list[WorkerProcess]) -> None:
         """Wait until one of `processes` reports something or ends, and read the reports."""
         pipes = [each.child.pipe for each in processes if not each.child.pipe.closed]
         wait([*pipes, *(each.child.sentinel for each in processes)], REFRESH_S)
@@ -319,14 +319,14 @@ class Supervisor:
             self._ask_to_stop()
             self._wait_while({"training", "merging"}, KEEP_S, on_status)
             self._wait_while({"keeping"}, WRITE_S, on_status)
-            kept = any(process.state == "kept" for process in self._alive())
+            kept = any(process.state == "kept" for process in self._living_workers())
             self._ask_to_stop()
             self._wait_while(None, WRITE_S if kept else GRACE_S, on_status)
         except KeyboardInterrupt:
             pass
         self.kill()
 
-    def _alive(self) -> list[WorkerProcess]:
+    def _living_workers(self) -> list[WorkerProcess]:
         return [process for process in self.running if process.child.exitcode is None]
 
     def _ask_to_stop(self) -> None:
@@ -337,9 +337,9 @@ class Supervisor:
         """Wait while a living worker is in one of these states; `None` means any state."""
         end_s = time.monotonic() + at_most_s
         while time.monotonic() < end_s and any(
-            states is None or process.state in states for process in self._alive()
+            states is None or process.state in states for process in self._living_workers()
         ):
-            self._receive(self._alive())
+            self._receive_reports(self._living_workers())
             on_status(self.status)
 
     def kill(self) -> None:
@@ -369,7 +369,7 @@ class Supervisor:
             raise reason.input_error(reason.text)
         at_s = round(time.monotonic() - self._origin_s, 3)
         event: Fault = {"worker": process.worker, "at_s": at_s, "what": reason.text}
-        if not reason.final and self._restart(process):
+        if not reason.final and self._restart_worker(process):
             self.restarts.append(event)
         else:
             if process.restarts_left and not reason.final and self._trains_again(process):
@@ -382,7 +382,7 @@ class Supervisor:
         others = [process] if self._run.apart else self.processes
         return any(each.phase > 1 for each in others)
 
-    def _restart(self, process: WorkerProcess) -> bool:
+    def _restart_worker(self, process: WorkerProcess) -> bool:
         """Restart a worker that has died; return False if that is not allowed or has no use.
 
         A worker that is trained apart from the others continues at its own checkpoint or starts
@@ -400,19 +400,19 @@ class Supervisor:
         process.status.pop("error", None)
         process.restarts_left -= 1
         process.rejoining = not apart
-        self._start(process, span, rejoins=not apart)
+        self._start_worker(process, span, rejoins=not apart)
         return True
 
     def outcome(self) -> Outcome:
         """Return the outcome of the run: the workers' results, faults and restarts."""
-        results = [self._result(process) for process in self.processes]
+        results = [self._worker_result(process) for process in self.processes]
         return {
             "faults": self.faults,
             "restarts": self.restarts,
             **combine_results(results, self.out),
         }
 
-    def _result(self, process: WorkerProcess) -> WorkerResult:
+    def _worker_result(self, process: WorkerProcess) -> WorkerResult:
         """Return the result that a worker has reported. If there is none of the last training,
         return its last step, and whether it has created a `Gossip` at all."""
         ended = "unsaid" if process.status.get("gossip") else "none"

@@ -42,21 +42,21 @@ def _words_of_row(data: Any, row: int) -> Iterator[str]:
         yield from _words_of_row(data.dataset, data.indices[row])
     elif type(data) is TensorDataset:
         for tensor in data.tensors:
-            yield from _words(tensor[row])
+            yield from _rounded_numbers(tensor[row])
     elif type(data) in (list, tuple, Tensor, np.ndarray):
-        yield from _words(data[row])
+        yield from _rounded_numbers(data[row])
 
 
-def _words(value: Any) -> Iterator[str]:
+def _rounded_numbers(value: Any) -> Iterator[str]:
     """Yield the numbers in a sample. They are rounded, because machines compute slightly different
     ones. Texts are left out, as they may be paths on this machine."""
     if isinstance(value, Tensor | np.ndarray):
         flat = value.reshape(-1)
-        yield from _words(flat[:: max(1, len(flat) // VALUES)].tolist())
+        yield from _rounded_numbers(flat[:: max(1, len(flat) // VALUES)].tolist())
     elif isinstance(value, list | tuple):
         for each in value[:VALUES]:
-            yield from _words(each)
+            yield from _rounded_numbers(each)
     elif isinstance(value, dict):
-        yield from _words([*value.values()])
+        yield from _rounded_numbers([*value.values()])
     elif isinstance(value, int | float):
         yield f"{round(value, 3) + 0.0:.2g}"

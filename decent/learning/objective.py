@@ -151,12 +151,12 @@ class BatchedTask(Objective):
             name: buffer.expand(workers, *buffer.shape).clone()
             for name, buffer in self._loss.named_buffers()
         }
-        shares = [_tensors(task, worker, workers) for worker in range(workers)]
+        shares = [_data_as_tensors(task, worker, workers) for worker in range(workers)]
         self.samples = [len(tensors[0]) for tensors in shares]
-        self._columns, self._offsets = _joined(shares, self.device)
+        self._columns, self._offsets = _concatenate_data(shares, self.device)
         self._seed, self._batch_size = seed, batch_size
-        self._batches = [self._draws(worker, "batches") for worker in range(workers)]
-        gradient = grad(self._one, has_aux=True)
+        self._batches = [self._endless_batches(worker, "batches") for worker in range(workers)]
+        gradient = grad(self._gradient_of_one_worker, has_aux=True)
         self._alone, self._together = gradient, vmap(gradient, randomness="different")
         self.one_by_one = False
         self._way: Callable[..., Gradients] | None = None
@@ -174,7 +174,9 @@ class BatchedTask(Objective):
     ) -> tuple[Tensor, Tensor | None]:
         batch = [column[drawn] for column in self._columns]
         buffers = {name: each.index_select(0, workers) for name, each in self._buffers.items()}
-        gradients, (losses, buffers) = self._evaluate(self._views(points), buffers, batch)
+        gradients, (losses, buffers) = self._compute_gradients(
+            self._parameter_views(points), buffers, batch
+        )
         for name, each in buffers.items():
             self._buffers[name].index_copy_(0, workers, each)
         parts = [gradients[PREFIX + name] for name in self._layout.names]
@@ -189,7 +191,7 @@ class BatchedTask(Objective):
 
     def batches(self, worker: int) -> Iterator[list[Tensor]]:
         """Yield the batches of `Trainer.batches`, without end."""
-        for rows in map(torch.from_numpy, self._draws(worker, "recalibration")):
+        for rows in map(torch.from_numpy, self._endless_batches(worker, "recalibration")):
             yield [column[rows] for column in self._columns]
 
     def load(self, worker: int, point: Tensor, model: nn.Module) -> None:
@@ -200,20 +202,20 @@ class BatchedTask(Objective):
         own |= zip(self._layout.names, views, strict=True)
         model.load_state_dict(own, strict=False)
 
-    def _draws(self, worker: int, name: str) -> Iterator[Indices]:
+    def _endless_batches(self, worker: int, name: str) -> Iterator[Indices]:
         """Yield the batches of one worker without end, as rows of the joined data."""
         rng, offset = stream(self._seed, name, worker), self._offsets[worker]
         return (
             rows + offset for rows in batch_indices(self.samples[worker], self._batch_size, rng)
         )
 
-    def _views(self, rows: Tensor) -> Tensors:
+    def _parameter_views(self, rows: Tensor) -> Tensors:
         """Return the parameters in all `rows` [k, d] as views [k, *shape]."""
         layout = self._layout
         parts = zip(layout.names, torch.split(rows, layout.sizes, 1), layout.shapes, strict=True)
         return {PREFIX + name: part.view(len(rows), *shape) for name, part, shape in parts}
 
-    def _evaluate(self, *inputs: Any) -> Gradients:
+    def _compute_gradients(self, *inputs: Any) -> Gradients:
         """Compute gradients from parameters, buffers and batches, with a row for each worker."""
         if self._way is None:
             self._way = self._at_once
@@ -246,7 +248,7 @@ class BatchedTask(Objective):
         run: Callable[..., Gradients] = self._traced.get(kind, self._together)
         return run(*inputs)
 
-    def _one(
+    def _gradient_of_one_worker(
         self, parameters: Tensors, buffers: Tensors, batch: list[Tensor]
     ) -> tuple[Tensor, tuple[Tensor, Tensors]]:
         """Compute the gradient, the loss and the new buffers of one worker."""
@@ -274,7 +276,7 @@ class _Loss(nn.Module):
         return self.task.loss(self.model, batch)
 
 
-def _tensors(task: Task, worker: int, workers: int) -> tuple[Tensor, ...]:
+def _data_as_tensors(task: Task, worker: int, workers: int) -> tuple[Tensor, ...]:
     """Return a worker's data as tensors whose rows are samples. Reads the whole data set."""
     data: Any = worker_dataset(task, worker, workers)
     if isinstance(data, TensorDataset):
@@ -289,7 +291,7 @@ def _tensors(task: Task, worker: int, workers: int) -> tuple[Tensor, ...]:
     )
 
 
-def _joined(
+def _concatenate_data(
     shares: list[tuple[Tensor, ...]], device: torch.device
 ) -> tuple[list[Tensor], list[int]]:
     """Concatenate the distinct data sets, and return them with each worker's first row."""

@@ -167,7 +167,7 @@ def unwrap_optimizers(given: Any) -> list[torch.optim.Optimizer]:
     """
     found: list[torch.optim.Optimizer] = []
     for each in given if isinstance(given, (list, tuple)) else [given]:
-        inner = _unwrap(each, WRAPPER_DEPTH)
+        inner = _find_optimizers(each, WRAPPER_DEPTH)
         if not inner:
             kind = type(each)
             raise ModelError(
@@ -183,10 +183,10 @@ def unwrap_optimizers(given: Any) -> list[torch.optim.Optimizer]:
     return found
 
 
-def _unwrap(given: Any, depth: int) -> list[torch.optim.Optimizer]:
+def _find_optimizers(given: Any, depth: int) -> list[torch.optim.Optimizer]:
     """Return the optimizers in `given`, looking into at most `depth` nested wrappers."""
     if isinstance(given, (list, tuple)):
-        return [inner for each in given for inner in _unwrap(each, depth)]
+        return [inner for each in given for inner in _find_optimizers(each, depth)]
     if isinstance(given, torch.optim.Optimizer) and "_optimizer_step_pre_hooks" in vars(given):
         return [given]
     if depth == 0:
@@ -194,5 +194,5 @@ def _unwrap(given: Any, depth: int) -> list[torch.optim.Optimizer]:
     for name in WRAPPER_ATTRIBUTES:
         inner = getattr(given, name, None)
         if inner is not None and not callable(inner):
-            return _unwrap(inner, depth - 1)
+            return _find_optimizers(inner, depth - 1)
     return []

@@ -107,7 +107,10 @@ class ResultWriter:
         if self._folder is None:
             return
         path = self._own_model
-        metadata = {"steps": str(steps), "decent.worker": str(self._me)} | self._order(model)
+        metadata = {
+            "steps": str(steps),
+            "decent.worker": str(self._me),
+        } | self._parameter_order_metadata(model)
         without = () if self._frozen is None else self._frozen.unchanged().keys()
         self.note(saved=False)
         with self._tolerating_write_errors(path):
@@ -133,7 +136,7 @@ class ResultWriter:
         except Exception as error:  # the error that ended the script may have damaged the model
             print(f"the model was not saved: {describe_exception(error)}", flush=True)
 
-    def _order(self, model: nn.Module) -> dict[str, str]:
+    def _parameter_order_metadata(self, model: nn.Module) -> dict[str, str]:
         return parameter_order(model, self._parameters) if self._parameters else {}
 
     def set_merged(self, among: list[int], apart: bool = False) -> None:
@@ -163,7 +166,7 @@ class ResultWriter:
         if self._folder is not None and self._me == min(here):
             with self._tolerating_write_errors(RunFolder(self._folder).merged):
                 model = replicas[0].model
-                metadata = self._order(model)
+                metadata = self._parameter_order_metadata(model)
                 if factors_off is not None and factors_off > NEGLIGIBLE:
                     metadata[ADAPTERS] = "mean of their changes"
                 save = partial(save_merged_model, self._folder, model, self.among, metadata)
@@ -258,8 +261,8 @@ def save_merged_model(
         if existing is not None and sets.main_result([existing, among]) != among:
             return own
         if existing is not None and existing != among:
-            _rename(files.merged, folder / sets.result_file_name(existing))
-        merged = _rename(own, files.merged)
+            _rename_with_digest(files.merged, folder / sets.result_file_name(existing))
+        merged = _rename_with_digest(own, files.merged)
         if peft_model is not None:
             peft_models.save_adapter(folder, peft_model)
         return merged
@@ -300,7 +303,7 @@ def read_merged_among(folder: Path) -> list[int] | None:
     )
 
 
-def _rename(path: Path, new_path: Path) -> Path:
+def _rename_with_digest(path: Path, new_path: Path) -> Path:
     """Rename a file, and write its digest under the new name."""
     digests.digest_path(path).unlink(missing_ok=True)
     with digests.updating_digest(new_path):

@@ -79,12 +79,12 @@ class ScaledRates:
 
     def set_factor(self, factor: float) -> None:
         """Use this factor from the next step on. Call it between two steps."""
-        self._restore()  # if the last step has raised an error
+        self._restore_rates()  # if the last step has raised an error
         self.factor = factor
 
     def close(self) -> None:
         """Leave the optimizers as they were."""
-        self._restore()
+        self._restore_rates()
         while self._handles:
             self._handles.pop().remove()
 
@@ -94,9 +94,9 @@ class ScaledRates:
         for group in optimizer.param_groups:
             if self.factor != 1 and not any(group is scaled for scaled, _ in self._rates):
                 self._rates.append((group, group["lr"]))
-                group["lr"] = self._raised(group)
+                group["lr"] = self._raised_rate(group)
 
-    def _raised(self, group: dict[str, Any]) -> float:
+    def _raised_rate(self, group: dict[str, Any]) -> float:
         rate: float = group["lr"]
         highest = self._highest[id(group)] = max(rate, self._highest.get(id(group), 0.0))
         done = self._progress()
@@ -108,9 +108,9 @@ class ScaledRates:
     def _after_step(self, *_: Any) -> None:
         self._depth -= 1
         if not self._depth:
-            self._restore()
+            self._restore_rates()
 
-    def _restore(self) -> None:
+    def _restore_rates(self) -> None:
         self._depth = 0
         while self._rates:
             group, lr = self._rates.pop()

@@ -51,11 +51,11 @@ def divide_by_class(
 
     If a worker gets fewer, the shards are drawn again; after `TRIES` draws, samples are moved.
     """
-    classes, samples = _classes(labels, alpha)
+    classes, samples = _indices_by_class(labels, alpha)
     _check_enough(workers, samples, minimum)
     rng = stream(seed, "shards", "dirichlet")
     for _ in range(TRIES):
-        shards = _deal(classes, workers, alpha, rng)
+        shards = _divide_classes(classes, workers, alpha, rng)
         if min(map(len, shards)) >= minimum:
             break
     else:
@@ -67,23 +67,23 @@ def divide_skewed(
     labels: ArrayLike, workers: int, samples: int, alpha: float, seed: int
 ) -> list[Indices]:
     """Give each worker `samples` samples; when a class is used up, others replace it."""
-    classes, available = _classes(labels, alpha)
+    classes, available = _indices_by_class(labels, alpha)
     _check_enough(workers, available, samples)
     rng = stream(seed, "shards", "skewed")
     stock = [list(rng.permutation(members)) for members in classes]
     shards = []
     for _ in range(workers):
-        wanted = _dirichlet(rng, alpha, len(classes))
+        wanted = _draw_dirichlet(rng, alpha, len(classes))
         shard: list[np.int64] = []
         while len(shard) < samples:
-            counts = _draw(stock, wanted, samples - len(shard), rng)
+            counts = _draw_class_counts(stock, wanted, samples - len(shard), rng)
             for pile, count in zip(stock, counts, strict=True):
                 shard += [pile.pop() for _ in range(count)]
         shards.append(np.sort(np.array(shard, dtype=np.int64)))
     return shards
 
 
-def _classes(labels: ArrayLike, alpha: float) -> tuple[list[Indices], int]:
+def _indices_by_class(labels: ArrayLike, alpha: float) -> tuple[list[Indices], int]:
     """Return the indices of each class, and the number of samples."""
     values = np.asarray(labels)
     if values.ndim != 1:
@@ -114,7 +114,7 @@ def _check_enough(workers: int, samples: int, minimum: int) -> None:
         )
 
 
-def _dirichlet(rng: np.random.Generator, alpha: float, parts: int) -> NDArray[np.float64]:
+def _draw_dirichlet(rng: np.random.Generator, alpha: float, parts: int) -> NDArray[np.float64]:
     """Draw from Dir(α·1). For tiny α, where numpy returns NaN, one part gets everything."""
     shares: NDArray[np.float64] = rng.dirichlet(np.full(parts, alpha))
     if not np.isfinite(shares).all():
@@ -123,13 +123,13 @@ def _dirichlet(rng: np.random.Generator, alpha: float, parts: int) -> NDArray[np
     return shares
 
 
-def _deal(
+def _divide_classes(
     classes: list[Indices], workers: int, alpha: float, rng: np.random.Generator
 ) -> list[Indices]:
     """Divide each class among the workers, in random proportions."""
     parts: list[list[Indices]] = [[np.empty(0, dtype=np.int64)] for _ in range(workers)]
     for members in classes:
-        cuts = np.cumsum(_dirichlet(rng, alpha, workers))[:-1] * len(members)
+        cuts = np.cumsum(_draw_dirichlet(rng, alpha, workers))[:-1] * len(members)
         pieces = np.split(rng.permutation(members), np.rint(cuts).astype(int))
         for part, piece in zip(parts, pieces, strict=True):
             part.append(piece)
@@ -147,7 +147,7 @@ def _even_out(shards: list[Indices], minimum: int, rng: np.random.Generator) -> 
             shards[worker] = np.concatenate([shards[worker], pile[:count]])
 
 
-def _draw(
+def _draw_class_counts(
     stock: list[list[np.int64]],
     wanted: NDArray[np.float64],
     count: int,

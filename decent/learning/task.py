@@ -85,7 +85,7 @@ class Options:
     """
 
     def __post_init__(self) -> None:
-        given = {field.name: _plain(getattr(self, field.name)) for field in fields(self)}
+        given = {field.name: _as_toml_value(getattr(self, field.name)) for field in fields(self)}
         kinds = get_type_hints(type(self), include_extras=True)
         table = msgspec.defstruct("Table", [(name, kinds[name]) for name in given])
         converted = validation.convert(given, table, TaskError)
@@ -95,7 +95,7 @@ class Options:
                 setattr(self, name, value)
 
 
-def _plain(value: Any) -> Any:
+def _as_toml_value(value: Any) -> Any:
     """Return an option as a parser of TOML returns it."""
     if isinstance(value, np.generic):
         return value.item()

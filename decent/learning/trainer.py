@@ -97,7 +97,7 @@ class Trainer:
             self._loss_model = BFloat16Module(self._loss_model)
         self._average: WeightAverage | None = None
         if recipe is not None and recipe.ema:
-            self._average = WeightAverage(self._optimized, recipe.ema)
+            self._average = WeightAverage(self._optimized_tensors, recipe.ema)
         self.model.train()
 
     def _init_names(self, init: Literal["common", "own"], named: Sequence[str]) -> list[str | int]:
@@ -166,7 +166,7 @@ class Trainer:
             self.optimizer.zero_grad()
             for batch in batches:
                 loss = self.task.loss(self._loss_model, batch) / len(batches)
-                total += self._finite(loss.item(), "loss")
+                total += self._check_finite(loss.item(), "loss")
                 loss.backward()  # type: ignore[no-untyped-call]
             if self.recipe is not None:
                 self._apply_recipe(self.recipe)
@@ -174,7 +174,7 @@ class Trainer:
                 self.optimizer.step()
         self.steps += 1
         if self._average is not None:
-            self._average.update(self._optimized, self.steps)
+            self._average.update(self._optimized_tensors, self.steps)
         if self.steps == 1:
             self.loss = total
         else:
@@ -183,7 +183,7 @@ class Trainer:
         return total
 
     @property
-    def _optimized(self) -> list[Tensor]:
+    def _optimized_tensors(self) -> list[Tensor]:
         """The tensors that the optimizer updates: the parameters, or vectors that contain them."""
         return [tensor for group in self.optimizer.param_groups for tensor in group["params"]]
 
@@ -191,8 +191,8 @@ class Trainer:
         """Set the learning rate of this step, and clip the gradient."""
         for group, lr in zip(self.optimizer.param_groups, self._rates, strict=True):
             group["lr"] = lr * learning_rate_factor(self.steps, recipe)
-        gradients = [tensor.grad for tensor in self._optimized if tensor.grad is not None]
-        norm = self._finite(nn.utils.get_total_norm(gradients).item(), "norm of the gradient")
+        gradients = [tensor.grad for tensor in self._optimized_tensors if tensor.grad is not None]
+        norm = self._check_finite(nn.utils.get_total_norm(gradients).item(), "norm of the gradient")
         if norm > recipe.clip:
             torch._foreach_mul_(gradients, recipe.clip / norm)
 
@@ -202,12 +202,12 @@ class Trainer:
         if self._average is None:
             yield self.model
             return
-        current = [tensor.detach().clone() for tensor in self._optimized]
+        current = [tensor.detach().clone() for tensor in self._optimized_tensors]
         try:
-            _copy(self._average.values, self._optimized)
+            _copy_tensors(self._average.values, self._optimized_tensors)
             yield self.model
         finally:
-            _copy(current, self._optimized)
+            _copy_tensors(current, self._optimized_tensors)
 
     def evaluate(self) -> dict[str, float]:
         """Return the task's measures of the current model. Training is not affected."""
@@ -239,7 +239,7 @@ class Trainer:
             self._random = torch.get_rng_state()
             torch.set_rng_state(outside)
 
-    def _finite(self, value: float, name: str) -> float:
+    def _check_finite(self, value: float, name: str) -> float:
         """Return `value`. Raises RuntimeFault if it is not finite."""
         if not math.isfinite(value):
             raise RuntimeFault(
@@ -274,6 +274,6 @@ def torch_seed(seed: int, *names: str | int) -> int:
 
 
 @torch.no_grad()
-def _copy(values: Sequence[Tensor], to: Sequence[Tensor]) -> None:
+def _copy_tensors(values: Sequence[Tensor], to: Sequence[Tensor]) -> None:
     """Copy `values` into other tensors."""
     torch._foreach_copy_(list(to), list(values))

@@ -122,7 +122,7 @@ def average(arrays: Iterable[Array], weights: Sequence[float]) -> Array:
     array: Any
     for array in arrays:
         first = array if first is None else first
-        _check(array, first, count)
+        _check_same_shapes(array, first, count)
         if count < len(shares) and shares[count]:
             double = array.double() if hasattr(array, "double") else array.astype(np.float64)
             total = total + double * shares[count]
@@ -134,7 +134,7 @@ def average(arrays: Iterable[Array], weights: Sequence[float]) -> Array:
     return mean
 
 
-def _check(array: Any, first: Any, position: int) -> None:
+def _check_same_shapes(array: Any, first: Any, position: int) -> None:
     floating = getattr(array.dtype, "is_floating_point", None)  # torch has it, numpy does not
     if floating is None:
         floating = np.issubdtype(array.dtype, np.floating)

@@ -44,7 +44,7 @@ class Ties(Joint):
     based = True
 
     def __post_init__(self) -> None:
-        _check(self.density)
+        _check_density(self.density)
 
     def prepare(self, vector: Vector, replica: int, tensor: int) -> Vector:
         if not vector.size:
@@ -75,14 +75,14 @@ class Dare(TaskArithmetic):
     name: ClassVar[str] = "dare"
 
     def __post_init__(self) -> None:
-        _check(self.density)
+        _check_density(self.density)
 
     def prepare(self, vector: Vector, replica: int, tensor: int) -> Vector:
         kept = stream(self.seed, "dare", replica, tensor).random(vector.size) < self.density
         return np.where(kept, vector / self.density, 0.0)
 
 
-def _check(density: float) -> None:
+def _check_density(density: float) -> None:
     if not 0 < density <= 1:
         message = f"density must be above 0 and at most 1, not {density}"
         raise ModelError(message, remedy="try 0.2")

@@ -96,11 +96,11 @@ class AdapterConfig:
 
     def rank(self, module: str) -> int:
         """Return the rank r of the factors of a module."""
-        return _find(self._scaling.rank_pattern, module, self._scaling.r)
+        return _pattern_value(self._scaling.rank_pattern, module, self._scaling.r)
 
     def scale(self, module: str) -> float:
         """Return the scale s of a module's change s·B·A."""
-        alpha = _find(self._scaling.alpha_pattern, module, self._scaling.lora_alpha)
+        alpha = _pattern_value(self._scaling.alpha_pattern, module, self._scaling.lora_alpha)
         rank = self.rank(module)
         return alpha / (math.sqrt(rank) if self._scaling.use_rslora else rank)
 
@@ -122,7 +122,7 @@ class AdapterConfig:
         return replace(self, settings=self.settings | changes)
 
 
-def _find(pattern: Mapping[str, Value] | None, module: str, otherwise: Value) -> Value:
+def _pattern_value(pattern: Mapping[str, Value] | None, module: str, otherwise: Value) -> Value:
     """Return the value that a pattern of the configuration gives to a module."""
     for key, value in (pattern or {}).items():
         if re.match(rf"(.*\.)?({key})$", module):
@@ -193,14 +193,14 @@ def _check_supported(config: AdapterConfig) -> None:
 def _check_agreement(first: AdapterConfig, other: AdapterConfig) -> None:
     """Raise ModelError if the tensors of two adapters have different meanings."""
     for key in MUST_AGREE:
-        one = _comparable(first.settings.get(key))
-        two = _comparable(other.settings.get(key))
+        one = _normalise_setting(first.settings.get(key))
+        two = _normalise_setting(other.settings.get(key))
         if one != two and not (key == "task_type" and None in (one, two)):
             message = f"{key} is {one!r} in {first.path}, but {two!r} in {other.path}"
             raise ModelError(message, remedy=MERGE_INTO_BASE)
 
 
-def _comparable(value: Any) -> Any:
+def _normalise_setting(value: Any) -> Any:
     """Return a setting so that equal meanings are equal: no value is None, sets are sorted."""
     if isinstance(value, list) and all(isinstance(each, str) for each in value):
         return sorted(value) or None
@@ -217,7 +217,7 @@ class _Base(NamedTuple):
         return f"{self.name} (revision {self.revision})" if self.revision else self.name
 
 
-def _base(config: AdapterConfig) -> _Base:
+def _base_model(config: AdapterConfig) -> _Base:
     """Return the base model of an adapter.
 
     The folder of a model differs between machines, so only the last part of its path counts.
@@ -228,7 +228,7 @@ def _base(config: AdapterConfig) -> _Base:
     return _Base(name, config.settings.get("revision") or "")
 
 
-def _differ(one: _Base, other: _Base) -> bool:
+def _are_different_bases(one: _Base, other: _Base) -> bool:
     """Tell whether these are two base models, as far as is known."""
     return any(a != b for a, b in zip(one, other, strict=True) if a and b)
 
@@ -237,9 +237,9 @@ def find_other_bases(configs: Sequence[AdapterConfig]) -> list[str]:
     """Return warnings about adapters that seem to have another base model than the first one."""
     warnings = []
     for config in configs[1:]:
-        first = _base(configs[0])
-        other = _base(config)
-        if _differ(first, other):
+        first = _base_model(configs[0])
+        other = _base_model(config)
+        if _are_different_bases(first, other):
             warnings.append(
                 f"{configs[0].path.parent} was trained on {first}, but {config.path.parent} on "
                 f"{other}; the merged adapter is for {first}"
@@ -255,7 +255,7 @@ def with_targets_of_all(
     settings = first.settings | {"init_lora_weights": True}
     settings.pop("eva_config", None)  # for another way to initialise the weights
     for key in TARGETS:
-        values = [_comparable(config.settings.get(key)) for config in configs]
+        values = [_normalise_setting(config.settings.get(key)) for config in configs]
         if any(value != values[0] for value in values):
             settings |= {key: None for key in TARGETS if key in settings}
             settings["target_modules"] = sorted(modules)

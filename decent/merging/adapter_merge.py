@@ -182,7 +182,7 @@ class MergedLayers:
     @property
     def lost(self) -> float:
         """The part of the mean change that the cut to the rank has lost, from 0 to 1."""
-        return self._relative([layer.lost for layer in self.layers])
+        return self._relative_norm([layer.lost for layer in self.layers])
 
     @property
     def error_of_factors(self) -> float | None:
@@ -190,10 +190,10 @@ class MergedLayers:
 
         None if the adapters' ranks differ, because then their factors have no mean.
         """
-        error = self._relative([layer.error_of_factors for layer in self.layers])
+        error = self._relative_norm([layer.error_of_factors for layer in self.layers])
         return None if math.isnan(error) else error
 
-    def _relative(self, squares: Sequence[float]) -> float:
+    def _relative_norm(self, squares: Sequence[float]) -> float:
         mean = sum(layer.mean for layer in self.layers)
         return math.sqrt(sum(squares) / mean) if mean else 0.0
 
@@ -347,7 +347,7 @@ def _merge_layer(
         message = f"rank {rank} cannot be divided among the {groups} groups of {layer.module}"
         raise ConfigError(message, remedy=f"choose a multiple of {groups} with --rank")
     for owner in owners[1:]:
-        if _sizes(changes[owner]) != _sizes(changes[first]):
+        if _matrix_sizes(changes[owner]) != _matrix_sizes(changes[first]):
             message = f"{layer.module} has another shape in {owner.model.path} than in"
             remedy = "merge only adapters of the same base model"
             raise ModelError(f"{message} {first.model.path}", remedy=remedy)
@@ -377,6 +377,6 @@ def _merge_layer(
     return merged
 
 
-def _sizes(changes: Sequence[Change]) -> list[tuple[int, int]]:
+def _matrix_sizes(changes: Sequence[Change]) -> list[tuple[int, int]]:
     """Return the sizes [m, n] of the changed matrices."""
     return [(len(change.b), change.a.shape[1]) for change in changes]

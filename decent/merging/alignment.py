@@ -101,12 +101,14 @@ def _best_order(
     """Return the permutation of one layer that makes `current` most similar to `target`."""
     from scipy.optimize import linear_sum_assignment  # here, as importing it takes a second
 
-    similarity = sum(_units(target[a.name], a) @ _units(current[a.name], a).T for a in axes)
+    similarity = sum(
+        _as_unit_matrix(target[a.name], a) @ _as_unit_matrix(current[a.name], a).T for a in axes
+    )
     order: Order = linear_sum_assignment(similarity, maximize=True)[1]
     return order
 
 
-def _units(values: NDArray[np.float64], axis: Axis) -> NDArray[np.float64]:
+def _as_unit_matrix(values: NDArray[np.float64], axis: Axis) -> NDArray[np.float64]:
     """Return `values` as a matrix [units, entries of each unit]."""
     count = values.shape[axis.dim] // axis.span
     return np.moveaxis(values, axis.dim, 0).reshape(count, -1)

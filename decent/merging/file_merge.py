@@ -147,13 +147,13 @@ def merge_models(
             "decent.method": repr(operator) if isinstance(operator, Joint) else "mean",
         }
         with replacing(out, durable=True) as temporary, temporary.open("wb") as target:
-            _write(target, merger, {} if layers is None else layers.tensors, metadata)
+            _write_safetensors(target, merger, {} if layers is None else layers.tensors, metadata)
         if layers is not None and layers.config is not None:
             write_config(layers.config, out)
         return MergedFile(merger.differing, layers, find_other_bases(configs))
 
 
-def _write(
+def _write_safetensors(
     target: BinaryIO,
     merger: _TensorMerger,
     merged: Mapping[str, Tensor],
@@ -247,7 +247,7 @@ class _TensorMerger:
         single = len(names) == 1 and self.kinds[names[0]][0] in SINGLE
         rows = [
             joint.prepare(vector - base, replica, number).astype(np.float32 if single else float)
-            for replica, vector in enumerate(self._vectors(names[-1], *names[:-1]))
+            for replica, vector in enumerate(self._values_by_model(names[-1], *names[:-1]))
         ]
         return np.stack(rows)
 
@@ -257,7 +257,7 @@ class _TensorMerger:
             return 0.0
         return flatten_tensors({name: self._base.tensor(name) for name in names})
 
-    def _combined(self, joint: Joint, *names: str) -> Vector:
+    def _apply_operator(self, joint: Joint, *names: str) -> Vector:
         """Return the operator's result for these tensors, as one vector."""
         shares = np.array(self._weights) / sum(self._weights)
         blocks = column_blocks(self._prepared_rows(joint, *names))
@@ -268,7 +268,7 @@ class _TensorMerger:
     def parts(self, name: str) -> Iterator[Tensor]:
         """Yield the values of a merged tensor, some at a time, as flat tensors."""
         if not self._is_elementwise(name) or (self._joint is not None and self._joint.based):
-            yield self._merged(name).contiguous().reshape(-1)
+            yield self._merge_tensor(name).contiguous().reshape(-1)
             return
         flat = [model.tensor(name).reshape(-1) for model in self._models]
         size = flat[0].numel()
@@ -287,7 +287,7 @@ class _TensorMerger:
         if torch.isfinite(merged.sum()):
             return merged.to(flat[0].dtype)
         # merging the whole tensor keeps infinities that are allowed, and reports others by name
-        return self._mean(name).reshape(-1)[start : start + PART].contiguous()
+        return self._average_tensor(name).reshape(-1)[start : start + PART].contiguous()
 
     def _is_elementwise(self, name: str) -> bool:
         """Tell whether each value of a tensor is merged independently of all other values."""
@@ -305,18 +305,18 @@ class _TensorMerger:
             total.add_(part, alpha=share)
         return total
 
-    def _merged(self, name: str) -> Tensor:
+    def _merge_tensor(self, name: str) -> Tensor:
         """Return a merged tensor. Raises ModelError if it cannot be merged."""
         if re.fullmatch(INTEGERS, self.kinds[name][0]):
-            return self._first(name)
+            return self._first_integer_tensor(name)
         if name in self._spectral:
             return self._spectral_vector(name)
         mean = running_mean_of(name, self.kinds)
         if mean is not None:  # the variance of the pooled data depends on the means
-            return self._mean(name, mean)
-        return self._mean(name)
+            return self._average_tensor(name, mean)
+        return self._average_tensor(name)
 
-    def _first(self, name: str) -> Tensor:
+    def _first_integer_tensor(self, name: str) -> Tensor:
         """Return the first model's tensor of integers, and note if others differ.
 
         Integers are counters, indices or flags, so their mean would have no meaning.
@@ -341,11 +341,11 @@ class _TensorMerger:
         v = first.tensor(norm.v)
         dim = infer_dimension(first.tensor(norm.weight), u, v)
         if dim is None:
-            return self._mean(name)
-        new_u, new_v = leading_vectors(self._mean(norm.weight), dim, u)
+            return self._average_tensor(name)
+        new_u, new_v = leading_vectors(self._average_tensor(norm.weight), dim, u)
         return (new_v if name == norm.v else new_u).to(u.dtype)
 
-    def _mean(self, name: str, *related: str) -> Tensor:
+    def _average_tensor(self, name: str, *related: str) -> Tensor:
         """Return the mean of a tensor, or the operator's result, as in the merge of a run.
 
         `related` are tensors on which it depends. Infinities stay if all have the same sign; with
@@ -354,9 +354,11 @@ class _TensorMerger:
         merged = {each: self._models[0].tensor(each).clone() for each in (*related, name)}
         with np.errstate(invalid="ignore"):
             if self._joint is not None:
-                restore_tensors(merged, self._combined(self._joint, *related, name))
+                restore_tensors(merged, self._apply_operator(self._joint, *related, name))
             else:
-                restore_tensors(merged, average(self._vectors(name, *related), self._weights))
+                restore_tensors(
+                    merged, average(self._values_by_model(name, *related), self._weights)
+                )
         if np.isnan(flatten_tensors({name: merged[name]})).any():
             infinite = [
                 str(model.path)
@@ -372,7 +374,7 @@ class _TensorMerger:
             )
         return merged[name]
 
-    def _vectors(self, name: str, *related: str) -> Iterator[Vector]:
+    def _values_by_model(self, name: str, *related: str) -> Iterator[Vector]:
         """Yield the values of these tensors as a vector for each model, `related` ones first."""
         for model in self._models:
             vector = flatten_tensors({each: model.tensor(each) for each in (*related, name)})

@@ -19,14 +19,14 @@ def arithmetic_environment() -> dict[str, str]:
     Results are equal to the bit if all of these are equal.
     """
     return {
-        "processor": _processor(),
+        "processor": _processor_model(),
         "instructions": str(torch.backends.cpu.get_cpu_capability()),
         "torch": torch.__version__,
         "numpy": metadata.version("numpy"),
     }
 
 
-def _processor() -> str:
+def _processor_model() -> str:
     """Return the model of the processor; Linux names it only in a file."""
     cpuinfo = Path("/proc/cpuinfo")
     if cpuinfo.exists():

@@ -121,9 +121,9 @@ def describe_tensors(model: nn.Module, table: MergeTable) -> dict[str, str]:
 
     These are the learnable parameters, in order, and the tensors that are averaged besides them.
     """
-    parameters = _shapes(model, {**learnable(model)})
+    parameters = _describe_shapes(model, {**learnable(model)})
     found = {name: f"learnable, {shape}" for name, shape in parameters.items()}
-    return found | _shapes(model, averaged_tensors(model, table))
+    return found | _describe_shapes(model, averaged_tensors(model, table))
 
 
 def flatten_tensors(tensors: Tensors) -> Vector:
@@ -133,16 +133,16 @@ def flatten_tensors(tensors: Tensors) -> Vector:
     """
     parts = [np.empty(0)]
     for name, tensor in tensors.items():
-        values = _values(tensor)
+        values = _flat_float64(tensor)
         if mean := running_mean_of(name, tensors):
-            values = values + _values(tensors[mean]) ** 2
+            values = values + _flat_float64(tensors[mean]) ** 2
         parts.append(values)
     return np.concatenate(parts)
 
 
 def restore_tensors(tensors: Tensors, vector: NDArray[np.floating]) -> None:
     """Copy `vector`, made by `flatten_tensors` or a mean of such vectors, into `tensors`."""
-    sizes = [_values(tensor).size for tensor in tensors.values()]
+    sizes = [_flat_float64(tensor).size for tensor in tensors.values()]
     if vector.shape != (sum(sizes),):
         raise ModelError(
             f"a vector of shape {vector.shape} does not fit the model's buffers, which have "
@@ -211,7 +211,7 @@ def merge_buffers(
     same_shapes = True
     if averaged[0] and workers > 1:
         shapes = [
-            [hashlib.blake2b(repr(_shapes(replica.model, tensors)).encode()).digest()]
+            [hashlib.blake2b(repr(_describe_shapes(replica.model, tensors)).encode()).digest()]
             for replica, tensors in zip(replicas, averaged, strict=True)
         ]
         same_shapes = bool(_equal_at_all(shapes, mean, workers)[0])
@@ -226,7 +226,7 @@ def _average_different(
     replicas: Sequence[Replica], averaged: Sequence[Tensors], mean: Mean, workers: int
 ) -> None:
     """Average the tensors whose values differ between workers."""
-    digests = ([_digest(name, tensors) for name in tensors] for tensors in averaged)
+    digests = ([_tensor_digest(name, tensors) for name in tensors] for tensors in averaged)
     equal = dict(zip(averaged[0], _equal_at_all(digests, mean, workers), strict=True))
     different = [{n: t for n, t in tensors.items() if not equal[n]} for tensors in averaged]
     if different[0]:
@@ -294,7 +294,7 @@ def _equal_at_all(digests: Iterable[list[bytes]], mean: Mean, workers: int) -> N
     return np.asarray((agreement > 1 - 1 / workers).all(axis=1))
 
 
-def _shapes(model: nn.Module, tensors: Tensors) -> dict[str, str]:
+def _describe_shapes(model: nn.Module, tensors: Tensors) -> dict[str, str]:
     """Return a description of each tensor's dtype and shape, by plain name."""
     return {
         plain_name(model, name): f"{str(each.dtype)[6:]} of shape {[*each.shape]}"
@@ -302,7 +302,7 @@ def _shapes(model: nn.Module, tensors: Tensors) -> dict[str, str]:
     }
 
 
-def _digest(name: str, tensors: Tensors) -> bytes:
+def _tensor_digest(name: str, tensors: Tensors) -> bytes:
     """Return the digest of a tensor; for norm statistics that of mean and variance together."""
     stem = name.removesuffix(VARIANCE).removesuffix(MEAN)
     both = [stem + MEAN, stem + VARIANCE]
@@ -311,7 +311,7 @@ def _digest(name: str, tensors: Tensors) -> bytes:
     return digest_tensors(*(tensors[each] for each in both))
 
 
-def _values(tensor: Tensor) -> Vector:
+def _flat_float64(tensor: Tensor) -> Vector:
     """Return the values of `tensor` as a flat float64 array, complex ones as pairs."""
     flat = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
     values: Vector = flat.double().cpu().reshape(-1).numpy()

@@ -32,18 +32,18 @@ class FrozenParameters:
         }
         small = sum(parameter.nbytes for parameter in frozen.values()) <= SMALL
         self._parameters = {} if small else frozen
-        self._samples = {name: _sample(each) for name, each in self._parameters.items()}
+        self._samples = {name: _sample_values(each) for name, each in self._parameters.items()}
 
     def unchanged(self) -> dict[str, Tensor]:
         """Return those that have not changed since this object was made, by plain name."""
         return {
             name: parameter
             for name, parameter in self._parameters.items()
-            if _sample(parameter).equal(self._samples[name])
+            if _sample_values(parameter).equal(self._samples[name])
         }
 
 
-def _sample(parameter: Tensor) -> Tensor:
+def _sample_values(parameter: Tensor) -> Tensor:
     """Return a copy of some values, spread over the whole parameter."""
     flat = parameter.detach().flatten()  # a view, unless it is transposed or the like
     return flat[:: max(1, flat.numel() // SAMPLE)].cpu().clone()

@@ -46,7 +46,7 @@ def overlapping_pairs(tensors: Mapping[str, Tensor]) -> Iterator[tuple[str, str]
     for name, tensor in tensors.items():
         if tensor.numel() and tensor.device.type != "meta":
             start = tensor.data_ptr()
-            end = start + _extent(tensor) * tensor.element_size()
+            end = start + _memory_extent(tensor) * tensor.element_size()
             by_device.setdefault(tensor.device, []).append((start, end, name))
     for spans in by_device.values():
         open_spans: list[tuple[int, int, str]] = []
@@ -64,11 +64,11 @@ def overlaps_itself(tensor: Tensor) -> bool:
     dense = torch.ops.aten.is_non_overlapping_and_dense(tensor)
     if not tensor.numel() or tensor.device.type == "meta" or dense:
         return False
-    offsets = torch.arange(_extent(tensor)).as_strided(tensor.shape, tensor.stride())
+    offsets = torch.arange(_memory_extent(tensor)).as_strided(tensor.shape, tensor.stride())
     return len(np.unique(offsets.numpy())) < tensor.numel()
 
 
-def _extent(tensor: Tensor) -> int:
+def _memory_extent(tensor: Tensor) -> int:
     """Return the number of elements from the tensor's first to its last in memory, with gaps."""
     return 1 + sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True))
 

@@ -169,7 +169,7 @@ def _check_storable(name: str, value: object) -> None:
         raise ModelError(
             f"tensor {name} has no shape yet", remedy="run one batch through the model first"
         )
-    if reason := _unsupported(value):
+    if reason := _why_not_storable(value):
         raise ModelError(
             f"tensor {name} is {reason}, which a safetensors file cannot hold",
             remedy="convert it to a dense tensor of a supported dtype, or register it with "
@@ -182,7 +182,7 @@ def _check_storable(name: str, value: object) -> None:
         )
 
 
-def _unsupported(tensor: Tensor) -> str:
+def _why_not_storable(tensor: Tensor) -> str:
     """Return why safetensors cannot store `tensor`; "" if it can."""
     if tensor.is_nested:
         return "nested"
@@ -237,7 +237,7 @@ def open_model(path: Path) -> Iterator[Any]:
     try:
         file = safe_open(path, framework="pt")
     except (SafetensorError, OSError) as error:
-        problem, remedy = _explain(path, str(error))
+        problem, remedy = _why_not_readable(path, str(error))
         raise ModelError(f"{path} {problem}", remedy=remedy) from None
     with file as handle:
         formats.check_format_number((handle.metadata() or {}).get(formats.TEXT, 1), path)
@@ -260,7 +260,7 @@ OTHER_FILES = {
 """files that users often give instead of a model, by their first bytes, and what to do"""
 
 
-def _explain(path: Path, error: str) -> tuple[str, str]:
+def _why_not_readable(path: Path, error: str) -> tuple[str, str]:
     """Return why safetensors cannot open `path`, as the end of a sentence, and a remedy.
 
     `error` is what safetensors says.

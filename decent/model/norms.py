@@ -69,7 +69,7 @@ def recalibrate(
                 "there is no batch on which to measure norm statistics",
                 remedy="pass at least one batch",
             )
-        with _measuring(model):
+        with _measuring_statistics(model):
             for batch in some:
                 if forward is not None:
                     forward(model, batch)
@@ -78,7 +78,7 @@ def recalibrate(
 
 
 @contextmanager
-def _measuring(model: nn.Module) -> Iterator[None]:
+def _measuring_statistics(model: nn.Module) -> Iterator[None]:
     """Reset the statistics of all norm layers, and let them measure the plain mean over batches.
 
     The k-th batch gets momentum 1/k. torch's `momentum = None` means the same, but instance norm

@@ -34,10 +34,10 @@ NEGLIGIBLE = 0.01
 
 def has_adapters(layout: Layout) -> bool:
     """Tell whether a model with these parameters has low-rank adapters."""
-    return bool(_factors(layout))
+    return bool(_factor_names(layout))
 
 
-def _factors(layout: Layout) -> dict[str, str]:
+def _factor_names(layout: Layout) -> dict[str, str]:
     """Return the names of the factors A and B of each change B·A.
 
     If a layer computes x·A·B and not B·A·x, the change is A·B, and they are exchanged.
@@ -64,16 +64,18 @@ def merge_adapters(
     """
     if not has_adapters(layout):
         return merged, None
-    changes = _Changes(_read(layout, merged), [_read(layout, vector) for vector in own], mean)
+    changes = _Changes(
+        _read_low_rank(layout, merged), [_read_low_rank(layout, vector) for vector in own], mean
+    )
     off = changes.error_of_mean_factors()
     if off <= NEGLIGIBLE:
         return merged, off
     corrected = merged.copy()
-    _write(layout, corrected, changes.means())
+    _write_low_rank(layout, corrected, changes.means())
     return corrected, off
 
 
-def _read(layout: Layout, vector: Vector) -> dict[str, Change]:
+def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, Change]:
     """Return the low-rank changes in a vector of parameters, by the name of their factor A."""
     parts = dict(zip(layout.names, layout.parts(vector), strict=True))
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
@@ -81,13 +83,13 @@ def _read(layout: Layout, vector: Vector) -> dict[str, Change]:
     def matrix(name: str) -> Tensor:  # the factors of convolutions have more dimensions
         return torch.from_numpy(parts[name].astype(np.float64)).view(shapes[name][0], -1)
 
-    return {a: Change(matrix(b), matrix(a)) for a, b in _factors(layout).items()}
+    return {a: Change(matrix(b), matrix(a)) for a, b in _factor_names(layout).items()}
 
 
-def _write(layout: Layout, vector: Vector, changes: dict[str, Change]) -> None:
+def _write_low_rank(layout: Layout, vector: Vector, changes: dict[str, Change]) -> None:
     """Write low-rank changes into a vector of parameters."""
     parts = dict(zip(layout.names, layout.parts(vector), strict=True))
-    for a, b in _factors(layout).items():
+    for a, b in _factor_names(layout).items():
         parts[b][:] = changes[a].b.reshape(-1).numpy()
         parts[a][:] = changes[a].a.reshape(-1).numpy()
 
@@ -113,7 +115,7 @@ class _Changes:
             name: torch.from_numpy(random.choice([-1.0, 1.0], (change.a.shape[1], 1)))
             for name, change in self._merged.items()
         }
-        expected = self._times(signs)
+        expected = self._multiply_layers(signs)
         wrong = 0.0
         total = 0.0
         for name, change in self._merged.items():
@@ -127,8 +129,12 @@ class _Changes:
         columns = {}
         for name, change in self._merged.items():
             further = torch.from_numpy(random.standard_normal(change.a.shape[::-1]))
-            columns[name] = torch.cat([_orthonormal(change.a.T), _orthonormal(further)], 1)
-        basis = {name: _orthonormal(each) for name, each in self._times(columns).items()}
+            columns[name] = torch.cat(
+                [_orthonormal_basis(change.a.T), _orthonormal_basis(further)], 1
+            )
+        basis = {
+            name: _orthonormal_basis(each) for name, each in self._multiply_layers(columns).items()
+        }
         products = self._transposed_times(basis)
         own = {
             name: _with_fixed_signs(
@@ -137,13 +143,17 @@ class _Changes:
             for name, change in self._merged.items()
         }
         # another processor may round differently, but all workers have to end with equal factors
-        b = self._average([{name: change.b for name, change in own.items()} for _ in self._own])
-        a = self._average([{name: change.a for name, change in own.items()} for _ in self._own])
+        b = self._average_over_workers(
+            [{name: change.b for name, change in own.items()} for _ in self._own]
+        )
+        a = self._average_over_workers(
+            [{name: change.a for name, change in own.items()} for _ in self._own]
+        )
         return {name: Change(b[name], a[name]) for name in own}
 
-    def _times(self, right: dict[str, Tensor]) -> dict[str, Tensor]:
+    def _multiply_layers(self, right: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return M·v of each layer."""
-        return self._average(
+        return self._average_over_workers(
             [
                 {name: own.b @ (own.a @ right[name]) for name, own in changes.items()}
                 for changes in self._own
@@ -152,14 +162,14 @@ class _Changes:
 
     def _transposed_times(self, left: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return Mᵀ·u of each layer."""
-        return self._average(
+        return self._average_over_workers(
             [
                 {name: own.a.T @ (own.b.T @ left[name]) for name, own in changes.items()}
                 for changes in self._own
             ]
         )
 
-    def _average(self, parts: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
+    def _average_over_workers(self, parts: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
         """Return the mean of these matrices over all workers."""
         vectors = [
             torch.cat([matrix.reshape(-1) for matrix in each.values()]).numpy() for each in parts
@@ -170,7 +180,7 @@ class _Changes:
         return {name: values.view(matrix.shape) for (name, matrix), values in matrices}
 
 
-def _orthonormal(matrix: Tensor) -> Tensor:
+def _orthonormal_basis(matrix: Tensor) -> Tensor:
     """Return an orthonormal basis of the columns."""
     basis: Tensor = torch.linalg.qr(matrix)[0]
     return basis

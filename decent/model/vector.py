@@ -102,9 +102,9 @@ def bind(model: nn.Module, vector: Vector | Tensor) -> Layout:
     check_no_shared_memory(model)
     flat = torch.from_numpy(vector) if isinstance(vector, np.ndarray) else vector
     for (name, parameter), view in zip(parameters.items(), layout.views(flat), strict=True):
-        if _dtype(parameter) != layout.dtype:
+        if _dtype_name(parameter) != layout.dtype:
             raise ModelError(
-                f"parameter {name} is {_dtype(parameter)}, but others are {layout.dtype}",
+                f"parameter {name} is {_dtype_name(parameter)}, but others are {layout.dtype}",
                 remedy=f"convert it to {layout.dtype}, and use torch.autocast to compute in lower "
                 "precision",
             )
@@ -169,15 +169,15 @@ def add_residual(
 def _vector_dtype(parameters: dict[str, nn.Parameter]) -> str:
     """Return the dtype of a vector that holds all `parameters` without rounding."""
     for name, parameter in parameters.items():
-        if _dtype(parameter) not in DTYPES:
+        if _dtype_name(parameter) not in DTYPES:
             raise ModelError(
-                f"parameter {name} is {_dtype(parameter)}, which is not supported",
+                f"parameter {name} is {_dtype_name(parameter)}, which is not supported",
                 remedy=f"convert it to one of {', '.join(DTYPES)}",
             )
-    return "float64" if "float64" in map(_dtype, parameters.values()) else "float32"
+    return "float64" if "float64" in map(_dtype_name, parameters.values()) else "float32"
 
 
-def _dtype(tensor: Tensor) -> str:
+def _dtype_name(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 

@@ -18,7 +18,7 @@ OFTEN = 3
 
 def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
     """Return warnings about workers that were left out of means, or sent old parameters."""
-    left_out = _named(results, "left_out")
+    left_out = _workers_in_counter(results, "left_out")
     found = [
         f"worker {worker} changed the model far more than the other workers, so these changes "
         f"were left out. {CHECK}"
@@ -30,7 +30,7 @@ def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
         for worker in _often_suspect(results)
         if worker not in left_out
     ]
-    outdated = _named(results, "outdated")
+    outdated = _workers_in_counter(results, "outdated")
     if outdated:
         found.append(
             f"{format_workers(outdated)} had far fewer steps to do than others, and ended early. "
@@ -54,7 +54,7 @@ def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
 
 def left_out_of_merge(results: Sequence[WorkerResult]) -> list[int]:
     """Return the workers that took part in the final merge, but whose models did not count."""
-    return _named(results, "weightless")
+    return _workers_in_counter(results, "weightless")
 
 
 def sent_nothing(result: WorkerResult) -> str:
@@ -72,7 +72,7 @@ def _often_suspect(results: Sequence[WorkerResult]) -> list[int]:
     return sorted({int(worker) for each in counts for worker in each if each[worker] >= OFTEN})
 
 
-def _named(results: Sequence[WorkerResult], counter: str) -> list[int]:
+def _workers_in_counter(results: Sequence[WorkerResult], counter: str) -> list[int]:
     """Return the workers that this counter names at any worker."""
     stats = [each.get("stats") or {} for each in results]
     return sorted({int(worker) for each in stats for worker in each.get(counter) or ()})

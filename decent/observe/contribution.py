@@ -92,10 +92,10 @@ def warn_of_low(results: list[WorkerResult]) -> list[str]:
             f"less than half of the steps of {format_workers([*low])} reached other workers; "
             f"of worker {lowest}, only {share}"
         )
-    return [f"{what}: {_explain(result)}"]
+    return [f"{what}: {_explain_low_contribution(result)}"]
 
 
-def _explain(result: WorkerResult) -> str:
+def _explain_low_contribution(result: WorkerResult) -> str:
     """Return why a worker contributed little, and what to do."""
     stats = result.get("stats") or {}
     shared = int((stats or result).get("shared_steps") or 0)

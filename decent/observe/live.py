@@ -239,7 +239,7 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0) -> str:
     alive = [each for each in statuses if each not in (*dead, *left)]
     state = "left" if left else "dead"
     if alive or not statuses:
-        state = STATES[min(map(_stage, alive), default=0)]
+        state = STATES[min(map(_state_rank, alive), default=0)]
     if len(statuses) == 1 < workers:
         parts = [f"worker {statuses[0].get('worker')}"]
     else:
@@ -287,7 +287,7 @@ def _describe_wait(statuses: Sequence[Status]) -> str:
     return describe_wait(left_s)
 
 
-def _stage(status: Status) -> int:
+def _state_rank(status: Status) -> int:
     """Return the position of a worker's state in `STATES`."""
     state = status.get("state")
     return STATES.index(state) if state in STATES else 0
@@ -299,11 +299,12 @@ def _describe_ideal(status: Status) -> str:
     figures = {"loss": status.get("loss"), **(status.get("measures") or {})}
     known = [f"{name} {value:.3g}" for name, value in figures.items() if value is not None]
     time_ = f"time {status['time']:.6g} of {status['end']:.6g}"
-    events = f"{_short(status['events'])} events, {_short(status['events_per_s'])}/s"
+    count, speed = map(_abbreviate_number, (status["events"], status["events_per_s"]))
+    events = f"{count} events, {speed}/s"
     return ", ".join([f"{time_}: {events}", *known])
 
 
-def _short(number: float) -> str:
+def _abbreviate_number(number: float) -> str:
     """Return the number with three digits and k, M or G."""
     for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if number >= size:
@@ -330,7 +331,7 @@ class Speed:
         }
         self._seen = {name: self._seen.get(name, deque()) for name in training}
         rates = [
-            _rate(self._seen[name], status.get("step") or 0, now_s)
+            _steps_per_second(self._seen[name], status.get("step") or 0, now_s)
             for name, status in training.items()
         ]
         if max(rates, default=0) <= 0:
@@ -342,7 +343,7 @@ class Speed:
         return text
 
 
-def _rate(seen: deque[tuple[float, int]], step: int, now_s: float) -> float:
+def _steps_per_second(seen: deque[tuple[float, int]], step: int, now_s: float) -> float:
     """Add `step` to the steps that were seen, and return their number per second; 0 if it is not
     known yet.
 
@@ -385,7 +386,7 @@ class Output:
     def __init__(self, console: Console, run: Path, workers: Iterable[int]) -> None:
         self._console = console
         self._logs = {me: RunFolder(run).worker(me).log for me in workers}
-        self._shown = {me: _size(log) for me, log in self._logs.items()}  # bytes
+        self._shown = {me: _log_size(log) for me, log in self._logs.items()}  # bytes
         self._guard = DisplayGuard(console, "the output of the workers")
 
     def __call__(self, last: bool = False) -> None:
@@ -400,7 +401,7 @@ class Output:
     def _new_text(self, me: int, log: Path, last: bool) -> bytes:
         try:
             with log.open("rb") as file:
-                file.seek(max(self._shown[me], _size(log) - MOST))
+                file.seek(max(self._shown[me], _log_size(log) - MOST))
                 start = file.tell()
                 text = file.read()
         except OSError:
@@ -421,5 +422,5 @@ class Output:
         self(last=True)
 
 
-def _size(log: Path) -> int:
+def _log_size(log: Path) -> int:
     return log.stat().st_size if log.is_file() else 0

@@ -39,12 +39,12 @@ class Metric(NamedTuple):
         return "counter" if self.name.endswith("_total") else "gauge"
 
 
-def _value(key: str) -> Callable[[Status], Mapping[str, float | None]]:
+def _status_getter(key: str) -> Callable[[Status], Mapping[str, float | None]]:
     """Return the function that takes the value of `key` from a status."""
     return lambda status: {"": cast(dict[str, Any], status).get(key)}
 
 
-def _states(status: Status) -> Mapping[str, float | None]:
+def _state_samples(status: Status) -> Mapping[str, float | None]:
     present = status.get("state")
     return {f'state="{state}"': int(state == present) for state in (*STATES, "ready", *FAILED)}
 
@@ -58,22 +58,28 @@ def _since_exchange(status: Status) -> Mapping[str, float | None]:
 
 
 METRICS = (
-    Metric("decent_steps_total", "Local steps done.", _value("step")),
-    Metric("decent_loss", "Training loss last reported.", _value("loss")),
-    Metric("decent_exchanges_total", "Exchanges with neighbours.", _value("exchanges")),
-    Metric("decent_sent_bytes_total", "Encoded payloads sent.", _value("bytes_sent")),
-    Metric("decent_received_bytes_total", "Encoded payloads received.", _value("bytes_received")),
+    Metric("decent_steps_total", "Local steps done.", _status_getter("step")),
+    Metric("decent_loss", "Training loss last reported.", _status_getter("loss")),
+    Metric("decent_exchanges_total", "Exchanges with neighbours.", _status_getter("exchanges")),
+    Metric("decent_sent_bytes_total", "Encoded payloads sent.", _status_getter("bytes_sent")),
+    Metric(
+        "decent_received_bytes_total",
+        "Encoded payloads received.",
+        _status_getter("bytes_received"),
+    ),
     Metric(
         "decent_waited_seconds_total",
         "Time that gossip.step() has waited for the communicator.",
-        _value("waited_s"),
+        _status_getter("waited_s"),
     ),
     Metric(
         "decent_alive",
         "0 after the worker has died, otherwise 1.",
         lambda status: {"": int(status.get("state") != "dead")},
     ),
-    Metric("decent_state", "1 for the state that the worker is in, 0 for all others.", _states),
+    Metric(
+        "decent_state", "1 for the state that the worker is in, 0 for all others.", _state_samples
+    ),
     Metric(
         "decent_since_exchange_seconds",
         "Time since the last exchange with a neighbour, or since training began.",

@@ -64,16 +64,16 @@ def convert_events(run: Path) -> Iterator[Dict]:
         here = {"pid": me, "tid": 0}
         yield {"ph": "M", "name": "process_name", "args": {"name": f"worker {me}"}, **here}
         yield {"ph": "M", "name": "process_sort_index", "args": {"sort_index": me}, **here}
-        for event in _steps(read_events(run, me)):
+        for event in _step_events(read_events(run, me)):
             yield {**event, **here}
-        for event in _exchanges(run, me):
+        for event in _exchange_events(run, me):
             yield {**event, **here}
         for death in deaths:
             if death["worker"] == me and death["at_s"] is not None:
-                yield {**_instant(f"died: {death['what']}", death["at_s"]), **here}
+                yield {**_instant_event(f"died: {death['what']}", death["at_s"]), **here}
 
 
-def _steps(trace: Iterator[Event]) -> Iterator[Dict]:
+def _step_events(trace: Iterator[Event]) -> Iterator[Dict]:
     """Yield a slice for the local steps between two reports of them, and an instant for each event
     that is neither a step nor part of an exchange."""
     last: Event | None = None
@@ -84,32 +84,35 @@ def _steps(trace: Iterator[Event]) -> Iterator[Dict]:
                 name = f"steps {first}–{event.steps}"
                 if first == event.steps:
                     name = f"step {first}"
-                yield {"ph": "X", "name": name, "cat": "steps", **_span(last.s, event.s)}
+                yield {"ph": "X", "name": name, "cat": "steps", **_time_span(last.s, event.s)}
             last = event
         elif event.event not in ROUTINE:
             about = {"peer": event.peer} if event.peer >= 0 else {}
-            yield _instant(event.what or event.event, event.s) | {"args": about}
+            yield _instant_event(event.what or event.event, event.s) | {"args": about}
             if event.what == RESTARTED:
                 last = None
 
 
-def _exchanges(run: Path, me: int) -> Iterator[Dict]:
+def _exchange_events(run: Path, me: int) -> Iterator[Dict]:
     """Yield two events for each exchange, its begin and its end."""
     for number, exchange in enumerate(find_exchanges(read_events(run, me))):
         name = f"exchange with worker {exchange.peer}"
         about = {"name": name, "cat": "exchange", "id": f"{me}-{number}"}
         arguments = {"seq": exchange.seq, "unanswered": len(exchange.unanswered)}
-        yield {"ph": "b", **about, "ts": _us(exchange.start_s), "args": arguments}
-        yield {"ph": "e", **about, "ts": _us(exchange.end_s)}
+        yield {"ph": "b", **about, "ts": _microseconds(exchange.start_s), "args": arguments}
+        yield {"ph": "e", **about, "ts": _microseconds(exchange.end_s)}
 
 
-def _instant(name: str, s: float) -> Dict:
-    return {"ph": "i", "s": "p", "cat": "events", "name": name, "ts": _us(s)}
+def _instant_event(name: str, s: float) -> Dict:
+    return {"ph": "i", "s": "p", "cat": "events", "name": name, "ts": _microseconds(s)}
 
 
-def _span(start_s: float, end_s: float) -> Dict:
-    return {"ts": _us(start_s), "dur": max(0, _us(end_s) - _us(start_s))}
+def _time_span(start_s: float, end_s: float) -> Dict:
+    return {
+        "ts": _microseconds(start_s),
+        "dur": max(0, _microseconds(end_s) - _microseconds(start_s)),
+    }
 
 
-def _us(s: float) -> int:
+def _microseconds(s: float) -> int:
     return round(1e6 * s)

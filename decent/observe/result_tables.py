@@ -51,7 +51,7 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
         Text(describe_duration(summary) + "\n", style="dim"),
         _fitting_table(workers, width, summary["averaging"] == "pairs"),
     ]
-    hidden = len(workers) - len(_shown(workers))
+    hidden = len(workers) - len(_shown_workers(workers))
     if hidden:
         parts.append(Text(f"… and {hidden:,} more, in summary.json", style="dim"))
     held_out = summary.get("held_out")
@@ -83,7 +83,7 @@ def describe_work(summary: Summary) -> str:
     """Return the workers' own steps, if they differ, and the share of the data that was seen."""
     made = [
         f"worker {each['id']} has made {each.get('own_steps'):,} steps itself"
-        for each in _shown(summary["workers"])
+        for each in _shown_workers(summary["workers"])
         if each.get("own_steps", each["steps"]) != each["steps"]
     ]
     parts = [", ".join(made)] if made else []
@@ -252,21 +252,21 @@ def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Ta
     return table
 
 
-def _shown(workers: list[WorkerSummary]) -> list[WorkerSummary]:
+def _shown_workers(workers: list[WorkerSummary]) -> list[WorkerSummary]:
     """Return the workers that have a row in the terminal."""
     return workers if len(workers) <= MOST else workers[:FEW]
 
 
 def _fitting_table(workers: list[WorkerSummary], width: int, in_pairs: bool) -> Table:
     """Return the widest table of workers that fits, or the narrowest one."""
-    shown = _shown(workers)
-    columns = _columns(shown, in_pairs)
+    shown = _shown_workers(workers)
+    columns = _worker_columns(shown, in_pairs)
     if all(each.get("contribution") in (None, 1.0) for each in shown):
         del columns["steps\nshared"]
     unlimited = make_console(width=1000)
     for left_out, gap in product(range(len(OPTIONAL) + 1), (2, 1, 0)):
         kept = {name: cell for name, cell in columns.items() if name not in OPTIONAL[:left_out]}
-        table = _rows(shown, kept, gap)
+        table = _worker_table(shown, kept, gap)
         if unlimited.measure(table).maximum <= width:
             break
     return table
@@ -274,11 +274,11 @@ def _fitting_table(workers: list[WorkerSummary], width: int, in_pairs: bool) -> 
 
 def full_table(workers: list[WorkerSummary], in_pairs: bool) -> Table:
     """Return a table with a row for each of these workers, and all columns of their method."""
-    columns = _columns(workers, in_pairs)
-    return _rows(workers, {LONGER.get(name, name): cell for name, cell in columns.items()})
+    columns = _worker_columns(workers, in_pairs)
+    return _worker_table(workers, {LONGER.get(name, name): cell for name, cell in columns.items()})
 
 
-def _rows(workers: list[WorkerSummary], columns: Columns, gap: int = 2) -> Table:
+def _worker_table(workers: list[WorkerSummary], columns: Columns, gap: int = 2) -> Table:
     table = make_table(*columns, gap=gap)
     table.columns[0].justify = "right"
     for worker in workers:
@@ -287,7 +287,7 @@ def _rows(workers: list[WorkerSummary], columns: Columns, gap: int = 2) -> Table
     return table
 
 
-def _columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
+def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
     """Return the columns for these workers. Unless they average `in_pairs`, those for exchanges
     are left out if there were none."""
 
@@ -345,10 +345,10 @@ def format_metric(name: str, value: float | None) -> str:
 
 def render_tasks(entries: Iterable[Any]) -> RenderableType:
     """Return the list of tasks: name, status, description, and options with their defaults."""
-    return Group(*(line for entry in entries for line in _task(entry)))
+    return Group(*(line for entry in entries for line in _render_task(entry)))
 
 
-def _task(entry: Any) -> Iterator[RenderableType]:
+def _render_task(entry: Any) -> Iterator[RenderableType]:
     colour = "green" if entry.status == "ready" else "yellow"
     options = ", ".join(f"{key} = {value!r}" for key, value in entry.options.items())
     yield Text.assemble((entry.name, "bold"), "  ", (entry.status, colour))

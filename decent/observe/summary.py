@@ -81,7 +81,8 @@ def summarise(
         topology = config.make_topology(planned)  # the rates depend on the script's steps
     alive = results.keys() - {fault["worker"] for fault in faults}
     members = [
-        _worker(me, topology.name(me), me in alive, results.get(me, {})) for me in range(topology.n)
+        _summarise_worker(me, topology.name(me), me in alive, results.get(me, {}))
+        for me in range(topology.n)
     ]
     buffers = outcome.get("buffers")
     if not buffers:  # each worker has reported them
@@ -105,10 +106,10 @@ def summarise(
         "codec": method["codec"],
         "merge": config.merge.name,
         "workers": members,
-        "local_mean": _mean([each.get("metrics") or {} for each in results.values()]),
+        "local_mean": _mean_metrics([each.get("metrics") or {} for each in results.values()]),
         "merged": dict(outcome.get("merged") or {}),
         "merged_among": list(outcome.get("merged_among") or []),
-        "left_out": changes.left_out_of_merge(_results(outcome)),
+        "left_out": changes.left_out_of_merge(_reported_results(outcome)),
         "held_out": next(filter(None, held_out), None),
         "data_seen": min(
             (each["data_seen"] for each in results.values() if "data_seen" in each), default=None
@@ -170,14 +171,14 @@ def _method_and_graph(
 ) -> tuple[MethodNames, TopologySummary]:
     """Return the method and the graph that have run. A script or a round-based method may have
     replaced those of the configuration."""
-    reports: list[Outcome | WorkerResult] = [outcome, *_results(outcome)]
-    method = next((each["method"] for each in _results(outcome) if "method" in each), None)
+    reports: list[Outcome | WorkerResult] = [outcome, *_reported_results(outcome)]
+    method = next((each["method"] for each in _reported_results(outcome) if "method" in each), None)
     method = method or planned_method(config)
     graph = next((each["topology"] for each in reports if "topology" in each), None)
     return method, graph or summarise_topology(method["graph"], topology)
 
 
-def _worker(me: int, name: str, alive: bool, result: WorkerResult) -> WorkerSummary:
+def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> WorkerSummary:
     """Return a worker's part of the summary. Little is known of one that has failed."""
     stats = result.get("stats") or {}
     exchanges: Exchanges | None = None
@@ -219,7 +220,7 @@ def _worker(me: int, name: str, alive: bool, result: WorkerResult) -> WorkerSumm
     }
 
 
-def _mean(metrics: Sequence[Mapping[str, float]]) -> Figures:
+def _mean_metrics(metrics: Sequence[Mapping[str, float]]) -> Figures:
     """Return the mean of each metric over the workers that have it."""
     names = dict.fromkeys(name for each in metrics for name in each)
     return {name: fmean(each[name] for each in metrics if name in each) for name in names}
@@ -236,29 +237,29 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
     """
     interrupted = outcome.get("interrupted")
     failed = {fault["worker"] for fault in outcome.get("faults") or []}
-    ended = [result for result in _results(outcome) if result["id"] not in failed]
+    ended = [result for result in _reported_results(outcome) if result["id"] not in failed]
     found = []
     if not interrupted:
         for result in ended:
             what = _wrong_end(result, apart) or _no_exchange(result, len(ended))
             what = what or changes.sent_nothing(result)
             if what:
-                found.append(_fault(result["id"], what))
+                found.append(_make_fault(result["id"], what))
     found += _wrong_files(outcome)
-    here = _results(outcome)
+    here = _reported_results(outcome)
     all_left = bool(here) and all(result.get("ended") == "left" for result in here)
     merges = not (apart or interrupted or all_left)
     if merges and not (found or failed or outcome.get("merged_among")):
-        found.append(_fault(None, "no models were merged"))
+        found.append(_make_fault(None, "no models were merged"))
     return found
 
 
-def _results(outcome: Outcome) -> list[WorkerResult]:
+def _reported_results(outcome: Outcome) -> list[WorkerResult]:
     """Return the results of the workers that have reported any."""
     return outcome.get("results") or []
 
 
-def _fault(worker: int | None, what: str) -> Fault:
+def _make_fault(worker: int | None, what: str) -> Fault:
     return {"worker": worker, "at_s": None, "what": what}
 
 
@@ -290,8 +291,8 @@ def _wrong_end(result: WorkerResult, apart: bool) -> str:
 def _no_exchange(result: WorkerResult, workers: int) -> str:
     """Return a message if a worker has not exchanged models, although many exchanges were due."""
     stats = result.get("stats") or {}
-    due = _due(stats)
-    if workers < 2 or _made(stats) or due < ENOUGH_DUE:
+    due = _planned_exchanges(stats)
+    if workers < 2 or _completed_exchanges(stats) or due < ENOUGH_DUE:
         return ""
     message = f"never exchanged models with a peer, although {due} exchanges were due"
     skipped = stats.get("skipped") or {}
@@ -301,32 +302,32 @@ def _no_exchange(result: WorkerResult, workers: int) -> str:
     return message
 
 
-def _made(stats: dict[str, Any]) -> float:
+def _completed_exchanges(stats: dict[str, Any]) -> float:
     """Return how many exchanges, and means over all workers, have changed a worker's model."""
     return sum(float(stats.get(kind) or 0) for kind in ("completed", "answered", "means"))
 
 
-def _due(stats: dict[str, Any]) -> int:
+def _planned_exchanges(stats: dict[str, Any]) -> int:
     """Return how many exchanges a worker's schedule has asked it to start."""
     return int((stats.get("started") or 0) + sum((stats.get("skipped") or {}).values()))
 
 
 def _wrong_files(outcome: Outcome) -> Iterator[Fault]:
     """Yield a fault if there are several merged models, and for each that was not written."""
-    results = _results(outcome)
+    results = _reported_results(outcome)
     files = sets.result_files(each.get("merged_among") or [] for each in results)
     if len(files) > 1:
         parts = "; ".join(f"{name} of {format_workers(among)}" for name, among in files.items())
-        yield _fault(None, f"there are {len(files)} merged models instead of one: {parts}")
+        yield _make_fault(None, f"there are {len(files)} merged models instead of one: {parts}")
     failed = [(each["id"], path) for each in results for path in each.get("unwritten") or []]
     for worker, path in failed:
-        yield _fault(worker, f"could not write {path}")
+        yield _make_fault(worker, f"could not write {path}")
     explained = {Path(path).name for _, path in failed}
     for name in outcome.get("unwritten") or []:
         if name not in explained:
             message = f"{name} was not written, because worker {min(files[name])} ended too early"
             remedy = "Use decent merge on the workers' model.safetensors"
-            yield _fault(None, f"{message}. {remedy}")
+            yield _make_fault(None, f"{message}. {remedy}")
 
 
 # warnings
@@ -336,8 +337,8 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     """Return warnings about a run: what is not a fault, but probably not intended either."""
     found: list[str] = []
     readers: dict[str, list[int]] = {}  # digest of a first batch → workers
-    others_left = _others_have_left(_results(outcome))
-    for each in _results(outcome):
+    others_left = _others_have_left(_reported_results(outcome))
+    for each in _reported_results(outcome):
         steps = each.get("steps") or 0
         planned = each.get("planned") or 0
         if each.get("ended") == "merged" and 0 < steps < planned:
@@ -361,12 +362,14 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
                 f"{format_workers(ids)} read the same first batch. If all their data is the same, "
                 "exchanging models is useless; decent.shard(loader) gives each worker its own part"
             )
-    found += dict.fromkeys(text for each in _results(outcome) for text in each.get("notices", []))
-    found += _warn_of_unseen_data(_results(outcome))
-    found += changes.warn_of_changes(_results(outcome))
-    stats = [each["stats"] for each in _results(outcome) if each.get("stats")]
-    if len(stats) > 1 and not apart and not any(map(_made, stats)):
-        due = sum(map(_due, stats))
+    found += dict.fromkeys(
+        text for each in _reported_results(outcome) for text in each.get("notices", [])
+    )
+    found += _warn_of_unseen_data(_reported_results(outcome))
+    found += changes.warn_of_changes(_reported_results(outcome))
+    stats = [each["stats"] for each in _reported_results(outcome) if each.get("stats")]
+    if len(stats) > 1 and not apart and not any(map(_completed_exchanges, stats)):
+        due = sum(map(_planned_exchanges, stats))
         means_due = max(each.get("means_due") or 0 for each in stats)
         if due:
             found.append(f"no exchange was completed, although {due} were due")
@@ -379,7 +382,9 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
         else:
             found.append("the schedule did not plan any exchange")
     elif not (apart or outcome.get("interrupted") or others_left):
-        found += _trained_alone(_results(outcome)) or contribution.warn_of_low(_results(outcome))
+        found += _trained_alone(_reported_results(outcome)) or contribution.warn_of_low(
+            _reported_results(outcome)
+        )
     return found
 
 
@@ -435,14 +440,14 @@ def _describe_departure(result: WorkerResult) -> str:
 def _rate_warning(outcome: Outcome, graph: TopologySummary) -> list[str]:
     """Return a warning if the schedule has asked for more or fewer exchanges than the topology's
     rates: by more than a fifth, and by more than chance explains."""
-    results = _results(outcome)
+    results = _reported_results(outcome)
     complete = len(results) == graph["n"]
     if not complete or outcome.get("faults") or outcome.get("restarts"):
         return []
     if any((each.get("stats") or {}).get("means") for each in results):
         return []
     steps = fmean(each.get("steps") or 0 for each in results)
-    due = sum(_due(each.get("stats") or {}) for each in results)
+    due = sum(_planned_exchanges(each.get("stats") or {}) for each in results)
     expected = steps * graph["models_per_step"] * graph["n"] / 2
     by_chance = 4 * expected**0.5  # four standard deviations of a Poisson variable
     if not (due and steps) or abs(due - expected) <= max(0.2 * expected, by_chance):

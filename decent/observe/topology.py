@@ -62,7 +62,9 @@ def render_topology(
     rows = describe_topology(topology)
     if parameters is not None:
         taken_s, rate = exchange_times(topology, parameters, step_s)
-        rows["duration of an exchange"] = f"{_range(taken_s)} s, for {parameters:,.0f} parameters"
+        rows["duration of an exchange"] = (
+            f"{_format_range(taken_s)} s, for {parameters:,.0f} parameters"
+        )
         rows["recommended rate"] = f"{rate:.2g} models sent per worker and step of {step_s:g} s"
     table = make_label_table(rows)
     drawing = draw_rate_matrix(topology)
@@ -90,8 +92,8 @@ def describe_topology(topology: Topology) -> dict[str, str]:
         "family": topology.family,
         "workers": f"{topology.n}",
         "edges": f"{len(topology.edges)}",
-        "neighbours of a worker": _range(neighbours),
-        "exchanges on an edge": f"{_range(topology.rates)} per step",
+        "neighbours of a worker": _format_range(neighbours),
+        "exchanges on an edge": f"{_format_range(topology.rates)} per step",
         "models sent by a worker": f"{topology.models_per_worker():.4g} per step",
     }
     if topology.n > LARGEST_SPECTRUM:
@@ -103,8 +105,10 @@ def describe_topology(topology: Topology) -> dict[str, str]:
             rows[FIGURES[key]] = f"{known[key]:.4g}"
     if topology.links:
         bandwidths = [link.bandwidth_bps / 1e6 for link in topology.links if link.bandwidth_bps]
-        rows["round trip"] = f"{_range([2e3 * link.latency_s for link in topology.links])} ms"
-        rows["bandwidth"] = f"{_range(bandwidths)} Mbit/s" if bandwidths else "unlimited"
+        rows["round trip"] = (
+            f"{_format_range([2e3 * link.latency_s for link in topology.links])} ms"
+        )
+        rows["bandwidth"] = f"{_format_range(bandwidths)} Mbit/s" if bandwidths else "unlimited"
         relayed = [
             edge for edge, link in zip(topology.edges, topology.links, strict=True) if link.relayed
         ]
@@ -125,7 +129,7 @@ def _list_edges(topology: Topology, edges: Sequence[Edge]) -> str:
     return text
 
 
-def _range(values: Sequence[float]) -> str:
+def _format_range(values: Sequence[float]) -> str:
     """Return the smallest and the largest value, or the one value that all have."""
     low = f"{min(values, default=0):.4g}"
     high = f"{max(values, default=0):.4g}"
@@ -167,7 +171,7 @@ def as_dict(
         "spectral_gap": topology.spectral_gap if computable and topology.n > 1 else None,
         "models_per_step": topology.models_per_worker(),
         "workers": [topology.name(i) for i in range(topology.n)],
-        "edges": [_edge(topology, k, edge) for k, edge in enumerate(topology.edges)],
+        "edges": [_edge_as_dict(topology, k, edge) for k, edge in enumerate(topology.edges)],
         "relay_mbps": topology.relay_bps and topology.relay_bps / 1e6,
         "source": topology.source,
     }
@@ -178,7 +182,7 @@ def as_dict(
     return found
 
 
-def _edge(topology: Topology, k: int, edge: Edge) -> dict[str, Any]:
+def _edge_as_dict(topology: Topology, k: int, edge: Edge) -> dict[str, Any]:
     known: dict[str, Any] = {"between": list(edge), "rate": topology.rates[k]}
     if topology.links:
         link = topology.links[k]
@@ -193,7 +197,7 @@ def render_comparison(optimum: Optimum) -> RenderableType:
     optimised rate."""
     equal = mixing_figures(optimum.uniform)
     best = mixing_figures(optimum.optimised)
-    table = _plain("", "equal rates", "optimised", "ratio")
+    table = _borderless_table("", "equal rates", "optimised", "ratio")
     for key, label in FIGURES.items():
         ratio = equal[key] / best[key]
         table.add_row(label, f"{equal[key]:.4g}", f"{best[key]:.4g}", f"{ratio:.3g}")
@@ -206,7 +210,7 @@ def _by_rate(topology: Topology) -> Table:
     groups: dict[str, list[Edge]] = {}
     for edge, rate in zip(topology.edges, topology.rates, strict=True):
         groups.setdefault(f"{rate:.3g}", []).append(edge)
-    table = _plain("rate", "edges")
+    table = _borderless_table("rate", "edges")
     table.columns[1].justify = "left"
     table.columns[1].no_wrap = False
     for shown in sorted(groups, key=float, reverse=True)[:MOST_RATES]:
@@ -216,7 +220,7 @@ def _by_rate(topology: Topology) -> Table:
     return table
 
 
-def _plain(*headings: str) -> Table:
+def _borderless_table(*headings: str) -> Table:
     """Return an empty table without lines."""
     table = make_table(*headings)
     table.box = None

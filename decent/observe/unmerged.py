@@ -42,10 +42,10 @@ def how_to_merge(outcome: Outcome, apart: bool = False) -> str | None:
     if len(saved) == 1:
         return f"{why}. The model is saved in {RunFolder(folder).worker(saved[0]).model}"
     weights = [results[me].get("weight") or 1.0 for me in saved]
-    return f"{why}. To merge the saved models now, run: {_command(folder, saved, weights)}"
+    return f"{why}. To merge the saved models now, run: {_merge_command(folder, saved, weights)}"
 
 
-def _command(folder: Path, saved: Sequence[int], weights: Sequence[float]) -> str:
+def _merge_command(folder: Path, saved: Sequence[int], weights: Sequence[float]) -> str:
     """Return the shell command that merges the models of these workers.
 
     The merged model goes next to the run folder, which holds only what the run itself has written.

@@ -63,7 +63,7 @@ def forecast(
     `topology` must have links. `step_s` is the time of a local step, if the run will be on machines
     of another speed. For a script, give what was `measured`.
     """
-    measured = measured or _measure(config, topology)
+    measured = measured or _measure_steps(config, topology)
     step_s = step_s or measured.step_s
     state = (len(system_on(config.make_dynamics(), topology).slots) + 1) * measured.parameters
     codec = codecs.get(**msgspec.structs.asdict(config.exchange))
@@ -179,7 +179,7 @@ def _forecast_edge(rate: float, link: Link, seconds: float, step_s: float) -> di
     }
 
 
-def _measure(config: Config, topology: Topology) -> Measured:
+def _measure_steps(config: Config, topology: Topology) -> Measured:
     """Make a few steps of a task."""
     before_mb = peak_mb()
     trainer = Trainer.of(config, 0, topology.n)

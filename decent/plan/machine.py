@@ -138,7 +138,7 @@ def _check_devices(config: Config) -> MachineFinding:
 
 def _check_memory(needed: int, is_script: bool) -> MachineFinding:
     free = resource_usage.free_mb() * 2**20
-    found = f"{_size(free)} free, {_size(needed)} needed"
+    found = f"{_format_bytes(free)} free, {_format_bytes(needed)} needed"
     if is_script:
         found += " in addition to the script's model and data"
     if needed <= free:
@@ -155,9 +155,9 @@ def _check_disk(needed: int) -> MachineFinding:
         remedy = "start the run in a folder in which you can write"
         return MachineFinding("disk", error.message, remedy, True)
     free = shutil.disk_usage(runs if runs.exists() else runs.parent).free
-    found = f"{_size(free)} free"
+    found = f"{_format_bytes(free)} free"
     if needed:
-        found += f", {_size(needed)} needed"
+        found += f", {_format_bytes(needed)} needed"
     if needed <= free:
         return MachineFinding("disk", found)
     return MachineFinding("disk", found, "remove old runs, or give -o on another disk", True)
@@ -220,5 +220,5 @@ def _check_address(
     return MachineFinding("address", address)
 
 
-def _size(nbytes: float) -> str:
+def _format_bytes(nbytes: float) -> str:
     return f"{nbytes / 1e9:.1f} GB" if nbytes > 1e9 else f"{nbytes / 1e6:.0f} MB"

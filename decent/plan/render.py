@@ -23,10 +23,10 @@ LEAST_BITS = 0.1
 def render_forecast(forecast: dict[str, Any]) -> RenderableType:
     """Return the figures of `bench.forecast`, the busiest edges, and what to change if one of them
     is too slow."""
-    rows = make_label_table(dict(_rows(forecast)))
+    rows = make_label_table(dict(_figure_rows(forecast)))
     edges = sorted(forecast["edges"], key=lambda edge: edge["made"])
     if forecast["continuous"]:
-        return Group(rows, "", _verdict(forecast["continuous"]["bits"]))
+        return Group(rows, "", _judge_link_speed(forecast["continuous"]["bits"]))
     if not edges or forecast["means"]:
         return rows
     table = make_table(
@@ -41,10 +41,10 @@ def render_forecast(forecast: dict[str, Any]) -> RenderableType:
             f"{edge['exchange_s']:.3g} s",
             f"{edge['made']:.0%}",
         )
-    return Group(rows, Padding(table, (1, 0)), *_advice(forecast, edges[0]))
+    return Group(rows, Padding(table, (1, 0)), *_advise_on_rate(forecast, edges[0]))
 
 
-def _verdict(bits: float | None) -> str:
+def _judge_link_speed(bits: float | None) -> str:
     """Return what to expect of links that carry so many bits per parameter and step."""
     if bits is None or bits >= GOOD_BITS:
         return "The links are fast enough for this model."
@@ -59,7 +59,7 @@ def _format_speed(mbps: float | None) -> str:
     return format_value(mbps, ".3g" if mbps is None or mbps < 1000 else ",.0f")
 
 
-def _rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _figure_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the labels and values of the figures for the whole run."""
     step = f"{forecast['step_s']:.3g} s"
     if forecast["step_s"] == forecast["measured_step_s"]:
@@ -98,7 +98,7 @@ def _rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
     yield "sent by a worker", decimal(forecast["sent_bytes"])
 
 
-def _advice(forecast: dict[str, Any], busiest: dict[str, Any]) -> Iterator[str]:
+def _advise_on_rate(forecast: dict[str, Any], busiest: dict[str, Any]) -> Iterator[str]:
     """Yield a sentence if the busiest edge cannot make all exchanges that are asked for."""
     if busiest["made"] < 0.95 / (1 + IN_USE):
         most = forecast["step_s"] / busiest["exchange_s"]

@@ -91,11 +91,15 @@ class World:
     def asked_to_leave(self) -> bool:
         """Return whether `decent leave` has asked this worker to leave the run. Each request counts
         once."""
-        return self.folder is not None and _take(RunFolder(self.folder).worker(self.me).leave)
+        return self.folder is not None and _take_request(
+            RunFolder(self.folder).worker(self.me).leave
+        )
 
     def asked_to_finish(self) -> bool:
         """Return the same for `decent finish`."""
-        return self.folder is not None and _take(RunFolder(self.folder).worker(self.me).finish)
+        return self.folder is not None and _take_request(
+            RunFolder(self.folder).worker(self.me).finish
+        )
 
     def add_gossip(self) -> Phase:
         """Note that a Gossip is being created, and return its phase.
@@ -133,7 +137,7 @@ class World:
         return apart
 
 
-def _take(request: Path) -> bool:
+def _take_request(request: Path) -> bool:
     """Remove the file of a request, and return whether it existed."""
     asked = request.exists()
     if asked:

@@ -182,16 +182,16 @@ class View:
 
     def draw_peer(self) -> int:
         """Return a random neighbour, with probabilities proportional to the rates."""
-        return self._draw(self.rates)
+        return self._draw_from(self.rates)
 
     def in_place_of(self, peer: int) -> int:
         """Return `peer`, or a random other neighbour if the edge to `peer` is suspended."""
         suspended = self.moment.suspended
         self.moment.seen = True
         live = {each: rate for each, rate in self.rates.items() if each not in suspended and rate}
-        return self._draw(live) if peer in suspended and live else peer
+        return self._draw_from(live) if peer in suspended and live else peer
 
-    def _draw(self, rates: Mapping[int, float]) -> int:
+    def _draw_from(self, rates: Mapping[int, float]) -> int:
         peers = list(rates)
         cumulative = np.cumsum(list(rates.values()))
         return peers[int(np.searchsorted(cumulative, self.rng.random() * cumulative[-1], "right"))]
@@ -279,7 +279,7 @@ class Agenda:
         self._suspended: list[list[int]] = [[0]]  # [index in the log, suspended peers from then on]
         self.next_time = -math.inf
         self._peer: int | None = None
-        self._advance()
+        self._next_contact()
 
     @property
     def moment(self) -> Moment:
@@ -299,13 +299,13 @@ class Agenda:
                 yield self._peer
             seen_time = moment.time
             seen_progress = math.nan if moment.progress is None else moment.progress
-            self._advance()
+            self._next_contact()
             if moment.seen:
-                self._log_moment(seen_time, seen_progress)
+                self._record_resume_time(seen_time, seen_progress)
             else:
                 self._unseen += 1
 
-    def _log_moment(self, time: float, progress: float) -> None:
+    def _record_resume_time(self, time: float, progress: float) -> None:
         """Record what the schedule could see when it was resumed."""
         suspended = sorted(self.moment.suspended)
         if self._suspended[-1][1:] != suspended:
@@ -335,41 +335,43 @@ class Agenda:
         moment = self.moment
         suspended = {index: peers for index, *peers in state["suspended"]}
         for _ in range(state["made"]):
-            self._advance()
+            self._next_contact()
         for k, (time, progress) in enumerate(state["moments"].reshape(-1, 2).tolist()):
             moment.time = time
             moment.progress = None if math.isnan(progress) else progress
             moment.suspended = suspended.get(k, moment.suspended)
-            self._advance()
+            self._next_contact()
         self._unseen = state["made"]
         self._log = array("d", state["moments"].tolist())
         self._suspended = [list(each) for each in state["suspended"]]
 
-    def _advance(self) -> None:
+    def _next_contact(self) -> None:
         """Resume the schedule for its next contact."""
         before = self.next_time
-        self.next_time, self._peer = self._checked(next(self._contacts, (math.inf, None)))
+        self.next_time, self._peer = self._checked_contact(next(self._contacts, (math.inf, None)))
         self._repeats = self._repeats + 1 if self.next_time == before else 0
         if self._repeats > MAX_REPEATS:
-            raise self._error(f"time {before} {MAX_REPEATS} times", "let the times increase")
+            raise self._contact_error(
+                f"time {before} {MAX_REPEATS} times", "let the times increase"
+            )
 
-    def _checked(self, contact: Any) -> Contact:
+    def _checked_contact(self, contact: Any) -> Contact:
         """Return a contact that the schedule has yielded, or raise ScheduleError."""
         try:
             when, peer = contact
             time = float(when)
         except (TypeError, ValueError):
-            raise self._error(f"{contact!r}", "yield pairs (time, peer or None)") from None
+            raise self._contact_error(f"{contact!r}", "yield pairs (time, peer or None)") from None
         if math.isnan(time) or time < self.next_time:
             order = f"time {time} after {self.next_time}"
-            raise self._error(order, "yield local times that never decrease")
+            raise self._contact_error(order, "yield local times that never decrease")
         if peer == EVERYONE and not self._means:
             message = f"schedule {self._name} needs means over all workers, which are not possible"
             raise ScheduleError(message, remedy='simulate it with method = "ideal"')
         if peer not in (None, EVERYONE, *self._view.rates):
             neighbours = f"yield one of its neighbours {sorted(self._view.rates)}, or None"
-            raise self._error(f"peer {peer!r} on worker {self._view.worker}", neighbours)
+            raise self._contact_error(f"peer {peer!r} on worker {self._view.worker}", neighbours)
         return time, None if peer is None else int(peer)
 
-    def _error(self, yielded: str, remedy: str) -> ScheduleError:
+    def _contact_error(self, yielded: str, remedy: str) -> ScheduleError:
         return ScheduleError(f"schedule {self._name} yielded {yielded}", remedy=remedy)

@@ -130,7 +130,7 @@ class Modulated:
         for tau, peer in contacts:
             while True:
                 yield time, None
-                rate = _checked(self.intensity(view))
+                rate = _checked_rate(self.intensity(view))
                 clock.set_rate(time, rate)
                 ahead = (tau - clock.tau(time)) / rate if rate else math.inf
                 if time + ahead < math.floor(time) + 1:
@@ -169,13 +169,13 @@ def normalise_intensity(intensity: Intensity, keep_budget: bool = False) -> Any:
         return intensity
     if isinstance(intensity, (int, float)):
         intensity = [[0.0, intensity]]
-    return _table(intensity, keep_budget)
+    return _parse_steps(intensity, keep_budget)
 
 
-def _table(table: Any, keep_budget: bool) -> tuple[tuple[float, float], ...]:
+def _parse_steps(table: Any, keep_budget: bool) -> tuple[tuple[float, float], ...]:
     remedy = "write pairs of a share of the run and a number, such as [[0, 1], [0.8, 5]]"
     with ScheduleError.about(f"intensity {table!r}", remedy=remedy):
-        rows = [(float(start), _checked(rate)) for start, rate in table]
+        rows = [(float(start), _checked_rate(rate)) for start, rate in table]
         starts = [start for start, _ in rows]
     if not starts or starts[0] != 0 or starts != sorted({*starts}) or starts[-1] > 1:
         message = f"the shares of an intensity must increase from 0 to at most 1, not {starts}"
@@ -189,7 +189,7 @@ def _table(table: Any, keep_budget: bool) -> tuple[tuple[float, float], ...]:
     return tuple((start, rate / mean) for start, rate in rows)
 
 
-def _checked(rate: Any) -> float:
+def _checked_rate(rate: Any) -> float:
     if not (isinstance(rate, (int, float)) and 0 <= rate < math.inf):
         raise ScheduleError(f"an intensity must be a finite number of 0 or more, not {rate!r}")
     return float(rate)

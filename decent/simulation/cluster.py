@@ -148,9 +148,9 @@ class Cluster:
         for fault in faults:
             self.at(fault.at_s, lambda fault=fault: fault.act(self))  # type: ignore[misc]
         for worker in self.workers.values():
-            self._start(worker)
+            self._start_worker(worker)
 
-    def _start(self, worker: Worker) -> None:
+    def _start_worker(self, worker: Worker) -> None:
         self._followers[worker.me] = Follower()
         worker.start(self.now_s)
         self._after_event(worker)
@@ -191,7 +191,7 @@ class Cluster:
     def restart(self, me: int) -> None:
         """Start a new process for the worker, without its state."""
         self._replace(me, self.workers[me].context.epoch + 1)
-        self._start(self.workers[me])
+        self._start_worker(self.workers[me])
 
     def resume_all(self) -> dict[int, Span]:
         """Kill all processes, and resume them from the latest consistent checkpoints.
@@ -214,7 +214,7 @@ class Cluster:
             self._replace(me, tree["epoch"], lines)
             self.workers[me].restore(tree)
         for worker in self.workers.values():
-            self._start(worker)
+            self._start_worker(worker)
         return chosen
 
     def rejoin(self, me: int) -> None:
@@ -222,7 +222,7 @@ class Cluster:
         self._replace(me, self.workers[me].context.epoch + 1, ALL_LINES)
         tree = self.saved[me][-1] if self.saved[me] else None
         self.workers[me].rejoin(tree, self.now_s)
-        self._start(self.workers[me])
+        self._start_worker(self.workers[me])
 
     def _replace(self, me: int, epoch: int, lines: int | None = None) -> None:
         """Make a new worker in place of the old one, without starting it."""
@@ -266,36 +266,36 @@ class Cluster:
             step = follower.next_step(progress.step, planned, progress.lead(), self.now_s)
             progress.training = replace(progress.training, ahead=step - worker.context.clock.steps)
         if worker.joining:  # it has no parameters yet
-            self.at(self.now_s + RETRY_S, lambda: self._run(worker, self._next_step))
+            self.at(self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._next_step))
         elif self.learner is not None and progress.step < planned:
             slowdown = self.slowdown.get(worker.me, 1.0)
             duration_s = slowdown * next(self._durations[worker.me])
-            self.at(self.now_s + duration_s, lambda: self._run(worker, self._step))
+            self.at(self.now_s + duration_s, lambda: self._act_if_alive(worker, self._take_step))
         elif planned and progress.step >= planned and self.merging:
             vector = worker.slots.array[0]
             weight = self.weights[worker.me]
             self.merges[worker.me] = worker.reduce(0, vector, weight, self.now_s)
 
-    def _step(self, worker: Worker) -> None:
+    def _take_step(self, worker: Worker) -> None:
         """Take a local step, and plan the next one."""
         assert self.learner is not None
         try:
             worker.refresh(self.now_s)
         except Busy:  # the previous step has not finished
-            self.at(self.now_s + RETRY_S, lambda: self._run(worker, self._step))
+            self.at(self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._take_step))
             return
         with worker.measured_step():
             self.learner(worker)
         worker.advance(worker.context.clock.steps + 1, self.now_s)
         self._next_step(worker)
 
-    def _run(self, worker: Worker, act: Callable[[Worker], None]) -> None:
+    def _act_if_alive(self, worker: Worker, act: Callable[[Worker], None]) -> None:
         """Call `act` unless the worker is dead or replaced; if it is paused, the call waits."""
         me = worker.me
         if me in self.down or self.workers[me] is not worker:
             return
         if me in self.paused:
-            self._held.setdefault(me, []).append(lambda: self._run(worker, act))
+            self._held.setdefault(me, []).append(lambda: self._act_if_alive(worker, act))
             return
         try:
             act(worker)
@@ -318,26 +318,28 @@ class Cluster:
             decoded = frames.decode(encoded, run, slots.array.dtype, slots.chunk)
             for time_s in self.network.arrivals(packet, self.now_s):
                 arriving = self.network.carried(decoded)
-                self.at(time_s, partial(self._deliver, arriving, self._generation))
+                self.at(time_s, partial(self._deliver_packet, arriving, self._generation))
         worker.outbox.clear()
         wake_s = max(worker.wake_s(), self.now_s + TICK_S)
         if wake_s < self._wake_s[worker.me]:
             self._wake_s[worker.me] = wake_s
-            self.at(wake_s, lambda: self._wake(worker, wake_s))
+            self.at(wake_s, lambda: self._wake_worker(worker, wake_s))
 
-    def _wake(self, worker: Worker, wake_s: float) -> None:
+    def _wake_worker(self, worker: Worker, wake_s: float) -> None:
         """Wake the worker, unless it has been replaced or another wake-up has been planned."""
         if self._wake_s[worker.me] == wake_s and self.workers[worker.me] is worker:
             self._wake_s[worker.me] = math.inf
-            self._run(worker, lambda worker: worker.poll(self.now_s))
+            self._act_if_alive(worker, lambda worker: worker.poll(self.now_s))
 
-    def _deliver(self, packet: Packet, generation: int) -> None:
+    def _deliver_packet(self, packet: Packet, generation: int) -> None:
         """Deliver a packet, unless all processes have been killed since it was sent."""
         receiver = packet.message.dst
         if isinstance(packet.message, m.Look):
             packet = packet._replace(payload=self._shared_chunk(packet.message))
         if receiver in self.workers and generation == self._generation:
-            self._run(self.workers[receiver], lambda worker: worker.receive(packet, self.now_s))
+            self._act_if_alive(
+                self.workers[receiver], lambda worker: worker.receive(packet, self.now_s)
+            )
 
     def _shared_chunk(self, look: m.Look) -> Array | None:
         """Return the chunk that a `Look` refers to, as it is in the sender's memory now."""

@@ -46,7 +46,7 @@ class Network:
     def arrivals(self, packet: Packet, now_s: float) -> list[float]:
         """Send `packet` and return the times at which it arrives: one, none or two."""
         pair = (packet.message.src, packet.message.dst)
-        rng = self._stream(pair)
+        rng = self._random_stream(pair)
         link = self.link(pair)
         loss = link.loss or self.loss
         jitter = link.jitter or self.jitter
@@ -66,7 +66,7 @@ class Network:
         """Return `packet` as it arrives: unchanged, or with one bit of its payload flipped."""
         if not self.corrupt or packet.payload is None:
             return packet
-        rng = self._stream((packet.message.src, packet.message.dst))
+        rng = self._random_stream((packet.message.src, packet.message.dst))
         if rng.random() >= self.corrupt:
             return packet
         payload = packet.payload.copy()
@@ -96,7 +96,7 @@ class Network:
                 self._free_s[queue] = sent_s
         return sent_s
 
-    def _stream(self, pair: tuple[int, int]) -> np.random.Generator:
+    def _random_stream(self, pair: tuple[int, int]) -> np.random.Generator:
         if pair not in self._streams:
             self._streams[pair] = stream(self.seed, "link", *pair)
         return self._streams[pair]

@@ -66,7 +66,7 @@ class NetworkRun:
         if out is not None:
             self._folders = [RunFolder(out).worker(me) for me in range(n)]
         self._metrics = [
-            self._journal(None if each is None else each.metrics) for each in self._folders
+            self._open_journal(None if each is None else each.metrics) for each in self._folders
         ]
         self.buffers: dict[str, Any] = {}
         self.held_out: HeldOut | None = None
@@ -87,29 +87,29 @@ class NetworkRun:
         check_live(merge)
         self.weights = [merge.weight(trainer.samples) for trainer in self.trainers]
         self.cluster = Cluster(
-            [self._worker(me) for me in range(n)],
-            self._network(),
-            learner=self._learn,
+            [self._make_worker(me) for me in range(n)],
+            self._make_network(),
+            learner=self._train_step,
             paces=paces(config, n),
             weights=self.weights,
             seed=config.seed,
             shares_progress=config.shares_progress,
         )
 
-    def _network(self) -> Network:
+    def _make_network(self) -> Network:
         """Return the modelled network, with the configuration's values for undescribed links."""
         table = self.config.simulation
         bandwidth_bps = None if table.bandwidth_mbps is None else 1e6 * table.bandwidth_mbps
         default = Link(table.latency_s, bandwidth_bps)
         return Network(self.topology, default, self.config.seed, table.jitter, table.loss)
 
-    def _journal(self, path: Path | None) -> Journal:
+    def _open_journal(self, path: Path | None) -> Journal:
         """Open a journal, which is closed at the end. Without a `path` it writes nothing."""
         journal = Journal(path)
         self._journals.append(journal)
         return journal
 
-    def _worker(self, me: int) -> Worker:
+    def _make_worker(self, me: int) -> Worker:
         """Return a worker whose vector is the memory of its trainer's model."""
         config = self.config
         trainer = self.trainers[me]
@@ -124,7 +124,7 @@ class NetworkRun:
         if folder is not None and config.runtime.trace:
             trace = folder.trace
         if folder is not None and config.runtime.ledger is not False:
-            ledger = Ledger(self._journal(folder.ledger), config.seed)  # of all chunks
+            ledger = Ledger(self._open_journal(folder.ledger), config.seed)  # of all chunks
         settings = replace(
             configured.run_settings(config, layout.numel, vector.dtype.itemsize, links_modelled),
             run="simulation",
@@ -139,7 +139,7 @@ class NetworkRun:
             config.make_schedule(),
             vector,
             settings,
-            Driver(record=self._journal(trace), ledger=ledger),
+            Driver(record=self._open_journal(trace), ledger=ledger),
         )
         rates = ScaledRates([trainer.optimizer], lambda: worker.progress)
         worker.context.set_lr_factor = rates.set_factor
@@ -155,7 +155,7 @@ class NetworkRun:
             )
         return worker
 
-    def _learn(self, worker: Worker) -> None:
+    def _train_step(self, worker: Worker) -> None:
         """Take one local step, and note the loss."""
         me = worker.me
         self.trainers[me].steps = worker.run_progress.step
@@ -184,9 +184,9 @@ class NetworkRun:
 
     def status(self) -> list[Status]:
         """Return the present state of each worker for the live view."""
-        return [self._status(me, worker) for me, worker in self.cluster.workers.items()]
+        return [self._worker_status(me, worker) for me, worker in self.cluster.workers.items()]
 
-    def _status(self, me: int, worker: Worker) -> Status:
+    def _worker_status(self, me: int, worker: Worker) -> Status:
         stats = worker.context.stats
         state = "training"
         if me in self.cluster.down:
@@ -209,9 +209,9 @@ class NetworkRun:
 
     def results(self) -> list[WorkerResult]:
         """Return the results of all workers, measured on their own models before the merge."""
-        return [self._result(me, writer) for me, writer in enumerate(self.writers)]
+        return [self._write_result(me, writer) for me, writer in enumerate(self.writers)]
 
-    def _result(self, me: int, writer: ResultWriter) -> WorkerResult:
+    def _write_result(self, me: int, writer: ResultWriter) -> WorkerResult:
         trainer = self.trainers[me]
         worker = self.cluster.workers[me]
         if me in self.cluster.down:
@@ -253,10 +253,12 @@ class NetworkRun:
             replicas, self.config.merge, factors_off=factors_off
         )
         if self._initial is not None:
-            self.held_out = self._compare([self._initial, *own], among)
+            self.held_out = self._compare_on_held_out([self._initial, *own], among)
         return self.trainers[first].evaluate(), among
 
-    def _compare(self, vectors: Sequence[Vector], among: Sequence[int]) -> HeldOut | None:
+    def _compare_on_held_out(
+        self, vectors: Sequence[Vector], among: Sequence[int]
+    ) -> HeldOut | None:
         """Compare models with these parameters, and the merged one, on all workers' held-out data,
         if there are any."""
         model = self.trainers[among[0]].model

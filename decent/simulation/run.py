@@ -53,7 +53,7 @@ def simulate(
     if workers == 1 and config.method.name == "network" and averages_all(config.make_schedule()):
         config = _without_averaging(config)  # a real worker alone takes no means either
     with torch_threads(config.runtime.threads):
-        run = _kind(config)(config, out, **options)
+        run = _simulation_class(config)(config, out, **options)
         try:
             run.run(on_status or (lambda statuses: None))
         except KeyboardInterrupt:
@@ -84,7 +84,7 @@ def _without_averaging(config: Config) -> Config:
     return msgspec.structs.replace(config, averaging=None, schedule=never, dynamics=dynamics)
 
 
-def _kind(config: Config) -> Callable[..., NetworkRun | StackedRun]:
+def _simulation_class(config: Config) -> Callable[..., NetworkRun | StackedRun]:
     """Return the class that simulates `config.method`."""
     name = config.method.name
     if is_reference(name):
@@ -108,7 +108,9 @@ def compare(config: Config) -> dict[str, Any]:
         synchronous = tuned_all_reduce(
             lambda: [Trainer.of(config, me, workers) for me in range(workers)], config.steps
         )
-        alone = _alone([Trainer.of(config, me, workers) for me in range(workers)], config.steps)
+        alone = _train_alone(
+            [Trainer.of(config, me, workers) for me in range(workers)], config.steps
+        )
     return {
         "alone": {"merged": alone},
         "isolated": {"local_mean": mean, "merged": isolated["merged"]},
@@ -116,7 +118,7 @@ def compare(config: Config) -> dict[str, Any]:
     }
 
 
-def _alone(trainers: Sequence[Trainer], steps: int) -> dict[str, float]:
+def _train_alone(trainers: Sequence[Trainer], steps: int) -> dict[str, float]:
     """Return the task's measures of the first trainer's model after so many steps of its own. It
     takes the batches of all workers in turn."""
     first = trainers[0]

@@ -96,7 +96,7 @@ class StackedRun(ABC):
         self.task = load(config.task.name, config.seed, **config.task.options)
         with torch.random.fork_rng([]):
             self._layout = Layout.of(self.task.model())
-        self.objective = self._objective()
+        self.objective = self._make_objective()
         samples = getattr(self.objective, "samples", [1] * self.n)
         self.merge_operator = config.make_merge()
         weights = [self.merge_operator.weight(each) for each in samples]
@@ -314,7 +314,7 @@ class StackedRun(ABC):
             check_step_size(self.config.make_dynamics(), [optimizer])
         return make_local_optimizer(optimizer, len(points), points, recipe)
 
-    def _objective(self) -> Objective:
+    def _make_objective(self) -> Objective:
         """Return the task's own objective, or one that stacks the models of all workers."""
         if hasattr(self.task, "objective"):
             objective: Objective = self.task.objective(self.n)

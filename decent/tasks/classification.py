@@ -135,7 +135,7 @@ class Digits(Classification):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        X, y = _images()
+        X, y = _read_digits()
         order = torch.from_numpy(stream(self.seed, "digits").permutation(len(y)))
         self.samples = Labelled(X[order[:TRAIN]], y[order[:TRAIN]])
         self.test = Labelled(X[order[TRAIN:]], y[order[TRAIN:]])
@@ -152,7 +152,7 @@ class Digits(Classification):
 
 
 @lru_cache(maxsize=1)
-def _images() -> Labelled:
+def _read_digits() -> Labelled:
     """Read the data of `sklearn.datasets.load_digits` without importing sklearn, which is slow."""
     package = find_spec("sklearn")
     assert package is not None
@@ -197,7 +197,10 @@ class FashionMNIST(Classification):
     def __post_init__(self) -> None:
         super().__post_init__()
         folder = Path(self.path) if self.path else DEBIAN
-        self.samples, self.test = _labelled(folder, "train"), _labelled(folder, "t10k")
+        self.samples, self.test = (
+            _read_fashion_mnist(folder, "train"),
+            _read_fashion_mnist(folder, "t10k"),
+        )
 
     @staticmethod
     def status() -> str:
@@ -206,16 +209,16 @@ class FashionMNIST(Classification):
     def model(self) -> nn.Module:
         return nn.Sequential(
             nn.Conv2d(1, 16, 5, stride=2, padding=2),
-            self._norm(16),
+            self._norm_layer(16),
             nn.ReLU(),
             nn.Conv2d(16, 32, 3, stride=2, padding=1),
-            self._norm(32),
+            self._norm_layer(32),
             nn.ReLU(),
             nn.Flatten(),
             nn.Linear(512, 10),
         )
 
-    def _norm(self, channels: int) -> nn.Module:
+    def _norm_layer(self, channels: int) -> nn.Module:
         return nn.BatchNorm2d(channels) if self.norm == "batch" else nn.GroupNorm(4, channels)
 
     def shards(self, workers: int) -> list[Indices]:
@@ -223,7 +226,7 @@ class FashionMNIST(Classification):
 
 
 @lru_cache(maxsize=4)
-def _labelled(folder: Path, part: str) -> Labelled:
+def _read_fashion_mnist(folder: Path, part: str) -> Labelled:
     """Read the images X [n, 1, 14, 14] and labels y [n] of a `part`, "train" or "t10k"."""
     images = read_idx(find_data_file(folder, f"{part}-images-idx3-ubyte"), (28, 28))
     labels = read_idx(find_data_file(folder, f"{part}-labels-idx1-ubyte"), ())

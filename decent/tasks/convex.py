@@ -126,13 +126,13 @@ class ConvexTask(Options, ABC):
         return self.misfit(model(designs), targets) + self.l2 / 2 * x.square().sum()
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
-        return self._known().measures(torch.from_numpy(to_vector(model))[None])
+        return self._solved_objective().measures(torch.from_numpy(to_vector(model))[None])
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         """Return plain SGD at 1/(4L), the γ that DADAO's other constants assume."""
-        return torch.optim.SGD(model.parameters(), lr=1 / (4 * self._known().L))
+        return torch.optim.SGD(model.parameters(), lr=1 / (4 * self._solved_objective().L))
 
-    def _known(self) -> Convex:
+    def _solved_objective(self) -> Convex:
         if not self._workers:
             raise TaskError(
                 f"task {self.name!r} does not know how many workers there are",

@@ -65,31 +65,31 @@ class LogisticObjective(Convex):
         self.L = l2 + steepest
         everyone = self._signed.reshape(1, -1, self.size)
         start = torch.zeros(1, self.size, dtype=DTYPE)
-        self.optimum = newton(partial(_slope, everyone, l2), start)[0]
+        self.optimum = newton(partial(_gradients_and_hessians, everyone, l2), start)[0]
         self.optimal_value = float(self.values(self.optimum[None]))
 
     def gradients(self, points: Tensor, workers: Tensor, drawn: Tensor) -> tuple[Tensor, None]:
-        parts = self._parts(points, workers)
+        parts = self._split_points(points, workers)
         return torch.cat([_gradient(self._signed[i], x, self._l2) for x, i in parts]), None
 
     def dual_gradients(self, y: Tensor, workers: Tensor) -> Tensor:
         found = []
-        for part, i in self._parts(y, workers):
-            slope = partial(_slope, self._signed[i], self._l2)
+        for part, i in self._split_points(y, workers):
+            slope = partial(_gradients_and_hessians, self._signed[i], self._l2)
             found.append(newton(slope, self.optimum.expand_as(part), part))
         return torch.cat(found)
 
     def values(self, points: Tensor) -> Tensor:
         everyone = self._signed.reshape(-1, self.size).T
-        parts = torch.split(points, self._rows(self.n * self._samples))
+        parts = torch.split(points, self._points_at_once(self.n * self._samples))
         losses = torch.cat([-logsigmoid(x @ everyone).mean(1) for x in parts])
         return losses + self._l2 / 2 * points.square().sum(1)
 
-    def _parts(self, points: Tensor, workers: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        rows = self._rows(self._samples)
+    def _split_points(self, points: Tensor, workers: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        rows = self._points_at_once(self._samples)
         return zip(torch.split(points, rows), torch.split(workers, rows), strict=True)
 
-    def _rows(self, samples: int) -> int:
+    def _points_at_once(self, samples: int) -> int:
         """Return how many points to process at once, each with `samples` of its own."""
         return max(1, CHUNK // (samples * self.size))
 
@@ -155,7 +155,7 @@ def _gradient(signed: Tensor, x: Tensor, l2: float) -> Tensor:
     return l2 * x - (signed.mT @ pull)[:, :, 0] / signed.shape[1]
 
 
-def _slope(signed: Tensor, l2: float, x: Tensor) -> tuple[Tensor, Tensor]:
+def _gradients_and_hessians(signed: Tensor, l2: float, x: Tensor) -> tuple[Tensor, Tensor]:
     """Return gradients [k, d] and Hessians [k, d, d] at rows `x` [k, d]."""
     odds = torch.sigmoid(signed @ x[:, :, None])
     hessian = signed.mT @ (odds * (1 - odds) * signed) / signed.shape[1]

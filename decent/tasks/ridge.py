@@ -46,9 +46,9 @@ class Quadratic(Convex):
         floors: ArrayLike | Tensor = 0.0,
     ) -> None:
         H, c, floor = (torch.as_tensor(x, dtype=DTYPE) for x in (hessians, centres, floors))
-        _check(H, c)
+        _check_hessians(H, c)
         self.n, self.size = c.shape
-        self.mu, self.L = _curvature(H)
+        self.mu, self.L = _convexity_and_smoothness(H)
         self._hessians, self._linear = H, H @ c[:, :, None]
         self._inverses = torch.cholesky_inverse(torch.linalg.cholesky(H))
         self._centres, self._mean = c[:, :, None], H.mean(0)
@@ -85,7 +85,7 @@ class RidgeObjective(Quadratic):
         A, b = check_local_data(designs, targets)
         m, d = A.shape[1:]
         H = 2 / m * A.mT @ A + l2 * torch.eye(d, dtype=DTYPE)
-        _curvature(H)
+        _convexity_and_smoothness(H)
         centres = torch.linalg.solve(H, 2 / m * (A.mT @ b[:, :, None])[:, :, 0])
         misfit = ((A @ centres[:, :, None])[:, :, 0] - b).square().mean(1)
         super().__init__(H, centres, misfit + l2 / 2 * centres.square().sum(1))
@@ -127,7 +127,7 @@ class Ridge(ConvexTask):
         return RidgeObjective(designs, targets, self.l2)
 
 
-def _check(H: Tensor, c: Tensor) -> None:
+def _check_hessians(H: Tensor, c: Tensor) -> None:
     """Raise TaskError unless `H` [n, d, d] are symmetric, and match `c` [n, d]."""
     if c.ndim != 2 or not c.numel() or H.shape != (*c.shape, c.shape[1]):
         raise TaskError(
@@ -141,7 +141,7 @@ def _check(H: Tensor, c: Tensor) -> None:
         raise TaskError(f"the Hessian of worker {int(skew.nonzero()[0])} is not symmetric")
 
 
-def _curvature(H: Tensor) -> tuple[float, float]:
+def _convexity_and_smoothness(H: Tensor) -> tuple[float, float]:
     """Return μ and L of functions with Hessians `H` [n, d, d].
 
     Raises TaskError if one of the functions is not strongly convex.

@@ -73,7 +73,7 @@ class Text(Options):
                 f"width = {self.width} is not a multiple of twice the heads, 2 · {self.heads}"
             )
         documents = _documents(Path(self.files) if self.files else LIBRARY)
-        windows = self._windows([text for _, text in documents[::HELD]])
+        windows = self._cut_windows([text for _, text in documents[::HELD]])
         spaced = np.linspace(0, len(windows) - 1, min(TESTED, len(windows))).astype(int)
         self.test = windows[torch.from_numpy(spaced)]
         self._training = [document for k, document in enumerate(documents) if k % HELD]
@@ -88,10 +88,10 @@ class Text(Options):
             folders = sorted({name.rpartition("/")[0] for name, _ in self._training})
             own_folders = {*folders[worker::workers]}
             own = [each for each in self._training if each[0].rpartition("/")[0] in own_folders]
-        windows = self._windows([text for _, text in own], f"worker {worker} of {workers}")
+        windows = self._cut_windows([text for _, text in own], f"worker {worker} of {workers}")
         return TensorDataset(windows)
 
-    def _windows(self, texts: list[bytes], user: str = "the test") -> Tensor:
+    def _cut_windows(self, texts: list[bytes], user: str = "the test") -> Tensor:
         """Cut `texts` into windows [windows, context + 1] of uint8, which overlap by one byte.
 
         `user` says in an error for whom the text is too short.
@@ -131,7 +131,7 @@ class Text(Options):
 @lru_cache(maxsize=2)
 def _documents(root: Path) -> list[tuple[str, bytes]]:
     """Return names and contents, in the order of a hash, so that every k-th is a fair sample."""
-    found = list(_read(root))
+    found = list(_read_documents(root))
     if not found:
         raise TaskError(
             f"there is no text in {root}", remedy="name a text file, or a folder of them, by files="
@@ -139,14 +139,14 @@ def _documents(root: Path) -> list[tuple[str, bytes]]:
     return sorted(found, key=lambda each: hashlib.blake2b(each[0].encode()).digest())
 
 
-def _read(root: Path) -> Iterator[tuple[str, bytes]]:
+def _read_documents(root: Path) -> Iterator[tuple[str, bytes]]:
     """Yield the names and contents of all text files that are not hidden, long ones in pieces.
 
     Text in another encoding is converted to UTF-8. Warns of files that are not text.
     """
     others = Counter[str]()
     guessed = list[str]()
-    for path in _files(root):
+    for path in _text_paths(root):
         name = path.relative_to(root).as_posix()
         text = path.read_bytes()
         if not text_files.is_text(text):
@@ -171,7 +171,7 @@ def _read(root: Path) -> Iterator[tuple[str, bytes]]:
         warnings.warn(message, InputWarning, stacklevel=2)
 
 
-def _files(root: Path) -> list[Path]:
+def _text_paths(root: Path) -> list[Path]:
     """Return the files in `root`; of Python's library, its sources without its tests."""
     if root != LIBRARY:
         return text_files.find_files(root)

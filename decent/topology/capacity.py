@@ -71,7 +71,7 @@ def exchange_times(
     `uplink_bps` is the bandwidth with which a worker sends to all others together.
     """
     rates = np.array(contacts_per_s, np.float64)
-    times_s = _solve(topology, values, uplink_bps, lambda times_s: rates * times_s)
+    times_s = _solve_exchange_times(topology, values, uplink_bps, lambda times_s: rates * times_s)
     return [float(each) for each in times_s]
 
 
@@ -110,14 +110,14 @@ def recommended_rate(
         loads = rates * times_s
         return loads * (IN_USE / (loads.max(initial=0.0) or 1.0))
 
-    times_s = _solve(topology, values, uplink_bps, scaled_loads)
+    times_s = _solve_exchange_times(topology, values, uplink_bps, scaled_loads)
     busiest = float((rates * times_s).max(initial=0.0))
     if not busiest:
         return ENOUGH
     return min(ENOUGH, IN_USE * step_s / busiest * topology.models_per_worker())
 
 
-def _solve(
+def _solve_exchange_times(
     topology: Topology,
     values: float,
     uplink_bps: float | None,

@@ -59,7 +59,7 @@ def build(name: str, n: int, rate: float, seed: int, options: Mapping[str, Optio
         raise TopologyError(f"seed {seed} is negative", remedy="give a seed of 0 or more")
     arguments = [*inspect.signature(edges_of).parameters]
     known = [each for each in arguments if each not in ("n", "random")]
-    options = _checked(name, options, known)
+    options = _checked_options(name, options, known)
     if "random" not in arguments:
         pairs = unique_pairs(int(n), edges_of(int(n), **options))
         return Topology.from_edges(int(n), pairs, rate, family=name)
@@ -75,7 +75,9 @@ def build(name: str, n: int, rate: float, seed: int, options: Mapping[str, Optio
     )
 
 
-def _checked(name: str, options: Mapping[str, Option], known: list[str]) -> dict[str, Option]:
+def _checked_options(
+    name: str, options: Mapping[str, Option], known: list[str]
+) -> dict[str, Option]:
     """Return the options, with whole numbers as int.
 
     Raises TopologyError for an option that the family does not have or that is not a number.
@@ -137,7 +139,7 @@ def complete(n: int) -> Iterable[Edge]:
     return combinations(range(n), 2)
 
 
-def _columns(name: str, n: int, shortest: int) -> int:
+def _grid_columns(name: str, n: int, shortest: int) -> int:
     """Return the columns of the squarest n = rows × columns, each side at least `shortest`."""
 
     def rows(size: int) -> int:
@@ -152,14 +154,14 @@ def _columns(name: str, n: int, shortest: int) -> int:
 
 def grid(n: int) -> Iterable[Edge]:
     """rows × columns, as square as possible, at least 2 × 2; neighbours in a row or column"""
-    columns = _columns("grid", n, shortest=2)
+    columns = _grid_columns("grid", n, shortest=2)
     across = ((i, i + 1) for i in range(n) if (i + 1) % columns)
     return [*across, *((i, i + columns) for i in range(n - columns))]
 
 
 def torus(n: int) -> Iterable[Edge]:
     """a grid of at least 3 × 3 whose opposite borders are joined"""
-    columns = _columns("torus", n, shortest=3)
+    columns = _grid_columns("torus", n, shortest=3)
     across = ((i, i - i % columns + (i + 1) % columns) for i in range(n))
     return [*across, *((i, (i + columns) % n) for i in range(n))]
 

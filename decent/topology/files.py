@@ -154,18 +154,18 @@ COLUMNS = {"name": "names", "address": "addresses", "region": "regions", "key": 
 def from_toml(data: bytes) -> Topology:
     """Return the topology in the text of a TOML file."""
     tables = formats.upgrade_data("topology", toml.loads(text_files.decode(data)))
-    return _topology(validation.convert(tables, _File, TopologyError))
+    return _topology_from_file(validation.convert(tables, _File, TopologyError))
 
 
 def to_toml(topology: Topology) -> bytes:
     """Return the text of a TOML file that lists every edge with its rate."""
-    return toml.dumps(formats.add_format_number(_tables(topology))).encode()
+    return toml.dumps(formats.add_format_number(_as_tables(topology))).encode()
 
 
-def _topology(file: _File) -> Topology:
+def _topology_from_file(file: _File) -> Topology:
     """Return the topology that a file describes."""
-    n = _count(file)
-    fields: dict[str, Any] = _columns(file.worker) | {"source": file.source}
+    n = _count_workers(file)
+    fields: dict[str, Any] = _worker_columns(file.worker) | {"source": file.source}
     if file.relay_mbps is not None:
         fields["relay_bps"] = file.relay_mbps * 1e6
     if file.edge is None:
@@ -179,16 +179,16 @@ def _topology(file: _File) -> Topology:
     else:
         numbers: dict[str | int, int] = {i: i for i in range(n)}
         numbers |= {each.name: i for i, each in enumerate(file.worker) if each.name is not None}
-        pairs = [_pair(k, edge.between, numbers) for k, edge in enumerate(file.edge)]
+        pairs = [_edge_ends(k, edge.between, numbers) for k, edge in enumerate(file.edge)]
         rates = [file.rate if edge.rate is None else edge.rate for edge in file.edge]
-        links = _links(file.edge)
+        links = _edge_links(file.edge)
         topology = Topology.from_edges(n, pairs, rates, links, family=file.family, **fields)
     if file.models_per_worker is None:
         return topology
     return topology.with_models_per_worker(file.models_per_worker)
 
 
-def _count(file: _File) -> int:
+def _count_workers(file: _File) -> int:
     """Return the number of workers: `workers`, or the length of the list.
 
     Raises TopologyError if the file has neither, or if the two differ.
@@ -206,7 +206,7 @@ def _count(file: _File) -> int:
     return listed or file.workers or 0
 
 
-def _pair(k: int, ends: tuple[str | int, str | int], numbers: dict[str | int, int]) -> Edge:
+def _edge_ends(k: int, ends: tuple[str | int, str | int], numbers: dict[str | int, int]) -> Edge:
     """Return the numbers of the two workers that edge k names."""
     for end in ends:
         if end not in numbers:
@@ -220,7 +220,7 @@ def _pair(k: int, ends: tuple[str | int, str | int], numbers: dict[str | int, in
     return numbers[ends[0]], numbers[ends[1]]
 
 
-def _links(edges: list[_EdgeTable]) -> list[Link] | None:
+def _edge_links(edges: list[_EdgeTable]) -> list[Link] | None:
     """Return the links of the edges, or None if no edge describes its link."""
     if all(getattr(edge, key) is None for edge in edges for key in LINK_KEYS):
         return None
@@ -239,7 +239,7 @@ def _links(edges: list[_EdgeTable]) -> list[Link] | None:
     return links
 
 
-def _columns(workers: list[_WorkerTable]) -> dict[str, Any]:
+def _worker_columns(workers: list[_WorkerTable]) -> dict[str, Any]:
     """Return those of `names`, `addresses`, `regions` and `keys` that any worker has."""
     unnamed = [i for i, worker in enumerate(workers) if worker.name is None]
     if 0 < len(unnamed) < len(workers):
@@ -254,7 +254,7 @@ def _columns(workers: list[_WorkerTable]) -> dict[str, Any]:
     return columns
 
 
-def _tables(topology: Topology) -> dict[str, Any]:
+def _as_tables(topology: Topology) -> dict[str, Any]:
     """Return the topology as the tables of a file."""
     columns = {key: getattr(topology, field) for key, field in COLUMNS.items()}
     columns = {key: column for key, column in columns.items() if column}
@@ -289,7 +289,7 @@ def to_networkx(topology: Topology) -> networkx.Graph:
     def attributes(table: dict[str, Any]) -> dict[str, Any]:
         return {k: value for k, value in table.items() if value is not None and k != "between"}
 
-    tables = _tables(topology)
+    tables = _as_tables(topology)
     about = {key: tables[key] for key in ("family", "source", "relay_mbps")}
     graph = networkx.Graph(**attributes(about))
     workers = tables["worker"] or [{} for _ in range(topology.n)]
@@ -313,7 +313,7 @@ def from_networkx(graph: networkx.Graph) -> Topology:
     workers = []
     for label in graph:
         worker = {"name": str(label)} if named else {}
-        workers.append(worker | _known(graph.nodes[label], _WorkerTable))
+        workers.append(worker | _known_attributes(graph.nodes[label], _WorkerTable))
     edges = []
     for a, b, attributes in graph.edges(data=True):
         rate = attributes.get("rate")
@@ -325,19 +325,21 @@ def from_networkx(graph: networkx.Graph) -> Topology:
             )
         edges.append({"rate": weight, **attributes, "between": (numbers[a], numbers[b])})
     tables = formats.upgrade_data("topology", {**graph.graph, "edge": edges})
-    tables["edge"] = [_known(edge, _EdgeTable) for edge in tables["edge"]]
+    tables["edge"] = [_known_attributes(edge, _EdgeTable) for edge in tables["edge"]]
     tables["worker"] = workers
-    return _topology(validation.convert(_known(tables, _File), _File, TopologyError))
+    return _topology_from_file(
+        validation.convert(_known_attributes(tables, _File), _File, TopologyError)
+    )
 
 
-def _numbered(topology: Topology) -> networkx.Graph:
+def _graph_with_format(topology: Topology) -> networkx.Graph:
     """Return the graph of a topology with the number of the format among its attributes."""
     graph = to_networkx(topology)
     graph.graph[formats.KEY] = formats.FORMAT
     return graph
 
 
-def _known(attributes: Any, kind: type[msgspec.Struct]) -> dict[str, Any]:
+def _known_attributes(attributes: Any, kind: type[msgspec.Struct]) -> dict[str, Any]:
     """Return the attributes that `kind` has as fields."""
     return {key: attributes[key] for key in kind.__struct_fields__ if key in attributes}
 
@@ -357,7 +359,7 @@ def to_graphml(topology: Topology) -> bytes:
     import networkx
 
     stream = io.BytesIO()
-    networkx.write_graphml_xml(_numbered(topology), stream)
+    networkx.write_graphml_xml(_graph_with_format(topology), stream)
     return stream.getvalue()
 
 
@@ -378,7 +380,7 @@ def to_json(topology: Topology) -> bytes:
     """Return the text of a node-link JSON file."""
     import networkx
 
-    data = networkx.node_link_data(_numbered(topology), edges="edges")
+    data = networkx.node_link_data(_graph_with_format(topology), edges="edges")
     return (json.dumps(data, indent=1, ensure_ascii=False) + "\n").encode()
 
 

@@ -172,7 +172,7 @@ class Topology:
     @cached_property
     def spectral_gap(self) -> float:
         """λ₂(Λ) per unit of time; infinite for one worker."""
-        return spectrum.spectral_gap(self.n, *self._active)
+        return spectrum.spectral_gap(self.n, *self._active_edges)
 
     @cached_property
     def chi_1(self) -> float:
@@ -182,10 +182,10 @@ class Topology:
     @cached_property
     def chi_2(self) -> float:
         """χ₂ = max over edges of ½ (e_i − e_j)ᵀ Λ⁺ (e_i − e_j), units of time; 0 for one worker."""
-        return spectrum.chi_2(self.n, *self._active)
+        return spectrum.chi_2(self.n, *self._active_edges)
 
     @property
-    def _active(self) -> tuple[tuple[Edge, ...], tuple[float, ...]]:
+    def _active_edges(self) -> tuple[tuple[Edge, ...], tuple[float, ...]]:
         """The edges whose rate is not 0, and their rates."""
         active = [each for each in zip(self.edges, self.rates, strict=True) if each[1] > 0]
         return tuple(edge for edge, _ in active), tuple(rate for _, rate in active)

@@ -71,7 +71,7 @@ class Optimum:
     @property
     def gain(self) -> float:
         """The factor by which the optimal rates reduce √(χ₁χ₂), 1 or more."""
-        return _cost(self.uniform) / _cost(self.optimised)
+        return _mixing_time(self.uniform) / _mixing_time(self.optimised)
 
     @property
     def dropped(self) -> tuple[Edge, ...]:
@@ -85,10 +85,10 @@ def exchanges_needed(topology: Topology) -> float:
 
     The value depends only on the proportions of the rates. Lower is better.
     """
-    return math.fsum(topology.rates) * _cost(topology)
+    return math.fsum(topology.rates) * _mixing_time(topology)
 
 
-def _cost(topology: Topology) -> float:
+def _mixing_time(topology: Topology) -> float:
     """Return √(2χ₁χ₂), in units of time."""
     return math.sqrt(2 * topology.chi_1 * topology.chi_2)
 
@@ -120,15 +120,15 @@ def optimize(
             f"are {LARGEST_WORKERS} workers and {LARGEST_EDGES} edges",
             remedy="keep the present rates",
         )
-    budget = _budget(topology, total, per_worker)
+    budget = _make_budget(topology, total, per_worker)
     uniform = topology.with_rates([budget.uniform_rate] * m)
     best = uniform
     without_improvement = 0
-    for solution in _solutions(uniform, budget, prune):
+    for solution in _candidate_rates(uniform, budget, prune):
         used = sum(rate > 0 for rate in solution.rates)
         needed = exchanges_needed(solution)
         progress(f"{used} edges: {needed:.5g} exchanges per unit of time needed")
-        if _cost(solution) < _cost(best) * (1 - SMALLEST_GAIN):
+        if _mixing_time(solution) < _mixing_time(best) * (1 - SMALLEST_GAIN):
             best = solution
             without_improvement = 0
         else:
@@ -163,7 +163,9 @@ class _Budget:
         return _Budget(self.rows[:, kept], self.limits)
 
 
-def _budget(topology: Topology, total: float | None, per_worker: Sequence[float] | None) -> _Budget:
+def _make_budget(
+    topology: Topology, total: float | None, per_worker: Sequence[float] | None
+) -> _Budget:
     """Return the budget that the arguments of `optimize` describe."""
     n = topology.n
     if per_worker is None:
@@ -182,7 +184,7 @@ def _budget(topology: Topology, total: float | None, per_worker: Sequence[float]
     else:
         name = "per_worker"
         limits = list(per_worker)
-        rows = np.abs(_incidence(n, as_pairs(topology.edges))).T
+        rows = np.abs(_incidence_matrix(n, as_pairs(topology.edges))).T
     for limit in limits:
         if not (math.isfinite(limit) and limit > 0):
             raise TopologyError(
@@ -192,7 +194,7 @@ def _budget(topology: Topology, total: float | None, per_worker: Sequence[float]
     return _Budget(rows, np.array(limits, dtype=float))
 
 
-def _solutions(topology: Topology, budget: _Budget, prune: bool) -> Iterator[Topology]:
+def _candidate_rates(topology: Topology, budget: _Budget, prune: bool) -> Iterator[Topology]:
     """Yield the optimal rates on all edges, and then, with `prune`, on fewer and fewer edges.
 
     Each step drops the same number of edges, those with the smallest rates, and all other edges
@@ -205,7 +207,7 @@ def _solutions(topology: Topology, budget: _Budget, prune: bool) -> Iterator[Top
     kept = np.ones(len(pairs), bool)
     while True:
         rates = np.zeros(len(pairs))
-        rates[kept] = _solve(n, pairs[kept], budget.restricted(kept))
+        rates[kept] = _solve_rates(n, pairs[kept], budget.restricted(kept))
         yield topology.with_rates(rates.tolist())
         if not prune:
             return
@@ -224,10 +226,10 @@ def _solutions(topology: Topology, budget: _Budget, prune: bool) -> Iterator[Top
             return
 
 
-def _solve(n: int, pairs: Pairs, budget: _Budget) -> Vector:
+def _solve_rates(n: int, pairs: Pairs, budget: _Budget) -> Vector:
     """Return the optimal rates on these edges, [edges], scaled to use up the budget."""
-    cp = _cvxpy()
-    rates, problem = _programme(cp, _incidence(n, pairs), budget)
+    cp = _import_cvxpy()
+    rates, problem = _build_programme(cp, _incidence_matrix(n, pairs), budget)
     with warnings.catch_warnings(), suppress(cp.SolverError):
         warnings.simplefilter("ignore")  # about accuracy, which the status tells too
         precision = dict.fromkeys(("tol_gap_abs", "tol_gap_rel", "tol_feas"), TOLERANCE)
@@ -241,7 +243,7 @@ def _solve(n: int, pairs: Pairs, budget: _Budget) -> Vector:
     return found * budget.scale(found)
 
 
-def _incidence(n: int, pairs: Pairs) -> Matrix:
+def _incidence_matrix(n: int, pairs: Pairs) -> Matrix:
     """Return the incidence matrix [m, n]: 1 at one end of an edge, −1 at the other."""
     found = np.zeros((len(pairs), n))
     found[np.arange(len(pairs)), pairs[:, 0]] = 1.0
@@ -249,7 +251,7 @@ def _incidence(n: int, pairs: Pairs) -> Matrix:
     return found
 
 
-def _programme(cp: Any, incidence: Matrix, budget: _Budget) -> tuple[Any, Any]:
+def _build_programme(cp: Any, incidence: Matrix, budget: _Budget) -> tuple[Any, Any]:
     """Return the programme's variable λ and the programme.
 
     Its unit of rates is the budget's `uniform_rate`, so that the solver's numbers are of order 1.
@@ -277,7 +279,7 @@ def _programme(cp: Any, incidence: Matrix, budget: _Budget) -> tuple[Any, Any]:
     )
 
 
-def _cvxpy() -> Any:
+def _import_cvxpy() -> Any:
     """Import cvxpy; raises MissingExtra if it or its solver is not installed."""
     try:
         import clarabel  # noqa: F401

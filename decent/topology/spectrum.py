@@ -217,13 +217,13 @@ def _by_polynomial(matrix: Any, low: float, high: float) -> Columns:
 
 def _by_factorisation(matrix: Any) -> Columns:
     """Return the columns of the inverse of Λ without its first worker, which gets zeros."""
-    solve = _solver(matrix)
+    solve = _laplacian_solver(matrix)
     return lambda first, last: solve(np.eye(matrix.shape[0], last - first, -first))
 
 
 def _pseudoinverse(matrix: Any) -> Callable[[Vector], Vector]:
     """Return the function x → Λ⁺x, which uses a factorisation."""
-    solve = _solver(matrix)
+    solve = _laplacian_solver(matrix)
 
     def apply(x: Vector) -> Vector:
         y = solve(x - x.mean())
@@ -232,7 +232,7 @@ def _pseudoinverse(matrix: Any) -> Callable[[Vector], Vector]:
     return apply
 
 
-def _solver(matrix: Any) -> Callable[[Matrix], Matrix]:
+def _laplacian_solver(matrix: Any) -> Callable[[Matrix], Matrix]:
     """Return the function b → y with (Λy)_i = b_i for all workers i except 0, and y_0 = 0."""
     from scipy.sparse.linalg import splu
 

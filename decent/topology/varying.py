@@ -62,17 +62,17 @@ class Varying:
 
     def edges(self, k: int) -> tuple[Edge, ...]:
         """Return the edges of round k, sorted, as (i, j) with i < j whatever their direction."""
-        return as_edges(self._pairs(k))
+        return as_edges(self._edges_of_round(k))
 
     def exchanges(self, k: int) -> float:
         """Return the number of exchanges in round k; one is a vector each way."""
-        return float(len(self._pairs(k)))
+        return float(len(self._edges_of_round(k)))
 
     def weights(self, k: int) -> Matrix:
         """Return the mixing matrix W of round k, doubly stochastic, [n, n]."""
-        return metropolis(self.n, self._pairs(k))
+        return metropolis(self.n, self._edges_of_round(k))
 
-    def _pairs(self, k: int) -> Pairs:
+    def _edges_of_round(self, k: int) -> Pairs:
         """Return the edges of round k as sorted pairs; raises TopologyError if they are invalid."""
         if k < 0:
             raise TopologyError(f"round {k} is negative", remedy="count rounds from 0")
@@ -108,7 +108,7 @@ def sequence(n: int, edge_sets: Sequence[Edges]) -> Varying:
     if not edge_sets:
         raise TopologyError("edge_sets is empty", remedy="give a list with the edges of each round")
     given = Varying(n, "sequence", lambda k: edge_sets[k])
-    rounds = [given._pairs(k) for k in range(len(edge_sets))]
+    rounds = [given._edges_of_round(k) for k in range(len(edge_sets))]
     if not connected(n, np.concatenate(rounds)):
         raise TopologyError(
             f"the {len(rounds)} edge sets together do not connect all workers", remedy="add an edge"
@@ -166,14 +166,14 @@ class _OnePeerExponential(Varying):
     def __init__(self, n: int) -> None:
         super().__init__(n, "one_peer_exponential", self._both_ways)
 
-    def _sender(self, k: int) -> Pairs:
+    def _senders_of_round(self, k: int) -> Pairs:
         """Return the worker that each worker receives from, [n]; one worker is its own."""
         hop = 1 << (k % max(1, (self.n - 1).bit_length()))
         return (np.arange(self.n) - hop) % self.n
 
     def _both_ways(self, k: int) -> Pairs:
         """Return the pairs that communicate; if both send to each other, they are one pair."""
-        pairs = np.sort(np.stack([self._sender(k), np.arange(self.n)], axis=1), axis=1)
+        pairs = np.sort(np.stack([self._senders_of_round(k), np.arange(self.n)], axis=1), axis=1)
         return np.unique(pairs[pairs[:, 0] < pairs[:, 1]], axis=0)
 
     def exchanges(self, k: int) -> float:
@@ -181,5 +181,5 @@ class _OnePeerExponential(Varying):
 
     def weights(self, k: int) -> Matrix:
         weights = np.eye(self.n) / 2
-        weights[np.arange(self.n), self._sender(k)] += 0.5
+        weights[np.arange(self.n), self._senders_of_round(k)] += 0.5
         return weights

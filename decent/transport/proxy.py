@@ -89,7 +89,7 @@ class Proxy:
         for route, (address, _) in list(self._dealers.items()):
             peer, _ = Direction(route, True).edge
             if self._address_of(peer) != address:
-                self._drop(route)
+                self._disconnect(route)
 
     def close(self) -> None:
         self._context.destroy(linger=0)
@@ -104,7 +104,7 @@ class Proxy:
         for route in list(self._dealers):
             same_kind = route.endswith(BEATS) == direction.route.endswith(BEATS)
             if same_kind and Direction(route, True).edge == direction.edge:
-                self._drop(route)
+                self._disconnect(route)
         dealer = new_socket(self._context, zmq.DEALER, self._frame_bytes)
         dealer.setsockopt(zmq.ROUTING_ID, direction.route)
         dealer.connect(address)
@@ -112,7 +112,7 @@ class Proxy:
         self._dealers[direction.route] = address, dealer
         return True
 
-    def _drop(self, route: bytes) -> None:
+    def _disconnect(self, route: bytes) -> None:
         _, dealer = self._dealers.pop(route)
         self._poller.unregister(dealer)
         dealer.close(0)

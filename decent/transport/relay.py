@@ -148,7 +148,7 @@ class Relay:
         _allow_many_connections()
         listener.setblocking(False)
         self._thread = LoopThread("relay")
-        self._thread.start(self._accept())
+        self._thread.start(self._accept_connections())
 
     def close(self) -> None:
         self._thread.close()
@@ -157,7 +157,7 @@ class Relay:
             for connection in connections:
                 connection.close()
 
-    async def _accept(self) -> None:
+    async def _accept_connections(self) -> None:
         while True:
             try:
                 connection, address = await self._thread.loop.sock_accept(self._listener)
@@ -175,18 +175,18 @@ class Relay:
                     await readable(connection)
                     for_rendezvous = connection.recv(1, socket.MSG_PEEK) != GREETING[:1]
                 if not for_rendezvous:
-                    request, name = await self._greet(connection, host)
+                    request, name = await self._authenticate(connection, host)
             if for_rendezvous:
                 with self._clients.count(host):
                     await self._pass_on(connection)
             elif request == "wait":
-                await self._keep(connection, name)
+                await self._keep_waiting(connection, name)
             else:
-                await self._connect(connection, name)
+                await self._connect_workers(connection, name)
         except (OSError, TimeoutError):
             connection.close()
 
-    async def _greet(self, connection: socket.socket, host: str) -> tuple[str, str]:
+    async def _authenticate(self, connection: socket.socket, host: str) -> tuple[str, str]:
         """Return the request of a client that knows the token, and the name in it. Raises OSError
         for all others."""
         if await read_line(connection) != GREETING.decode():
@@ -214,7 +214,7 @@ class Relay:
             raise
         await join(connection, server)
 
-    async def _keep(self, connection: socket.socket, name: str) -> None:
+    async def _keep_waiting(self, connection: socket.socket, name: str) -> None:
         """Keep the connection of a worker until another worker wants to reach it."""
         async with self._arrived:
             waiting = self._waiting[name]
@@ -223,14 +223,14 @@ class Relay:
                 waiting.pop(0).close()
             self._arrived.notify_all()
 
-    async def _connect(self, connection: socket.socket, name: str) -> None:
+    async def _connect_workers(self, connection: socket.socket, name: str) -> None:
         """Connect a worker with the one that waits under this name."""
         async with asyncio.timeout(MEET_S):
-            other = await self._find(name)
+            other = await self._find_waiting_worker(name)
         await send_line(connection, "go")
         await join(connection, other)
 
-    async def _find(self, name: str) -> socket.socket:
+    async def _find_waiting_worker(self, name: str) -> socket.socket:
         """Return a connection of the worker that waits under this name, once it has answered. Those
         that do not answer are left over from a machine that has gone."""
         while True:

@@ -169,7 +169,7 @@ class RendezvousClient:
         self._socket.setsockopt(zmq.SNDTIMEO, int(1000 * ANSWER_S))
         # not poll(): it also reports a late answer to an earlier request, which recv() then skips
         self._socket.setsockopt(zmq.RCVTIMEO, int(1000 * ANSWER_S))
-        self._address = _resolved(host, port)
+        self._address = _zeromq_address(host, port)
         self._socket.connect(self._address)
 
     def ask(self, request: Request) -> Response | None:
@@ -184,7 +184,7 @@ class RendezvousClient:
         except (zmq.Again, ValueError):  # no server, or one of another kind
             pass
         with suppress(OSError):
-            address = _resolved(self._host, self._port)
+            address = _zeromq_address(self._host, self._port)
             if address != self._address:
                 self._socket.disconnect(self._address)
                 self._socket.connect(address)
@@ -242,7 +242,7 @@ def _with_small_packets(server: socket.socket) -> socket.socket:
     return server
 
 
-def _resolved(host: str, port: int) -> str:
+def _zeromq_address(host: str, port: int) -> str:
     """Return the ZeroMQ address of a host and port. Raises OSError if the host is unknown."""
     found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0][4][0]
     return f"tcp://[{found}]:{port}" if ":" in str(found) else f"tcp://{found}:{port}"

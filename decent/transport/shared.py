@@ -79,7 +79,7 @@ def _open_without_waiting(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NONBLOCK)
 
 
-def _slots(memory: mmap.mmap, slots: int, size: int) -> tuple[Bytes, Bytes]:
+def _slot_views(memory: mmap.mmap, slots: int, size: int) -> tuple[Bytes, Bytes]:
     """Return views of mapped memory: generations [slots] uint64 and payloads [slots, size]."""
     fields = {"names": ["generation", "payload"], "offsets": [0, HEADER], "itemsize": HEADER + size}
     kind = np.dtype({**fields, "formats": [np.uint64, (np.uint8, size)]})  # type: ignore[call-overload]
@@ -98,7 +98,7 @@ class Arena:
         self._fd = os.memfd_create("decent-arena")
         length = slots * (HEADER + size)
         os.ftruncate(self._fd, length)
-        self._generations, self._payloads = _slots(mmap.mmap(self._fd, length), slots, size)
+        self._generations, self._payloads = _slot_views(mmap.mmap(self._fd, length), slots, size)
         self.location = ArenaLocation(machine_id(), os.getpid(), self._fd, slots, size, values)
 
     def open(self, slot: int, size: int) -> Bytes:
@@ -124,7 +124,7 @@ class PeerArena:
     def __init__(self, location: ArenaLocation) -> None:
         nbytes = location.slots * (HEADER + location.size)
         memory = map_memory(location.machine, location.pid, location.fd, nbytes)
-        self._generations, self._payloads = _slots(memory, location.slots, location.size)
+        self._generations, self._payloads = _slot_views(memory, location.slots, location.size)
         self._values: Bytes | None = None
         if location.values is not None:
             start = location.values.start
@@ -201,18 +201,20 @@ class SharedPayloads(LocalPeers):
     def sees(self, peer: int) -> bool:
         """Return whether the peer can probably read our live parameters."""
         location = self.arena.location
-        return location is not None and location.values is not None and self._reaches(peer)
+        return (
+            location is not None and location.values is not None and self._can_read_our_arena(peer)
+        )
 
-    def _reaches(self, peer: int) -> bool:
+    def _can_read_our_arena(self, peer: int) -> bool:
         """Return whether the peer can probably read our arena: we can read its own, and it answers
         what we send that way."""
-        return self._doubts.get(peer, 0) < DOUBTS and self._peer(peer) is not None
+        return self._doubts.get(peer, 0) < DOUBTS and self._arena_of_peer(peer) is not None
 
     def memory(self, peer: int, answer: bool, chunk: int, nbytes: int) -> Bytes:
         """Return memory for a payload: in the arena if the peer can read it."""
-        if nbytes > self._size or not self._reaches(peer):
+        if nbytes > self._size or not self._can_read_our_arena(peer):
             return super().memory(peer, answer, chunk, nbytes)
-        return self.arena.open(self._slot(peer, answer, chunk), nbytes)
+        return self.arena.open(self._slot_of_chunk(peer, answer, chunk), nbytes)
 
     def outgoing(
         self, peer: int, answer: bool, key: tuple[int, int], payload: Bytes | None
@@ -226,7 +228,7 @@ class SharedPayloads(LocalPeers):
         """
         repeated = key <= self._sent.get((peer, answer), (-1, -1))
         self._sent[peer, answer] = max(key, self._sent.get((peer, answer), key))
-        reaches = self._reaches(peer)
+        reaches = self._can_read_our_arena(peer)
         doubts = self._doubts.get(peer, 0.0)
         if repeated:
             doubts += 1
@@ -235,28 +237,28 @@ class SharedPayloads(LocalPeers):
         self._doubts[peer] = min(max(0.0, doubts), DOUBTS + 1)
         if payload is None or repeated or not reaches:
             return None
-        return self.arena.put(self._slot(peer, answer, key[1]), payload)
+        return self.arena.put(self._slot_of_chunk(peer, answer, key[1]), payload)
 
     def find(
         self, peer: int | None, location: PayloadLocation
     ) -> tuple[Bytes, Callable[[], bool]] | None:
         """Return a payload in a peer's arena, as `PeerArena.take` does; None if it is not there."""
-        arena = None if peer is None else self._peer(peer)
+        arena = None if peer is None else self._arena_of_peer(peer)
         return None if arena is None else arena.take(location)
 
     def values(self, peer: int | None, start: int, stop: int) -> Bytes | None:
         """Return bytes `start` to `stop` of the peer's live parameters, or None."""
-        arena = None if peer is None else self._peer(peer)
+        arena = None if peer is None else self._arena_of_peer(peer)
         return None if arena is None else arena.values(start, stop)
 
-    def _slot(self, peer: int, answer: bool, chunk: int) -> int:
+    def _slot_of_chunk(self, peer: int, answer: bool, chunk: int) -> int:
         """Return the slot of a chunk; answers have lanes of their own."""
         first = self._first_slot[peer]
         if answer:
             first += self._lanes
         return first + chunk % self._lanes
 
-    def _peer(self, peer: int) -> PeerArena | None:
+    def _arena_of_peer(self, peer: int) -> PeerArena | None:
         """Return the peer's arena, or None. It is opened once after each start of the peer, which
         publishes its location before it greets us."""
         reachable = peer in self._first_slot and self.arena.location is not None

@@ -52,9 +52,9 @@ class Tunnels:
         self._doors: dict[int, tuple[str, socket.socket]] = {}  # address and listener, by peer
         self._thread = LoopThread("tunnels")
         for _ in range(WAITING):
-            self._thread.start(self._wait(self._name(me)))
+            self._thread.start(self._wait_at_relay(self._relay_name(me)))
 
-    def _name(self, worker: int) -> str:
+    def _relay_name(self, worker: int) -> str:
         return f"{self._run}/{worker}"
 
     def address_of(self, peer: int) -> str:
@@ -66,7 +66,7 @@ class Tunnels:
             listener.listen()
             listener.setblocking(False)
             self._doors[peer] = f"ipc://@{name}", listener
-            self._thread.start(self._serve(listener, self._name(peer)))
+            self._thread.start(self._serve(listener, self._relay_name(peer)))
         return self._doors[peer][0]
 
     def close(self) -> None:
@@ -79,29 +79,29 @@ class Tunnels:
         while True:
             connection, _ = await self._thread.loop.sock_accept(listener)
             connection.setblocking(False)
-            self._thread.begin(self._reach(connection, name))
+            self._thread.begin(self._connect_to_peer(connection, name))
 
-    async def _reach(self, connection: socket.socket, name: str) -> None:
+    async def _connect_to_peer(self, connection: socket.socket, name: str) -> None:
         try:
-            through = await self._ask("to", name)
+            through = await self._request_from_relay("to", name)
             await _expect_go(through, MEET_S)
         except (OSError, TimeoutError):
             connection.close()  # ZeroMQ tries again
             return
         await join(connection, through)
 
-    async def _wait(self, name: str) -> None:
+    async def _wait_at_relay(self, name: str) -> None:
         """Wait at the relay until a peer wants to connect, again and again."""
         while True:
             try:
-                connection = await self._ask("wait", name)
+                connection = await self._request_from_relay("wait", name)
                 await _expect_go(connection, None)
             except (OSError, TimeoutError):
                 await asyncio.sleep(RETRY_S)
                 continue
-            self._thread.begin(self._receive(connection))
+            self._thread.begin(self._accept_peer(connection))
 
-    async def _receive(self, connection: socket.socket) -> None:
+    async def _accept_peer(self, connection: socket.socket) -> None:
         """Connect a peer with this worker's own socket."""
         try:
             await send_line(connection, "go")
@@ -111,7 +111,7 @@ class Tunnels:
             return
         await join(connection, own)
 
-    async def _ask(self, request: Literal["wait", "to"], name: str) -> socket.socket:
+    async def _request_from_relay(self, request: Literal["wait", "to"], name: str) -> socket.socket:
         """Return a connection to the relay that has sent a request."""
         try:
             connection = await _connect(*self.relay)

@@ -44,7 +44,7 @@ class DeferredWork:
     def run(self, key: Hashable, action: Action, now_s: float) -> None:
         """Run `action` now, or as soon as the state is free. It replaces a queued action with the
         same key."""
-        if self._queue or not self._try(action):
+        if self._queue or not self._run_unless_busy(action):
             self._queue[key] = action
             self._retry_at_s = min(self._retry_at_s, now_s + self._pause_s)
 
@@ -60,7 +60,7 @@ class DeferredWork:
         while self._queue:
             key = next(iter(self._queue))
             action = self._queue.pop(key)
-            if not self._try(action):
+            if not self._run_unless_busy(action):
                 self._queue = {key: action, **self._queue}
                 self._pause_s = min(LATEST_S, 2 * self._pause_s)
                 self._retry_at_s = now_s + self._pause_s
@@ -72,7 +72,7 @@ class DeferredWork:
         """Return when `poll` has to be called next, or inf."""
         return self._retry_at_s if self._queue else math.inf
 
-    def _try(self, action: Action) -> bool:
+    def _run_unless_busy(self, action: Action) -> bool:
         """Run `action` and return True, or return False if the state is busy."""
         try:
             with self.guard:

@@ -106,14 +106,14 @@ class Window:
         """
         if self.fixed:
             return limits.window
-        whole = self._whole(limits)
+        whole = self._whole_window(limits)
         half = min(limits.window, max(MIN_WINDOW, whole // 2))
         return min(whole, half + answered)
 
     def full(self, in_flight: int, limits: Limits) -> bool:
         """Return whether the window limits the number in flight. If it does not, replies measure
         R₀ only."""
-        return not self.fixed and in_flight >= self._whole(limits)
+        return not self.fixed and in_flight >= self._whole_window(limits)
 
     def measure(
         self, position: int, full: bool, took_s: float, deviation_s: float, limits: Limits
@@ -134,7 +134,7 @@ class Window:
         size = self.size + change * (1 if change > 0 else SHRINK)
         self.size = min(limits.window, max(MIN_WINDOW, size))
 
-    def _whole(self, limits: Limits) -> int:
+    def _whole_window(self, limits: Limits) -> int:
         return min(limits.window, max(MIN_WINDOW, round(self.size)))
 
 
@@ -197,7 +197,7 @@ class Stream:
     def overdue(self) -> Iterator[int]:
         """Yield the chunks to send again. The timeout doubles each time, up to a limit."""
         now_s = self.context.now_s
-        for chunk in [chunk for chunk, due_s in self._retries() if due_s <= now_s]:
+        for chunk in [chunk for chunk, due_s in self._chunks_to_resend() if due_s <= now_s]:
             flight = self.in_flight[chunk]
             self.round_trip.repeats += 1
             flight.timeout_s = self.round_trip.next_timeout_s(flight.timeout_s, self.context.limits)
@@ -205,7 +205,7 @@ class Stream:
             flight.retry_at_s = now_s + flight.timeout_s
             yield chunk
 
-    def _retries(self) -> Iterator[tuple[int, float]]:
+    def _chunks_to_resend(self) -> Iterator[tuple[int, float]]:
         """Yield the chunks that may be lost, and when to send them again."""
         for position, (chunk, flight) in enumerate(self.in_flight.items()):
             if flight.sent_s < self._latest_sent_s:
@@ -230,4 +230,4 @@ class Stream:
 
     def retry_at_s(self) -> float:
         """Return when the next chunk has to be sent again, or inf."""
-        return min((due_s for _, due_s in self._retries()), default=math.inf)
+        return min((due_s for _, due_s in self._chunks_to_resend()), default=math.inf)

@@ -115,7 +115,7 @@ class RateMeter(Checkpointed):
 
     def count(self, amount: float, time: float) -> None:
         """Count `amount` of an exchange (a chunk is a fraction), completed at local `time`."""
-        self._fade(time)
+        self._decay_counts(time)
         self._seen += amount
 
     def completed(self, duration: float) -> None:
@@ -124,10 +124,10 @@ class RateMeter(Checkpointed):
 
     def ratio(self, time: float) -> float:
         """Return the achieved rate divided by the planned one."""
-        self._fade(time)
+        self._decay_counts(time)
         return min(self.ceiling, (self._seen + self.prior) / (self._expected + self.prior))
 
-    def _fade(self, time: float) -> None:
+    def _decay_counts(self, time: float) -> None:
         time = float(self.moment.tau(time))
         due = self.nominal * max(0.0, time - self._time)
         keep = math.exp(-due / self.memory)

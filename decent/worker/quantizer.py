@@ -26,7 +26,7 @@ class Quantizer:
 
     def encode(self, values: Array) -> Array:
         """Return the scales and then the packed integers, as uint8."""
-        blocks = self._blocks(values)
+        blocks = self._as_blocks(values)
         tensor = as_tensor(blocks)
         sizes = np.abs(blocks).max(axis=1) if tensor is None else tensor.abs().amax(1).numpy()
         scales = sizes / np.float32(2 ** (self.bits - 1) - 1)
@@ -50,11 +50,11 @@ class Quantizer:
             each = np.unpackbits(packed, count=size * self.bits).reshape(size, self.bits)
             sign = np.repeat(each[:, -1:], 8 - self.bits, axis=1)
             packed = np.packbits(np.hstack([each, sign]), axis=1, bitorder="little").ravel()
-        blocks = self._blocks(packed.view(np.int8))
+        blocks = self._as_blocks(packed.view(np.int8))
         blocks *= scales.view(np.float32)[:, np.newaxis]
         return blocks.ravel()[:size]
 
-    def _blocks(self, values: Array) -> Array:
+    def _as_blocks(self, values: Array) -> Array:
         """Return [blocks, block] float32, with zeros at the end of the last block."""
         padded = values.astype(np.float32, copy=False)
         if values.size % self.block:

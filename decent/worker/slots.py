@@ -93,7 +93,7 @@ class Slots:
         return [
             chunk
             for chunk in range(self.chunks)
-            if self._moves(chunk, time)
+            if self._changes_until(chunk, time)
             and (time - self._times[chunk] >= age or self.system.steps(self._times[chunk], time))
         ]
 
@@ -106,14 +106,14 @@ class Slots:
         since = self._times[chunk]
         time = max(time, since)
         rebased = old is not new and not np.array_equal(old.basis, new.basis)
-        if rebased or self._moves(chunk, time):
+        if rebased or self._changes_until(chunk, time):
             matrix = old.relative.passage(since, time)
             if rebased:
                 matrix = new.basis @ old.inverse @ matrix
             self._resting[chunk] &= not (rebased or old.steps(since, time))
             change = matrix - np.eye(len(matrix))
             if change.any():
-                self._apply(chunk, change)
+                self._apply_matrix(chunk, change)
         self.systems[chunk] = new
         self._times[chunk] = time
 
@@ -128,7 +128,7 @@ class Slots:
             message = 'merge.of = "rest" needs dynamics that come to rest, such as a2cid2'
             raise DynamicsError(message, remedy='set merge.of = "x"')
         for chunk in range(self.chunks):
-            self._apply(chunk, matrix - np.eye(len(matrix)))
+            self._apply_matrix(chunk, matrix - np.eye(len(matrix)))
         self.freeze()
 
     def snapshot(self, chunk: int, time: float, out: Array | None = None) -> Array:
@@ -139,7 +139,7 @@ class Slots:
         if out is not None and self.sends_parameters:
             np.copyto(out, rows[0])
             return out
-        message = _combine(self.system.relative.message, rows)
+        message = _combine_rows(self.system.relative.message, rows)
         assert message is not None  # a system that sends nothing is refused when it is built
         return message
 
@@ -243,7 +243,7 @@ class Slots:
         if np.array_equal(coefficients, np.eye(len(rows))[number]):
             values: Array = rows[number]
             return values
-        combined = _combine(coefficients, rows)
+        combined = _combine_rows(coefficients, rows)
         assert combined is not None
         return combined
 
@@ -321,7 +321,7 @@ class Slots:
         self._resting = list(state["resting"])
         self.array[:] = state["array"]
 
-    def _moves(self, chunk: int, time: float) -> bool:
+    def _changes_until(self, chunk: int, time: float) -> bool:
         """Return whether `chunk` changes until `time`. Without an outer step, it does not if there
         is no flow, or if only row 0 is not zero and the flow does not change that row."""
         system = self.systems[chunk]
@@ -331,12 +331,12 @@ class Slots:
         )
         return (time > since and drifts) or bool(system.steps(since, time))
 
-    def _apply(self, chunk: int, change: Array) -> None:
+    def _apply_matrix(self, chunk: int, change: Array) -> None:
         """Compute rows += change @ rows, but write only the rows that change."""
         self.instrument.before_drift(chunk, change)
         self.before_change(chunk, False)
         rows = self.array[:, self.span(chunk)]
-        sums = [_combine(coefficients, rows) for coefficients in change]
+        sums = [_combine_rows(coefficients, rows) for coefficients in change]
         for row, added in zip(rows, sums, strict=True):
             if added is not None:
                 row += added
@@ -373,7 +373,7 @@ class _Multiples:
             np.add(rows[row], scaled, out=rows[row])
 
 
-def _combine(coefficients: Array, rows: Array) -> Array | None:
+def _combine_rows(coefficients: Array, rows: Array) -> Array | None:
     """Return Σ coefficients[s]·rows[s] as a new array, or None if all coefficients are 0."""
     total: Array | None = None
     for coefficient, row in zip(coefficients, rows, strict=True):

@@ -313,12 +313,12 @@ class Worker:
             elif isinstance(self.means, Means):
                 self.means.receive(packet.message, packet.payload)
         elif isinstance(packet.message, USES_STATE):
-            action = partial(self._handle, packet)
+            action = partial(self._handle_packet, packet)
             self.deferred.run_or_drop(packet.key, action, self.context.now_s)
         else:
-            self._handle(packet)
+            self._handle_packet(packet)
 
-    def _handle(self, packet: m.Packet) -> None:
+    def _handle_packet(self, packet: m.Packet) -> None:
         """Handle a packet, unless its sender has restarted since it arrived."""
         peer = self.peers[packet.message.src]
         if not self.membership.is_stale(peer, packet.message):

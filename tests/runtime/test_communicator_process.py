@@ -13,7 +13,7 @@ from decent.errors import CommunicatorError
 from decent.runtime.shared import communicator_process
 from decent.worker import Limits
 
-SPEC = Mock(limits=Limits(dead_s=5.0))
+SPEC = Mock(settings=Mock(limits=Limits(dead_s=5.0)))
 
 
 def test_training_never_waits_to_wake_a_communicator(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -86,7 +86,7 @@ def process(gossip: Gossip) -> Any:
 
 
 def value(gossip: Gossip) -> np.ndarray[Any, Any]:
-    [parameter] = gossip._model.parameters()
+    [parameter] = gossip._inventory.model.parameters()
     return parameter.detach().numpy().ravel()
 
 
@@ -100,7 +100,7 @@ def test_models_reach_consensus(pair: Pair) -> None:
             time.sleep(0.01)
         gossips[me].log(accuracy=float(me))
         for name, held in (("seen", float(me)), ("mask", -np.inf)):
-            gossips[me]._model.register_buffer(name, torch.full((3,), held))
+            gossips[me]._inventory.model.register_buffer(name, torch.full((3,), held))
         return gossips[me].merge()
 
     assert pair.both(train) == [[0, 1], [0, 1]]
@@ -116,8 +116,8 @@ def test_models_reach_consensus(pair: Pair) -> None:
     assert result["parameters"] == 4
     assert result["buffers"] == {"buffers": {"policy": "average", "tensors": 2}}
     for gossip in gossips:
-        assert gossip._model.seen.tolist() == [0.5] * 3
-        assert gossip._model.mask.tolist() == [-np.inf] * 3
+        assert gossip._inventory.model.seen.tolist() == [0.5] * 3
+        assert gossip._inventory.model.mask.tolist() == [-np.inf] * 3
     assert gossips[0].close() == gossips[0].close()
 
 
@@ -144,7 +144,7 @@ def test_the_model_that_all_workers_share_can_be_evaluated(pair: Pair) -> None:
         shared = np.zeros(0)
         while not shared.any() and time.monotonic() < end_s:
             with torch.no_grad():
-                gossip._model.weight += 1 + me
+                gossip._inventory.model.weight += 1 + me
             step(gossip)
             own = value(gossip).copy()
             with gossip.averaged():

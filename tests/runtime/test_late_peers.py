@@ -21,7 +21,9 @@ from . import nodes
 
 def test_a_connected_peer_is_kept_although_it_was_reported() -> None:
     """The report may be read after the worker has connected."""
-    spec: Any = SimpleNamespace(limits=Limits(), me=0, here=(), announced="")
+    spec: Any = SimpleNamespace(
+        settings=SimpleNamespace(limits=Limits()), me=0, here=(), announced=""
+    )
     contacts = Mock(find=lambda peer: Contact(gone="it was not started"))
     connections = Connections(spec, Mock(), contacts, Contact("tcp://127.0.0.1:5555"))
     peers = {1: Peer(1, 0.0), 2: Peer(2, 0.0, epoch=0, state="alive", heard_s=5.0)}

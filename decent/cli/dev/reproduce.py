@@ -45,7 +45,7 @@ def reproduce(
     from decent.observe.console import make_console
 
     if listing:
-        _list(as_json)
+        _list_experiments(as_json)
         return
     if name is None:
         raise click.UsageError("give the name of an experiment; --list shows all")
@@ -64,11 +64,11 @@ def reproduce(
     if as_json:
         click.echo(json.dumps(_as_dict(outcome), indent=2, default=float))
     else:
-        _print(make_console(soft_wrap=True), outcome)
+        _print_outcome(make_console(soft_wrap=True), outcome)
     ctx.exit(0 if outcome.ok else 1)
 
 
-def _list(as_json: bool) -> None:
+def _list_experiments(as_json: bool) -> None:
     """Print the name and the claim of each experiment."""
     from decent.dev.reproduce import experiments
 
@@ -81,7 +81,7 @@ def _list(as_json: bool) -> None:
         click.echo(f"{name}\n    {it.claim}")
 
 
-def _print(console: Console, outcome: Outcome) -> None:
+def _print_outcome(console: Console, outcome: Outcome) -> None:
     """Print the experiment's table, and each figure next to what was expected."""
     from rich.text import Text
 

@@ -72,7 +72,7 @@ def partition(source: str, out: Path | None, settings: tuple[str, ...], as_json:
                 click.echo(f"the data encoded so far is kept: {remedy}", err=True)
             raise
         folder.keep = True
-    _print(manifest.summary(), as_json, tables.render_clusters)
+    _print_report(manifest.summary(), as_json, tables.render_clusters)
     if not as_json:
         click.echo(f"\n{folder.path}: {manifest.count:,} samples of {manifest.source}")
 
@@ -114,7 +114,7 @@ def show(folder: Path, as_json: bool) -> None:
     trained = records.trained_networks(folder, manifest.experts)
     needed = [*map(records.expert_name, range(manifest.experts)), records.ROUTER]
     entries = modules(dict.fromkeys([*needed, *trained]), trained)
-    _print(manifest.summary() | {"modules": entries}, as_json, tables.ensemble)
+    _print_report(manifest.summary() | {"modules": entries}, as_json, tables.ensemble)
 
 
 def modules(names: Iterable[str], trained: Mapping[str, Record]) -> list[dict[str, Any]]:
@@ -194,7 +194,7 @@ def train(folder: Path, chosen: tuple[int, ...], dense: bool, **given: Any) -> N
         message = f"there is no expert {wrong[0]}; the ensemble has {count}"
         raise ConfigError(message, remedy=f"give a number from 0 to {count - 1}")
     names = [store.DENSE] if dense else [store.expert_name(k) for k in chosen or range(count)]
-    _train(folder, list(dict.fromkeys(names)), **given)
+    _train_networks(folder, list(dict.fromkeys(names)), **given)
 
 
 @_training_command(
@@ -217,9 +217,11 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
     from decent.model.devices import find_device
 
     checked = str(find_device(device))
-    _train(folder, [store.ROUTER], again=again, device=checked, from_experts=from_experts or 0)
+    _train_networks(
+        folder, [store.ROUTER], again=again, device=checked, from_experts=from_experts or 0
+    )
     if from_experts is None:
-        _print(router_report(folder, device), as_json, tables.render_calibration)
+        _print_report(router_report(folder, device), as_json, tables.render_calibration)
 
 
 experts.add_command(sample)
@@ -237,10 +239,12 @@ def distil(folder: Path, **given: Any) -> None:
     the experts, each on the samples of its own cluster."""
     from decent.experts.folder import store
 
-    _train(folder, [store.STUDENT], **given)
+    _train_networks(folder, [store.STUDENT], **given)
 
 
-def _train(folder: Path, names: Sequence[str], parallel: int | None = 1, **given: Any) -> None:
+def _train_networks(
+    folder: Path, names: Sequence[str], parallel: int | None = 1, **given: Any
+) -> None:
     """Train these modules and show the progress. Exits with 1 if some could not be finished.
 
     `given` are further arguments of `experts.launch.parallel.train`.
@@ -363,7 +367,7 @@ def evaluate(
         report = evaluate(
             folder, strategies, count or COUNT, device, bits or 0, drawn, features or "", tell
         )
-    _print(report, as_json, tables.render_losses)
+    _print_report(report, as_json, tables.render_losses)
 
 
 @experts.command(short_help="Export a model for diffusers.")
@@ -392,7 +396,9 @@ def export(folder: Path, out: Path | None, student: bool, dense: bool) -> None:
     click.echo(f"{made.path}: {made.path / 'README.md'} says how to load it with diffusers")
 
 
-def _print(report: Mapping[str, Any], as_json: bool, render: Callable[[Any], object]) -> None:
+def _print_report(
+    report: Mapping[str, Any], as_json: bool, render: Callable[[Any], object]
+) -> None:
     """Print a report as JSON, or the way `render` shows it."""
     from decent.observe.console import make_console
 

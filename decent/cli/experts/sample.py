@@ -109,7 +109,7 @@ def sample(
     pipeline = open_pipeline(folder, given["device"], lazy=lazy)
     if not in_folder:
         picture_grid.check(Path(out), pipeline.latent.data_shape)
-    condition, rows = _conditions(folder, pipeline, count, given)
+    condition, rows = _conditions_of_samples(folder, pipeline, count, given)
     chosen = {
         name: getattr(pipeline.settings.sampling, name) if given[name] is None else given[name]
         for name in ("steps", "method", "guidance", "shift")
@@ -177,7 +177,7 @@ class Drawing:
     settings: dict[str, Any]
 
 
-def _conditions(
+def _conditions_of_samples(
     folder: Path, pipeline: Pipeline, count: int, given: dict[str, Any]
 ) -> tuple[Any, list[dict[str, str]]]:
     """Return the condition of each sample, and how it is written."""
@@ -275,7 +275,7 @@ def _write_file(
     x = pipeline.latent.decode(drawn.x)
     labels = None if drawing.facts["label"] is None else drawing.condition
     picture_grid.write(out, x, metadata, labels)
-    description = _describe(out, metadata)
+    description = _describe_samples(out, metadata)
     click.echo(description)
     if usage is not None:
         figures = metadata | {"seconds": f"{time.monotonic() - start_s:.1f}"}
@@ -285,7 +285,7 @@ def _write_file(
         write_atomic(out.with_suffix(".html"), page.encode())
 
 
-def _describe(out: Path, metadata: dict[str, Any]) -> str:
+def _describe_samples(out: Path, metadata: dict[str, Any]) -> str:
     """Return a line about the samples, and one for each expert that was lost."""
     line = f"{out}: {metadata['shape'][0]} samples, {metadata['evaluations']} evaluations"
     if "strategy" not in metadata:

@@ -21,18 +21,20 @@ def add(main: click.Group) -> None:
         words = flag.split()
         name = next(word for word in words if word.startswith("-"))
         position = words.index(name)
-        command = _find(main, words[:position])
+        command = _find_subcommand(main, words[:position])
         value = "".join(words[position + 1 :])
         command.params.append(OldFlag(name, value, new))
     for old, new in aliases.COMMANDS.items():
         *path, name = old.split()
-        group = _find(main, path)
+        group = _find_subcommand(main, path)
         assert isinstance(group, click.Group)
-        command = group.commands.get(name) or _find(main, new.partition(" --")[0].split())
+        command = group.commands.get(name) or _find_subcommand(
+            main, new.partition(" --")[0].split()
+        )
         group.add_command(_old_command(old, new, command), name)
 
 
-def _find(command: click.Command, path: list[str]) -> click.Command:
+def _find_subcommand(command: click.Command, path: list[str]) -> click.Command:
     """Return the subcommand of `command` at `path`."""
     for name in path:
         assert isinstance(command, click.Group)
@@ -88,16 +90,16 @@ class OldFlag(click.Option):
             _warn(f"{self.opts[0]} {self._value}".strip(), self._new)
             given = opts.pop(self.name)
             for value in given if self._value else [""]:
-                self._replace(ctx.command, opts, value)
+                self._set_new_options(ctx.command, opts, value)
         return super().handle_parse_result(ctx, opts, args)
 
-    def _replace(self, command: click.Command, opts: dict[str, Any], given: str) -> None:
+    def _set_new_options(self, command: click.Command, opts: dict[str, Any], given: str) -> None:
         """Set the options in `self._new` as if the user had written them."""
-        words = [_fill(word, self._value, given) for word in self._new.split()]
+        words = [_substitute_value(word, self._value, given) for word in self._new.split()]
         value: Any
         while words:
             flag = words.pop(0)
-            option = _option(command, flag)
+            option = _option_with_flag(command, flag)
             if not option.is_flag:
                 value = words.pop(0)
             elif flag in option.secondary_opts:
@@ -110,14 +112,14 @@ class OldFlag(click.Option):
                 opts[option.name] = value
 
 
-def _fill(word: str, name: str, value: str) -> str:
+def _substitute_value(word: str, name: str, value: str) -> str:
     """Return `word` with `value` in place of `name` at its end."""
     if name and not word.startswith("-") and word.endswith(name):
         return word.removesuffix(name) + value
     return word
 
 
-def _option(command: click.Command, flag: str) -> click.Option:
+def _option_with_flag(command: click.Command, flag: str) -> click.Option:
     """Return the option of `command` that is written as `flag`."""
     for option in command.params:
         if isinstance(option, click.Option) and flag in (*option.opts, *option.secondary_opts):

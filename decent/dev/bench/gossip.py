@@ -63,7 +63,7 @@ def bench_gossip(
         measured = json.loads((Path(folder) / FILE).read_text())
         stats = outcome["results"][0]["stats"]
     return {
-        **_figures(measured, stats),
+        **_derive_figures(measured, stats),
         "case": case,
         "batch": batch,
         "averaging": averaging,
@@ -74,7 +74,7 @@ def bench_gossip(
     }
 
 
-def _figures(measured: dict[str, Any], stats: dict[str, Any]) -> dict[str, Any]:
+def _derive_figures(measured: dict[str, Any], stats: dict[str, Any]) -> dict[str, Any]:
     """Return the figures that follow from the measurements of worker 0."""
     rounds = list(zip(measured["gossip_rounds"], measured["alone_rounds"], strict=True))
     ratios = [statistics.median(gossip) / statistics.median(alone) for gossip, alone in rounds]

@@ -48,11 +48,11 @@ def bench_merge(
             note(f"{workers} workers, {size:g} MB, {rate:g} Mbit/s")
             link = Link(round_trip_ms / 2000, rate * 1e6)
             name = f"{size:g}_MB_at_{rate:g}_Mbit/s"
-            figures[name] = _measure(topology, round(size * 250_000), link)
+            figures[name] = _measure_merge(topology, round(size * 250_000), link)
     return figures
 
 
-def _measure(topology: Topology, values: int, link: Link) -> Figures:
+def _measure_merge(topology: Topology, values: int, link: Link) -> Figures:
     """Return the time and the traffic of the merge of models with so many values."""
     settings = RunSettings(steps=1, limits=Limits(chunk=CHUNK))
     workers = [
@@ -63,7 +63,7 @@ def _measure(topology: Topology, values: int, link: Link) -> Figures:
     cluster.run(until=_all_merged)
     seconds = cluster.now_s - Pace().step_s
     assert link.bandwidth_bps is not None
-    least_s = 32 * values / link.bandwidth_bps + 2 * link.latency_s * _depth(topology)
+    least_s = 32 * values / link.bandwidth_bps + 2 * link.latency_s * _tree_depth(topology)
     sent = sum(worker.context.stats.bytes_sent for worker in workers)
     least_sent = 8 * values * (topology.n - 1)
     return {
@@ -79,7 +79,7 @@ def _all_merged(cluster: Cluster) -> bool:
     return len(results) == len(cluster.workers) and all(result is not None for result in results)
 
 
-def _depth(topology: Topology) -> int:
+def _tree_depth(topology: Topology) -> int:
     """Return the number of levels below the root of the tree for merging."""
     depth = dict.fromkeys(range(topology.n), 0)
     for worker, parent in spanning_tree(topology, frozenset()).items():

@@ -33,7 +33,7 @@ class Copy(NamedTuple):
 
 def bench_relay(mb: int, rounds: int) -> dict[str, Any]:
     """Return throughput and processor time, as medians over `rounds` copies of `mb` megabytes."""
-    kinds = {"direct": _directly, "relay": _through_relay, "loop": _through_loop}
+    kinds = {"direct": _time_direct_connection, "relay": _through_relay, "loop": _through_loop}
     copies: dict[str, list[Copy]] = {kind: [] for kind in kinds}
     for _ in range(rounds):
         for kind, copy in kinds.items():
@@ -53,34 +53,38 @@ def bench_relay(mb: int, rounds: int) -> dict[str, Any]:
     }
 
 
-def _directly(size: int) -> Copy:
+def _time_direct_connection(size: int) -> Copy:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         place = listener.getsockname()
-        seconds = _time(size, lambda: listener.accept()[0], lambda: socket.create_connection(place))
+        seconds = _time_transfer(
+            size, lambda: listener.accept()[0], lambda: socket.create_connection(place)
+        )
         return Copy(size / seconds / 1e6)
 
 
 def _through_relay(size: int) -> Copy:
-    with _Process(_relay) as between:
+    with _Process(_run_relay) as between:
 
         def wait() -> socket.socket:
-            connection = _ask(between.place, "wait")
+            connection = _connect_to_relay(between.place, "wait")
             connection.sendall(b"go\n")
             return connection
 
-        seconds = _time(size, wait, lambda: _ask(between.place, "to"))
+        seconds = _time_transfer(size, wait, lambda: _connect_to_relay(between.place, "to"))
         return Copy(size / seconds / 1e6, between.cpu_s() / size * 1e9)
 
 
 def _through_loop(size: int) -> Copy:
-    with socket.create_server(("127.0.0.1", 0)) as listener, _Process(_loop) as between:
+    with socket.create_server(("127.0.0.1", 0)) as listener, _Process(_run_copy_loop) as between:
         between.pipe.send(listener.getsockname())
         place = between.place
-        seconds = _time(size, lambda: listener.accept()[0], lambda: socket.create_connection(place))
+        seconds = _time_transfer(
+            size, lambda: listener.accept()[0], lambda: socket.create_connection(place)
+        )
         return Copy(size / seconds / 1e6, between.cpu_s() / size * 1e9)
 
 
-def _time(
+def _time_transfer(
     size: int, accept: Callable[[], socket.socket], connect: Callable[[], socket.socket]
 ) -> float:
     """Return how many seconds `size` bytes take from one end to the other."""
@@ -102,7 +106,7 @@ def _receive(connection: socket.socket, size: int) -> None:
         size -= connection.recv_into(block, min(size, BLOCK))
 
 
-def _ask(place: Place, request: str) -> socket.socket:
+def _connect_to_relay(place: Place, request: str) -> socket.socket:
     """Return a connection to the relay, once it has said `go` (see `transport.relay`)."""
     connection = socket.create_connection(place)
     connection.sendall(GREETING + b"\n")
@@ -145,7 +149,7 @@ class _Process:
         return float(self.pipe.recv())
 
 
-def _relay(pipe: Connection) -> None:
+def _run_relay(pipe: Connection) -> None:
     """Run a relay."""
     relay = Relay(socket.create_server(("127.0.0.1", 0)), TOKEN)
     start_s = time.process_time()
@@ -154,7 +158,7 @@ def _relay(pipe: Connection) -> None:
     pipe.send(time.process_time() - start_s)
 
 
-def _loop(pipe: Connection) -> None:
+def _run_copy_loop(pipe: Connection) -> None:
     """Copy from the next connection to the place that the pipe gives."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         start_s = time.process_time()

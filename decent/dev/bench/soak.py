@@ -105,7 +105,7 @@ class Sampler:
         if at_s < self._next_s:
             return
         self._next_s = at_s + SAMPLE_S
-        self._latest = self._sample(at_s, statuses)
+        self._latest = self._sample_resources(at_s, statuses)
         if self._early is None and at_s >= self._early_s:
             self._early = self._latest
             self._note(f"after {at_s:.0f} s: {self._latest['exchanges']:,.0f} exchanges")
@@ -119,9 +119,9 @@ class Sampler:
         exchanges = end["exchanges"] - early["exchanges"]
         early["exchanges_per_s"] = early["exchanges"] / early["at_s"]
         end["exchanges_per_s"] = exchanges / (end["at_s"] - early["at_s"])
-        return {"early": early, "end": end, "difference": _difference(early, end)}
+        return {"early": early, "end": end, "difference": _growth_of_figures(early, end)}
 
-    def _sample(self, at_s: float, statuses: list[Status]) -> Figures:
+    def _sample_resources(self, at_s: float, statuses: list[Status]) -> Figures:
         sample: Figures = {"at_s": at_s}
         sample["exchanges"] = sum(each.get("completed", 0) for each in statuses)
         for each in statuses:
@@ -144,12 +144,12 @@ def _process_figures(pid: int) -> Figures:
     }
 
 
-def _difference(early: Figures, end: Figures) -> Figures:
+def _growth_of_figures(early: Figures, end: Figures) -> Figures:
     """Return how much each figure has grown."""
     found: Figures = {}
     for name, value in end.items():
         if isinstance(value, dict) and name in early:
-            found[name] = _difference(early[name], value)
+            found[name] = _growth_of_figures(early[name], value)
         elif name in early:
             found[name] = value - early[name]
     return found

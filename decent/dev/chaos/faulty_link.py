@@ -51,13 +51,13 @@ class FaultyLink:
         """Accept a message that has arrived at one end."""
         self._active = [each for each in self._active if now_s < each[1]]
         self.passed += 1
-        if any(self._affecting("partition")):
+        if any(self._faults_for_message("partition")):
             return
-        for fault, _, rng in self._affecting("corrupt"):
-            frames = _corrupt(frames, fault.target, rng)
-        self._schedule(direction, frames, now_s)
-        for _ in self._affecting("duplicate"):
-            self._schedule(direction, frames, now_s)
+        for fault, _, rng in self._faults_for_message("corrupt"):
+            frames = _flip_bits(frames, fault.target, rng)
+        self._delay_message(direction, frames, now_s)
+        for _ in self._faults_for_message("duplicate"):
+            self._delay_message(direction, frames, now_s)
 
     def take_due(self, now_s: float) -> Iterator[tuple[Direction, Frames]]:
         """Yield the messages that arrive at the other end by now."""
@@ -69,7 +69,7 @@ class FaultyLink:
         """Return when the next message is due."""
         return self._waiting[0][0] if self._waiting else math.inf
 
-    def _affecting(self, kind: Kind) -> Iterator[tuple[Fault, float, Generator]]:
+    def _faults_for_message(self, kind: Kind) -> Iterator[tuple[Fault, float, Generator]]:
         """Yield the active faults of this kind that affect the present message.
 
         Some kinds affect only a random share of the messages.
@@ -80,12 +80,14 @@ class FaultyLink:
                 self.affected[kind] += 1
                 yield active
 
-    def _schedule(self, direction: Direction, frames: Frames, now_s: float) -> None:
+    def _delay_message(self, direction: Direction, frames: Frames, now_s: float) -> None:
         """Let a message wait until it is due, which is now if no fault delays it."""
         if len(self._waiting) >= MAX_WAITING:
             self.dropped += 1
             return
-        held_s = sum(float(rng.random()) * MAX_HELD_S for _, _, rng in self._affecting("reorder"))
+        held_s = sum(
+            float(rng.random()) * MAX_HELD_S for _, _, rng in self._faults_for_message("reorder")
+        )
         due_s = self._arrival_s(direction, frames, now_s)
         due_s = max(due_s, self._last_due_s.get(direction, now_s))
         if not held_s:
@@ -96,17 +98,17 @@ class FaultyLink:
     def _arrival_s(self, direction: Direction, frames: Frames, now_s: float) -> float:
         """Return when a message arrives, given the faults that delay it or limit the bandwidth."""
         due_s = now_s
-        for fault, until_s, _ in self._affecting("slow"):
+        for fault, until_s, _ in self._faults_for_message("slow"):
             sent_s = max(now_s, self._sent_s.get(direction, now_s))
             sent_s += sum(map(len, frames)) / fault.amount
             self._sent_s[direction] = min(sent_s, until_s)
             due_s = max(due_s, self._sent_s[direction])
-        for fault, _, rng in self._affecting("delay"):
+        for fault, _, rng in self._faults_for_message("delay"):
             due_s += fault.amount * (0.5 + float(rng.random()))
         return due_s
 
 
-def _corrupt(frames: Frames, target: str, rng: Generator) -> Frames:
+def _flip_bits(frames: Frames, target: str, rng: Generator) -> Frames:
     """Return a message with one to four bits flipped, in its header, its payload, or either."""
     last = len(frames) - 1
     which = {"header": 0, "payload": last}.get(target, int(rng.integers(last + 1)))

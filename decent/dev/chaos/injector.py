@@ -106,7 +106,7 @@ class FaultInjector:
         self._listener.close()
         for faults in (*self._planned.values(), [fault for _, fault in self._in_merge]):
             for fault in faults:
-                self._record(fault, injected=False)
+                self._record_fault(fault, injected=False)
         self._journal.close()
 
     def watch(self, statuses: Sequence[Status]) -> None:
@@ -118,7 +118,7 @@ class FaultInjector:
             for worker, pid in self.killed.items():
                 # the launcher restarts every worker, until that has no restarts left
                 if not self._has_ended(worker) and statuses[worker]["pid"] != pid:
-                    _signal([statuses[worker]["pid"]], signal.SIGKILL)
+                    _send_signal([statuses[worker]["pid"]], signal.SIGKILL)
 
     def _has_ended(self, worker: int) -> bool:
         return self._statuses[worker].get("state") in ENDED
@@ -168,7 +168,9 @@ class FaultInjector:
             due = [fault for due_s, fault in self._in_merge if due_s <= now_s]
             self._in_merge = [each for each in self._in_merge if each[0] > now_s]
             for fault in due:
-                self._record(fault, self._may_begin(fault, now_s) and self._begin(fault, now_s))
+                self._record_fault(
+                    fault, self._may_begin(fault, now_s) and self._begin_fault(fault, now_s)
+                )
             self._resume_paused(now_s)
 
     def _on_step(self, step: Step) -> Damage:
@@ -188,13 +190,13 @@ class FaultInjector:
                     self._in_merge.append((now_s + fault.after_s, fault))
                 elif self._may_begin(fault, now_s):
                     begun = replace(fault, step=step.number)
-                    self._record(begun, self._begin(begun, now_s))
+                    self._record_fault(begun, self._begin_fault(begun, now_s))
                 else:
                     later.append(fault)
             self._planned[worker] = later
-            return self._damage(step)
+            return self._damage_for_fault(step)
 
-    def _damage(self, step: Step) -> Damage:
+    def _damage_for_fault(self, step: Step) -> Damage:
         fault = self._damages.get(step.worker)
         if fault is None or step.number >= fault.step + max(1, fault.span_steps):
             return Damage()
@@ -206,15 +208,15 @@ class FaultInjector:
         """Return whether the run can survive `fault` now, and its processes are known."""
         if fault.edge is None:
             step = self._steps[fault.worker]
-            if fault.worker in self._restarting or self._communicator(fault.worker) is None:
+            if fault.worker in self._restarting or self._communicator_pid(fault.worker) is None:
                 return False
-            if fault.kind in DAMAGING and self._damage(step) != Damage():
+            if fault.kind in DAMAGING and self._damage_for_fault(step) != Damage():
                 return False
         if fault.kind in RESTARTING and not all(map(self._has_ended, self._restarting)):
             return False
         return self._silences.allow(fault, now_s)
 
-    def _begin(self, fault: Fault, now_s: float) -> bool:
+    def _begin_fault(self, fault: Fault, now_s: float) -> bool:
         """Begin a fault, and return whether it affects a worker."""
         worker = fault.worker
         if fault.edge is not None:
@@ -227,24 +229,24 @@ class FaultInjector:
         if fault.kind in DAMAGING:
             self._damages[worker] = fault
             return True
-        processes = self._processes(fault)
+        processes = self._target_processes(fault)
         if fault.kind == "pause":
             for process in processes:
                 self._paused[process] = max(self._paused.get(process, 0.0), now_s + fault.span_s)
-            return _signal(processes, signal.SIGSTOP)
+            return _send_signal(processes, signal.SIGSTOP)
         if fault.kind == "kill":
             self.killed[worker] = self._steps[worker].pid
-        return _signal(processes, signal.SIGKILL)
+        return _send_signal(processes, signal.SIGKILL)
 
-    def _processes(self, fault: Fault) -> list[int]:
+    def _target_processes(self, fault: Fault) -> list[int]:
         """Return the processes that are the target of `fault`."""
         processes = {
             "training": self._steps[fault.worker].pid,
-            "communicator": self._communicator(fault.worker),
+            "communicator": self._communicator_pid(fault.worker),
         }
         return [pid for name, pid in processes.items() if pid and fault.target in (name, "both")]
 
-    def _communicator(self, worker: int) -> int | None:
+    def _communicator_pid(self, worker: int) -> int | None:
         """Return the communicator of the process that has made the worker's latest step; None if it
         has ended, or the status still has that of a process before a restart."""
         pid = self._statuses[worker].get("communicator")
@@ -253,7 +255,7 @@ class FaultInjector:
                 return pid
         return None
 
-    def _record(self, fault: Fault, injected: bool) -> None:
+    def _record_fault(self, fault: Fault, injected: bool) -> None:
         entry = {"s": round(time.monotonic() - self._start_s, 4), **fault.as_dict()}
         if injected:
             self.injected.append(fault)
@@ -268,10 +270,10 @@ class FaultInjector:
         due = [process for process, until_s in self._paused.items() if until_s <= now_s]
         for process in due:
             del self._paused[process]
-        _signal(due, signal.SIGCONT)
+        _send_signal(due, signal.SIGCONT)
 
 
-def _signal(processes: Iterable[int], number: signal.Signals) -> bool:
+def _send_signal(processes: Iterable[int], number: signal.Signals) -> bool:
     """Send a signal to these processes, and return whether one of them exists."""
     exists = False
     for process in processes:

@@ -47,7 +47,7 @@ def render_chaos_result(result: Result) -> RenderableType:
         Text(headline(result), "bold green" if result["ok"] else "bold red"),
         Text(setup, "dim"),
         Padding(kinds, (1, 0, 0, 0)),
-        Padding(make_label_table(_rows(result)), (1, 0, 0, 0)),
+        Padding(make_label_table(_figure_rows(result)), (1, 0, 0, 0)),
     ]
     if result["notices"]:
         parts.append(
@@ -69,7 +69,7 @@ def headline(result: Result) -> str:
     return f"failed with {faults}, for {format_count(len(result['findings']), 'reason')}"
 
 
-def _rows(result: Result) -> dict[str, str]:
+def _figure_rows(result: Result) -> dict[str, str]:
     """Return the labels and values of the figures."""
     exchanges = result["exchanges"]
     audit = result["audit"]
@@ -79,7 +79,7 @@ def _rows(result: Result) -> dict[str, str]:
     if result["means"]:
         rows = {"means completed": f"{result['means']:,}", **rows}
     rows["messages through the proxy"] = f"{result['messages']['passed']:,}"
-    rows["workers killed"] = _numbers(result["killed"])
+    rows["workers killed"] = _format_workers(result["killed"])
     rows["restarts"] = f"{result['restarts']:,}"
     if audit is not None:
         outcome = "passed" if audit["balanced"] else "failed"
@@ -89,12 +89,12 @@ def _rows(result: Result) -> dict[str, str]:
         rows["audit"] = (
             f"{outcome}: off by {audit['off']:.2g}, rounding explains {audit['bound']:.2g}"
         )
-    rows["workers merged"] = _numbers(result["merged_among"])
+    rows["workers merged"] = _format_workers(result["merged_among"])
     rows["loss of the merged model"] = format_value(result["loss"], ".4g")
     if result["undisturbed_loss"] is not None:
         rows["loss without faults"] = f"{result['undisturbed_loss']:.4g}"
     return rows
 
 
-def _numbers(workers: Sequence[int]) -> str:
+def _format_workers(workers: Sequence[int]) -> str:
     return ", ".join(map(str, workers)) or ABSENT

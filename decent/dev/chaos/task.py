@@ -54,7 +54,7 @@ class PacedTask:
         for group, lr in zip(groups, rates, strict=True):
             group["lr"] = lr
         if damage.values:
-            _overwrite(trainer, damage.values)
+            _write_non_finite(trainer, damage.values)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -62,7 +62,7 @@ class PacedTask:
         return getattr(self._task, name)
 
 
-def _overwrite(trainer: Trainer, values: str) -> None:
+def _write_non_finite(trainer: Trainer, values: str) -> None:
     """Set "one" or "all" of the model's learnable values to "nan" or "inf"."""
     extent, value = values.split()
     parameters = [each.detach() for each in trainer.model.parameters() if each.requires_grad]

@@ -75,7 +75,7 @@ def reproduce(
             measure(settings, progress)
         )  # as JSON has them, also for plots and checks
     wall_s = time.monotonic() - start_s
-    for name, data in _draw(plot, figures).items():
+    for name, data in _draw_plots(plot, figures).items():
         write_atomic(folder / name, data)
     result = {
         "experiment": experiment.name,
@@ -94,7 +94,7 @@ def reproduce(
     return Outcome(experiment, fast, folder, figures, results, wall_s)
 
 
-def _draw(plot: Callable[[Figures, Path], None], figures: Figures) -> dict[str, bytes]:
+def _draw_plots(plot: Callable[[Figures, Path], None], figures: Figures) -> dict[str, bytes]:
     """Return the files that `plot` writes, by name."""
     with TemporaryDirectory() as folder, style.use_plot_style():
         plot(figures, Path(folder))

@@ -66,7 +66,7 @@ class Testbed:
                 self._network = Netem(self.names, bridge)
             except RuntimeFault:
                 self._network = Switch(self.names)
-            self._apply(*self.links)
+            self._update_links(*self.links)
         except BaseException:
             self.__exit__()
             raise
@@ -78,14 +78,14 @@ class Testbed:
         removing.join()
 
     def _close(self) -> None:
-        self._signal(signal.SIGKILL)
+        self._signal_all(signal.SIGKILL)
         for process in self._processes:
             process.wait()
         if self._network is not None:
             self._network.close()
         hosts.remove_testbed(self._number, self._lock)
 
-    def _signal(self, number: signal.Signals) -> None:
+    def _signal_all(self, number: signal.Signals) -> None:
         """Send a signal to all processes that were started here and have not ended."""
         for process in self._processes:
             if process.poll() is None:
@@ -127,7 +127,7 @@ class Testbed:
         }
 
         def stop(again: bool) -> None:
-            self._signal(signal.SIGKILL if again else signal.SIGINT)
+            self._signal_all(signal.SIGKILL if again else signal.SIGINT)
 
         return relay_output(processes, print_line, stop, GRACE_S)
 
@@ -135,21 +135,21 @@ class Testbed:
 
     def cut(self, a: int | str, b: int | str) -> None:
         """Drop all packets between a and b from now on; those already on the way still arrive."""
-        pair = self._pair(a, b)
+        pair = self._worker_pair(a, b)
         self._cut.add(pair)
-        self._apply(pair)
+        self._update_links(pair)
 
     def heal(self, a: int | str, b: int | str) -> None:
         """Undo `cut`."""
-        pair = self._pair(a, b)
+        pair = self._worker_pair(a, b)
         self._cut.discard(pair)
-        self._apply(pair)
+        self._update_links(pair)
 
     def set(self, a: int | str, b: int | str, *settings: str) -> None:
         """Change the link between a and b, as in ``set(0, 1, "latency=120ms", "loss=0.01")``."""
-        pair = self._pair(a, b)
+        pair = self._worker_pair(a, b)
         self.links[pair] = update_link(self.links[pair], settings)
-        self._apply(pair)
+        self._update_links(pair)
 
     def stats(self) -> dict[Edge, tuple[int, int]]:
         """Return how many packets were carried and dropped, by (sender, receiver)."""
@@ -180,7 +180,7 @@ class Testbed:
                 lines.append(f"{ends}: {carried} packets, {dropped} dropped")
         return "\n".join(lines)
 
-    def _pair(self, *ends: int | str) -> Edge:
+    def _worker_pair(self, *ends: int | str) -> Edge:
         """Return the numbers of two workers, the lower one first."""
         numbers = {str(i): i for i in range(self.topology.n)}
         numbers |= {self.topology.name(i): i for i in range(self.topology.n)}
@@ -194,7 +194,7 @@ class Testbed:
             raise ConfigError(message, remedy="give two different workers")
         return a, b
 
-    def _apply(self, *pairs: Edge) -> None:
+    def _update_links(self, *pairs: Edge) -> None:
         """Bring these links, in both directions, to their present state."""
         links = {}
         for a, b in pairs:

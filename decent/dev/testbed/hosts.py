@@ -72,12 +72,12 @@ def create_testbed() -> tuple[int, int]:
         if not shutil.which(command):
             message = f"a testbed needs the command {command}, which is not installed"
             raise ConfigError(message, remedy="install iproute2 and util-linux")
-    with _exclusive():
+    with _lock_all_testbeds():
         taken = {int(path.name.split("-")[1]) for path in NAMESPACES.glob("decent-*-0")}
         for number in sorted(taken):
-            lock = _lock(number)
+            lock = _try_lock_testbed(number)
             if lock is not None:
-                _remove(number, lock)
+                _remove_hosts(number, lock)
                 taken.remove(number)
         number = next(each for each in count() if each not in taken)
         try:
@@ -85,19 +85,19 @@ def create_testbed() -> tuple[int, int]:
         except RuntimeFault as error:
             message = f"network namespaces cannot be created here: {error}"
             raise ConfigError(message, remedy=CONTAINER) from None
-        lock = _lock(number)
+        lock = _try_lock_testbed(number)
     assert lock is not None
     return number, lock
 
 
 def remove_testbed(number: int, lock: int) -> None:
     """Remove the hosts of a testbed, and kill the processes on them."""
-    with _exclusive():
-        _remove(number, lock)
+    with _lock_all_testbeds():
+        _remove_hosts(number, lock)
 
 
 @contextmanager
-def _exclusive() -> Iterator[None]:
+def _lock_all_testbeds() -> Iterator[None]:
     """Let only one process at a time create and remove hosts."""
     handle = os.open(NAMESPACES.parent, os.O_RDONLY)
     try:
@@ -107,7 +107,7 @@ def _exclusive() -> Iterator[None]:
         os.close(handle)
 
 
-def _lock(number: int) -> int | None:
+def _try_lock_testbed(number: int) -> int | None:
     """Return the lock on a testbed, or None if another process has it."""
     handle = os.open(NAMESPACES / f"decent-{number}-0", os.O_RDONLY)
     try:
@@ -118,7 +118,7 @@ def _lock(number: int) -> int | None:
     return handle
 
 
-def _remove(number: int, lock: int) -> None:
+def _remove_hosts(number: int, lock: int) -> None:
     """Remove the hosts of a testbed; the first one last, since the others are found through it."""
     for path in sorted(NAMESPACES.glob(f"decent-{number}-*"), reverse=True):
         with suppress(RuntimeFault):  # a name without a namespace, if its creation was interrupted

@@ -43,11 +43,11 @@ def with_links(
             "there is a relay, but no edge of the topology is relayed",
             remedy="add relayed = true in its file to the edges that use the relay",
         )
-    links = tuple(_complete(link, default) for link in given)
+    links = tuple(_with_defaults(link, default) for link in given)
     return replace(topology, links=links, relay_bps=relay_bps)
 
 
-def _complete(link: Link, default: Link) -> Link:
+def _with_defaults(link: Link, default: Link) -> Link:
     """Return the link with those properties of `default` that it does not have itself."""
     optional = {name: getattr(link, name) or getattr(default, name) for name in OPTIONAL}
     return replace(link, **optional)
@@ -70,7 +70,7 @@ def all_links(topology: Topology, default: Link = DEFAULT_LINK) -> dict[Edge, Li
     for i in range(topology.n):
         for j in range(i + 1, topology.n):
             link = links.get((i, j)) or replace(default, latency_s=float(latency_s[i, j]))
-            found[i, j] = _complete(link, default)
+            found[i, j] = _with_defaults(link, default)
     return found
 
 

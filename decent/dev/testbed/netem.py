@@ -36,7 +36,7 @@ class Netem:
     def set_links(self, links: Mapping[Edge, Link]) -> None:
         """Change these links."""
         for (sender, receiver), link in links.items():
-            queue = f"dev eth0 parent 1:{receiver + 1:x} netem {_options(link)}"
+            queue = f"dev eth0 parent 1:{receiver + 1:x} netem {_netem_options(link)}"
             run_tool(f"tc -n {self._hosts[sender]} qdisc replace {queue}")
 
     def stats(self) -> dict[Edge, tuple[int, int]]:
@@ -64,7 +64,7 @@ def _create_queues(device: str, hosts: int) -> Iterator[str]:
         yield f"filter add {root} protocol ip u32 match ip dst {address} flowid {queue}"
 
 
-def _options(link: Link) -> str:
+def _netem_options(link: Link) -> str:
     """Return the options of netem for a link. The limit is a number of waiting packets."""
     delay_us = 1e6 * link.latency_s
     packets = 1e5

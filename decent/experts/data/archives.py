@@ -60,7 +60,7 @@ def _in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[Item]:
     texts = dict[str, bytes]()
     for shard in shards:
         with TaskError.about(shard, remedy="copy or download the tar file again"):
-            for name, read in _members(shard):
+            for name, read in _archive_files(shard):
                 names.append(name)
                 if layout.is_text(name):
                     texts[name] = read()
@@ -69,12 +69,12 @@ def _in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[Item]:
         tell(remark, lasting=True)
     images = {each.path: each for each in found.images}
     for shard in shards:
-        for name, read in _members(shard):
+        for name, read in _archive_files(shard):
             if name in images:
                 yield Item(name, read(), *images[name][1:])
 
 
-def _members(shard: Path) -> Iterator[tuple[str, partial[bytes]]]:
+def _archive_files(shard: Path) -> Iterator[tuple[str, partial[bytes]]]:
     """Yield the path of each file in `shard`, as SHARD/NAME, and a function that reads the file.
 
     Raises ValueError if the tar file is incomplete.

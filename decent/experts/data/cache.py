@@ -66,7 +66,7 @@ def compute_rows(
     `pin.rows` is the number of samples. `tell` is called with the remaining time if it is long.
     """
     count = pin.rows
-    done = _done(path, pin)
+    done = _count_complete_rows(path, pin)
     if done:
         mapped: Rows = np.load(path, "r+")
     else:
@@ -74,10 +74,10 @@ def compute_rows(
         shape = (count, *encoder(samples(slice(0, 1))).shape[1:])
         mapped = np.lib.format.open_memmap(path, "w+", np.float32, shape)
     for rows in work_through(
-        done, count, size, what, tell, lambda done: _save(path, mapped, pin, done)
+        done, count, size, what, tell, lambda done: _save_rows(path, mapped, pin, done)
     ):
         mapped[rows] = encoder(samples(rows))
-    _save(path, mapped, pin, count)
+    _save_rows(path, mapped, pin, count)
     return mapped
 
 
@@ -110,7 +110,7 @@ def read_rows(path: Path, encoder: str) -> Rows:
     """
     remedy = "copy both files from where the data were partitioned"
     with TaskError.about(path, remedy=remedy):
-        pin: RowsRecord = read_stored(_pin(path), "rows", RowsRecord)
+        pin: RowsRecord = read_stored(_record_path(path), "rows", RowsRecord)
         mapped: Rows = np.load(path, "r")
     if (pin.encoder, pin.rows) != (encoder, len(mapped)):
         raise TaskError(
@@ -159,26 +159,26 @@ class LazyRows:
         return LazyRows(self._read, self._which[rows.numpy()])
 
 
-def _pin(path: Path) -> Path:
+def _record_path(path: Path) -> Path:
     return path.with_suffix(".json")
 
 
-def _done(path: Path, expected: RowsRecord) -> int:
+def _count_complete_rows(path: Path, expected: RowsRecord) -> int:
     """Return the number of complete rows at `path` that match `expected`."""
     with suppress(OSError, DecentError):
-        found: RowsRecord = read_stored(_pin(path), "rows", RowsRecord)
+        found: RowsRecord = read_stored(_record_path(path), "rows", RowsRecord)
         if path.exists() and (found.data, found.encoder) == (expected.data, expected.encoder):
             return found.rows
     return 0
 
 
-def _save(path: Path, mapped: Any, pin: RowsRecord, rows: int) -> None:
+def _save_rows(path: Path, mapped: Any, pin: RowsRecord, rows: int) -> None:
     """Write the rows to disk, and then their number."""
     mapped.flush()
-    write_stored(_pin(path), msgspec.to_builtins(msgspec.structs.replace(pin, rows=rows)))
+    write_stored(_record_path(path), msgspec.to_builtins(msgspec.structs.replace(pin, rows=rows)))
 
 
 def remove_rows(path: Path) -> None:
     """Delete rows that are no longer needed."""
-    for each in (_pin(path), path):
+    for each in (_record_path(path), path):
         each.unlink(missing_ok=True)

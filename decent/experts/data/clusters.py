@@ -128,34 +128,34 @@ class _Groups:
         groups = np.full(len(self.points), -1)
         for _ in range(ROUNDS):
             before = groups
-            squares = _squares(self.points, means)
-            groups = self._chosen(squares)
-            self._fill(squares, groups)
-            self._move(squares, groups)
+            squares = _squared_distances(self.points, means)
+            groups = self._assign_groups(squares)
+            self._fill_small_groups(squares, groups)
+            self._move_to_nearer_groups(squares, groups)
             if (before == groups).all():
                 break
-            means = self._means(groups)
+            means = self._weighted_means(groups)
         return groups
 
     def cost(self, groups: Indices) -> tuple[float, float]:
         """Return how far the sizes are out of bounds, and the weighted sum of squares."""
-        sizes = self._sizes(groups)
-        squares = _squares(self.points, self._means(groups))
+        sizes = self._group_sizes(groups)
+        squares = _squared_distances(self.points, self._weighted_means(groups))
         spread = float(self.mass @ squares[np.arange(len(groups)), groups])
         return float(np.abs(sizes - sizes.clip(self.least, self.most)).sum()), spread
 
-    def _sizes(self, groups: Indices) -> NDArray[np.float64]:
+    def _group_sizes(self, groups: Indices) -> NDArray[np.float64]:
         sizes: NDArray[np.float64] = np.bincount(groups, self.mass, self.experts).astype(float)
         return sizes
 
-    def _means(self, groups: Indices) -> NDArray[np.float64]:
+    def _weighted_means(self, groups: Indices) -> NDArray[np.float64]:
         """Return the weighted means [K, d]."""
         belongs = (groups == np.arange(self.experts)[:, None]) * self.mass
         sizes = belongs.sum(1, keepdims=True).clip(min=1e-300)
         means: NDArray[np.float64] = belongs @ self.points / sizes
         return means
 
-    def _chosen(self, squares: Rows) -> Indices:
+    def _assign_groups(self, squares: Rows) -> Indices:
         """Assign a group to each point, given the squared distances [F, K].
 
         This is the nearest group with room, or the smallest group if none has room.
@@ -171,10 +171,10 @@ class _Groups:
             sizes[groups[f]] += self.mass[f]
         return groups
 
-    def _fill(self, squares: Rows, groups: Indices) -> None:
+    def _fill_small_groups(self, squares: Rows, groups: Indices) -> None:
         """Move points from groups that can spare them to groups that are too small or empty."""
         for _ in range(len(groups)):
-            sizes = self._sizes(groups)
+            sizes = self._group_sizes(groups)
             k = int(sizes.argmin())
             spared = sizes[groups] - self.mass >= min(self.least, sizes[k] + 1)
             spare = (groups != k) & (self.mass > 0) & spared
@@ -183,9 +183,9 @@ class _Groups:
             costs = self.mass * (squares[:, k] - squares[np.arange(len(groups)), groups])
             groups[np.where(spare, costs, np.inf).argmin()] = k
 
-    def _move(self, squares: Rows, groups: Indices) -> None:
+    def _move_to_nearer_groups(self, squares: Rows, groups: Indices) -> None:
         """Move points to a nearer group if both groups stay within bounds, until none can move."""
-        sizes = self._sizes(groups)
+        sizes = self._group_sizes(groups)
         for _ in range(MOVES):
             moved = False
             for f, here in enumerate(groups):
@@ -216,7 +216,7 @@ def group_near_duplicates(features: Rows, share: float) -> Indices:
     groups = np.zeros(len(features), np.int64)
     found = 0
     every_row = np.arange(len(features))
-    parts = [every_row] if len(features) <= TOGETHER else _halved(features, every_row)
+    parts = [every_row] if len(features) <= TOGETHER else _split_at_medians(features, every_row)
     for part in parts:
         rows, which = np.unique(features[part], axis=0, return_inverse=True)  # each copy once
         labels = DBSCAN(eps=reach, min_samples=1, algorithm="kd_tree").fit(rows).labels_
@@ -225,7 +225,7 @@ def group_near_duplicates(features: Rows, share: float) -> Indices:
     return groups
 
 
-def _halved(features: Rows, rows: Indices) -> Iterator[Indices]:
+def _split_at_medians(features: Rows, rows: Indices) -> Iterator[Indices]:
     """Yield the rows in parts of at most two chunks, cut at the median of the feature with the
     largest spread. A part of equal rows may be larger."""
     if len(rows) > 2 * CHUNK:
@@ -233,8 +233,8 @@ def _halved(features: Rows, rows: Indices) -> Iterator[Indices]:
         column = features[rows, some.std(0).argmax()]
         low = column <= np.median(column)
         if not low.all():
-            yield from _halved(features, rows[low])
-            yield from _halved(features, rows[~low])
+            yield from _split_at_medians(features, rows[low])
+            yield from _split_at_medians(features, rows[~low])
             return
     yield rows
 
@@ -253,7 +253,7 @@ def choose_held_out(groups: Indices, share: float, seed: int) -> NDArray[np.bool
     return held
 
 
-def _squares(points: Rows, centroids: Rows) -> NDArray[np.float64]:
+def _squared_distances(points: Rows, centroids: Rows) -> NDArray[np.float64]:
     """Return the squared distances [n, F], clipped to be at least 0."""
     products = points @ centroids.T
     squares = (points**2).sum(1)[:, None] - 2 * products + (centroids**2).sum(1)

@@ -90,20 +90,23 @@ def write_image_archive(
     shape = None
     with TemporaryDirectory(dir=out.parent, prefix=".images-") as scratch:
         with _Part(Path(scratch) / "train") as train, _Part(Path(scratch) / "test") as test:
-            for item, image in _decoded(items, source, size, tell):
+            for item, image in _decode_all(items, source, size, tell):
                 if isinstance(image, str):
                     skipped[item.name] = image
                     continue
                 if shape is None:
                     shape = image.shape
                     begin(shape)
-                _check(item, image.shape, shape, captions)
+                _check_image(item, image.shape, shape, captions)
                 (test if item.test else train).add(item, image)
         if skipped:
-            tell(_explain(skipped, len(skipped) + len(train.items) + len(test.items)), lasting=True)
+            tell(
+                _describe_skipped(skipped, len(skipped) + len(train.items) + len(test.items)),
+                lasting=True,
+            )
         if shape is None or not train.items:
-            _refuse(source, skipped)
-        arrays = {"x": train.pixels(shape), **_labels(train.items, test.items)}
+            _raise_no_images(source, skipped)
+        arrays = {"x": train.pixels(shape), **_label_arrays(train.items, test.items)}
         if test.items:
             arrays["test_x"] = test.pixels(shape)
         if captions:
@@ -135,7 +138,7 @@ class _Part:
         return np.memmap(self._path, np.uint8, "r", shape=(len(self.items), *shape))
 
 
-def _explain(skipped: dict[str, str], count: int) -> str:
+def _describe_skipped(skipped: dict[str, str], count: int) -> str:
     """Say which of `count` images were skipped, and why."""
     listed = [f"{name} ({why})" for name, why in [*skipped.items()][:NAMED]]
     if len(skipped) > NAMED:
@@ -143,7 +146,7 @@ def _explain(skipped: dict[str, str], count: int) -> str:
     return f"skipped {len(skipped):,} of {count:,} images: {', '.join(listed)}"
 
 
-def _refuse(source: str, skipped: dict[str, str]) -> NoReturn:
+def _raise_no_images(source: str, skipped: dict[str, str]) -> NoReturn:
     """Raise the TaskError for a source without an image to train on."""
     if not skipped:
         raise TaskError(
@@ -154,7 +157,7 @@ def _refuse(source: str, skipped: dict[str, str]) -> NoReturn:
     raise TaskError(f"none of the {len(skipped):,} images in {source} can be read: {reason}")
 
 
-def _labels(train: Sequence[Item], test: Sequence[Item]) -> dict[str, Any]:
+def _label_arrays(train: Sequence[Item], test: Sequence[Item]) -> dict[str, Any]:
     """Return `labels` [n], their `names`, and `test_labels`; nothing if an image has no label."""
     given = [item.label for item in (*train, *test)]
     if "" in given:
@@ -175,7 +178,9 @@ def _in_order(name: str) -> tuple[int, int, str]:
     return 1, 0, name
 
 
-def _check(item: Item, size: tuple[int, ...], expected: tuple[int, ...], captions: bool) -> None:
+def _check_image(
+    item: Item, size: tuple[int, ...], expected: tuple[int, ...], captions: bool
+) -> None:
     """Check the size of an image, and its caption if it needs one."""
     if captions and not item.text and not item.test:
         caption = Path(item.name).with_suffix(".txt")
@@ -233,7 +238,7 @@ def standard_path(name: str) -> str:
 # decoding
 
 
-def _decoded(
+def _decode_all(
     items: Iterable[Item], source: str, size: int, tell: Tell
 ) -> Iterator[tuple[Item, Image | str]]:
     """Yield each item in order with its image, or with the reason why it cannot be read."""
@@ -245,7 +250,7 @@ def _decoded(
         done = 0
         while some := list(islice(left, BATCH)):
             tell(f"reading {source}: {done:,}{whole} images")
-            yield from zip(some, pool.map(partial(_read, size), some), strict=True)
+            yield from zip(some, pool.map(partial(_decode_item, size), some), strict=True)
             done += len(some)
 
 
@@ -257,7 +262,7 @@ def _support_heif() -> None:
         pillow_heif.register_heif_opener()
 
 
-def _read(size: int, item: Item) -> Image | str:
+def _decode_item(size: int, item: Item) -> Image | str:
     """Decode an item. Return the reason if it is not an image, damaged, or so large that it may be
     an attack."""
     try:

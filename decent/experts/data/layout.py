@@ -85,7 +85,7 @@ def describe(paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = Fa
     """
     found = Collection()
     files = sorted(path for path in paths if not is_hidden(path))
-    images = _images(files)
+    images = _image_files(files)
     own = _Texts(texts, images, found)
     used = {*images, *own.used}
     _remark_others([path for path in files if path not in used], found)
@@ -93,7 +93,7 @@ def describe(paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = Fa
     tests = [False] * len(images)
     if shards:
         names = [re.split(r"[^a-z]", folder.pop(0).lower())[0] for folder in folders]
-        tests = _parts(names) or tests
+        tests = _test_folders(names) or tests
     labels, in_folders = _by_folder(folders)
     if in_folders:
         tests = in_folders
@@ -114,7 +114,7 @@ def describe(paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = Fa
     return found
 
 
-def _images(files: Sequence[str]) -> list[str]:
+def _image_files(files: Sequence[str]) -> list[str]:
     """Return the files that are images by their names. If there are none, any file without a suffix
     may be one."""
     images = [path for path in files if _suffix(path) in SUFFIXES]
@@ -158,7 +158,7 @@ def _by_folder(folders: Sequence[Sequence[str]]) -> tuple[list[str], list[bool]]
     tests: list[bool] = []
     while rest and all(rest):
         names = {folder[0] for folder in rest}
-        parts = [] if tests else _parts([folder[0].lower() for folder in rest])
+        parts = [] if tests else _test_folders([folder[0].lower() for folder in rest])
         if parts:
             tests = parts
         elif len(names) > 1 and not all(OF_CAMERAS.fullmatch(name) for name in names):
@@ -167,11 +167,11 @@ def _by_folder(folders: Sequence[Sequence[str]]) -> tuple[list[str], list[bool]]
     if not rest or not all(rest):
         return [""] * len(folders), tests
     if not tests and all(len(folder) > 1 for folder in rest):  # cat/train, cat/test, dog/train, …
-        tests = _parts([folder[1].lower() for folder in rest])
+        tests = _test_folders([folder[1].lower() for folder in rest])
     return [folder[0] for folder in rest], tests
 
 
-def _parts(names: Sequence[str]) -> list[bool]:
+def _test_folders(names: Sequence[str]) -> list[bool]:
     """Return which of `names` stand for a test, if each is the name of a part and one is for
     training; else an empty list."""
     if not FOR_TRAINING & {*names} or not {*names} <= FOR_TRAINING | FOR_TEST:

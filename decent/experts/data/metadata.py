@@ -33,7 +33,7 @@ def read(path: str, text: str) -> dict[str, dict[str, Any]]:
     here = posixpath.dirname(path)
     name = posixpath.basename(path)
     with TaskError.about(path, remedy=REMEDIES[name]):
-        rows = _csv(text) if name == "metadata.csv" else _json(text)
+        rows = _parse_csv(text) if name == "metadata.csv" else _parse_json_lines(text)
         return {posixpath.normpath(posixpath.join(here, _name_in(row))): row for row in rows}
 
 
@@ -43,14 +43,14 @@ def _name_in(row: dict[str, Any]) -> str:
     return str(row[NAME]).strip().replace("\\", "/")
 
 
-def _json(text: str) -> list[dict[str, Any]]:
+def _parse_json_lines(text: str) -> list[dict[str, Any]]:
     if text.lstrip().startswith("["):
         found: list[dict[str, Any]] = json.loads(text)
         return found
     return [json.loads(line) for line in text.split("\n") if line.strip()]
 
 
-def _csv(text: str) -> list[dict[str, Any]]:
+def _parse_csv(text: str) -> list[dict[str, Any]]:
     """Return the rows below the line with the names of the columns; lines above it are titles.
 
     Columns are separated by the sign that is most frequent in that line: some spreadsheets write

@@ -81,7 +81,7 @@ class Data:
     it"""
 
     def __post_init__(self) -> None:
-        _check(self)
+        _check_labels(self)
 
     def __len__(self) -> int:
         return len(self.x)
@@ -153,7 +153,7 @@ def load(source: str, **options: Any) -> Data:
     TaskError if there are no data, or if they are not samples with one label each.
     """
     span = options.pop("range", None)
-    data = _load(source, options)
+    data = _load_source(source, options)
     if span is None:
         return data
     if not _is_span(span):
@@ -173,7 +173,7 @@ def _is_span(value: Any) -> bool:
     return all(isinstance(each, int | float) for each in value) and value[0] < value[1]
 
 
-def _load(source: str, options: dict[str, Any]) -> Data:
+def _load_source(source: str, options: dict[str, Any]) -> Data:
     path = Path(source).expanduser()
     is_path = path.exists() or path.suffix or path.name != source
     if is_path and source not in BUILT_IN and not trust.is_reference(source):
@@ -186,7 +186,7 @@ def _load(source: str, options: dict[str, Any]) -> Data:
             )
         if options:
             raise TaskError(f"{source} is a file, which takes no option {', '.join(options)}")
-        return _joined([_read(file) for file in files], path.name)
+        return _concatenate_data([_read_array_file(file) for file in files], path.name)
     return convert_to_data(
         finder.make_by_name("data", source, BUILT_IN, options, TaskError), source
     )
@@ -213,13 +213,13 @@ def convert_to_data(value: Any, name: str = "array") -> Data:
             f"{name} returned a {type(x).__name__}",
             remedy="return an array of samples, or a pair of samples and labels",
         )
-    data = Data(x, None if labels is None else _labels(np.asarray(labels), name), name)
+    data = Data(x, None if labels is None else _integer_labels(np.asarray(labels), name), name)
     if isinstance(x, np.memmap) or x.dtype.kind != "f" or x.dtype == np.float32:
         return data
     return replace(data, x=x.astype(np.float32), digest_as_given=data.digest)
 
 
-def _labels(values: NDArray[Any], name: str) -> Tensor:
+def _integer_labels(values: NDArray[Any], name: str) -> Tensor:
     """Convert labels to int64. Raises TaskError if they are not whole numbers."""
     if values.dtype.kind not in "biuf":
         raise TaskError(f"{name}: labels of type {values.dtype} are not numbers", remedy=NUMBERED)
@@ -230,7 +230,7 @@ def _labels(values: NDArray[Any], name: str) -> Tensor:
     return torch.from_numpy(labels)
 
 
-def _check(data: Data) -> None:
+def _check_labels(data: Data) -> None:
     if data.x.ndim < 2 or 0 in data.x.shape:
         raise TaskError(
             f"{data.name} has the shape {list(data.x.shape)}, which holds no samples",
@@ -271,7 +271,7 @@ def _check(data: Data) -> None:
             )
 
 
-def _digits() -> Data:
+def _load_digits() -> Data:
     task = Digits()
     test, train = (
         (part.X.reshape(-1, 1, 8, 8).numpy(), part.y, "digits")
@@ -313,7 +313,7 @@ class Joined:
         return found
 
 
-def _joined(parts: list[Data], name: str) -> Data:
+def _concatenate_data(parts: list[Data], name: str) -> Data:
     """Concatenate `parts`. Raises TaskError if they have different types, shapes or fields."""
     first = parts[0]
     if len(parts) == 1:
@@ -323,9 +323,9 @@ def _joined(parts: list[Data], name: str) -> Data:
             raise TaskError(
                 f"{name}/{each.name} has test samples, which only a single file may have"
             )
-        if (kind := _kind(each)) != _kind(first):
+        if (kind := _describe_data(each)) != _describe_data(first):
             raise TaskError(
-                f"{name}/{each.name} has {kind}, but {first.name} has {_kind(first)}",
+                f"{name}/{each.name} has {kind}, but {first.name} has {_describe_data(first)}",
                 remedy="use files of the same kind",
             )
     x: Any = Joined([each.x for each in parts])
@@ -341,24 +341,24 @@ def _joined(parts: list[Data], name: str) -> Data:
     )
 
 
-def _kind(data: Data) -> str:
+def _describe_data(data: Data) -> str:
     """Describe the type, the shape and the fields of `data`."""
     others = {"labels": data.labels, "texts": data.texts, f"the names {data.names}": data.names}
     found = [name for name, there in others.items() if there is not None and len(there)]
     return ", ".join([f"samples {data.x.dtype}{list(data.shape)}", *found])
 
 
-def _read(path: Path) -> Data:
+def _read_array_file(path: Path) -> Data:
     with TaskError.about(path, remedy="give a .npy or .npz file of numbers"):
         stat = path.stat()
         stamp = f"{path.resolve()}, {stat.st_size} bytes, {stat.st_mtime_ns} ns"
         if path.suffix.lower() == ".npy":
             return Data(np.load(path, mmap_mode="r"), name=path.name, stamp=stamp)
-        found = _tensors(path) if path.suffix.lower() == ".safetensors" else _archive(path)
-        return replace(_named(found, path.name), stamp=stamp)
+        found = _map_safetensors(path) if path.suffix.lower() == ".safetensors" else _read_npz(path)
+        return replace(_data_from_arrays(found, path.name), stamp=stamp)
 
 
-def _named(arrays: dict[str, NDArray[Any]], name: str) -> Data:
+def _data_from_arrays(arrays: dict[str, NDArray[Any]], name: str) -> Data:
     """Convert the arrays of a file to Data, by their names."""
     known = {"x", "labels", "names", "texts", "test_x", "test_labels"}
     if "x" not in arrays or not arrays.keys() <= known:
@@ -374,7 +374,7 @@ def _named(arrays: dict[str, NDArray[Any]], name: str) -> Data:
     return replace(data, names=names, texts=arrays.get("texts"), test=test)
 
 
-def _tensors(path: Path) -> dict[str, NDArray[Any]]:
+def _map_safetensors(path: Path) -> dict[str, NDArray[Any]]:
     """Map the tensors of a safetensors file into memory."""
     with safe_open(path, "np") as whole, path.open("rb") as file:  # safe_open checks the header
         names, metadata = whole.keys(), whole.metadata() or {}
@@ -390,11 +390,11 @@ def _tensors(path: Path) -> dict[str, NDArray[Any]]:
     return formats.upgrade_tensors("samples", found, metadata, path)
 
 
-def _archive(path: Path) -> dict[str, NDArray[Any]]:
+def _read_npz(path: Path) -> dict[str, NDArray[Any]]:
     """Read the arrays of a .npz file."""
     with zipfile.ZipFile(path) as archive:
         arrays: dict[str, Any] = {
-            info.filename.removesuffix(".npy"): _member(path, archive, info)
+            info.filename.removesuffix(".npy"): _read_npz_array(path, archive, info)
             for info in archive.infolist()
         }
     if formats.KEY in arrays:
@@ -403,7 +403,7 @@ def _archive(path: Path) -> dict[str, NDArray[Any]]:
     return found
 
 
-def _member(path: Path, archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> NDArray[Any]:
+def _read_npz_array(path: Path, archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> NDArray[Any]:
     """Return one array of an archive: mapped into memory, unless it is compressed."""
     if info.compress_type != zipfile.ZIP_STORED:
         with archive.open(info) as packed:

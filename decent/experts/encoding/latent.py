@@ -136,7 +136,7 @@ def fit_latent_space(text: str, x: Data | Tensor) -> Latent:
     else:
         sums = (chunk.flatten(1).double().sum(0) for chunk in data.chunks())
         mean: Matrix = reduce(torch.add, sums).numpy() / count
-        values, vectors = _leading(data, mean, size)
+        values, vectors = _leading_eigenvectors(data, mean, size)
         made.mean.copy_(torch.from_numpy(mean))
         made.basis.copy_(torch.from_numpy(vectors))
         mean_square = float(values.sum()) / size
@@ -178,7 +178,7 @@ def check_row_shape(x: Tensor, shape: tuple[int, ...], what: str) -> None:
         raise ModelError(f"{what} of shape {list(x.shape)} do not fit, which must be [{expected}]")
 
 
-def _leading(data: Data, mean: Matrix, size: int) -> tuple[Matrix, Matrix]:
+def _leading_eigenvectors(data: Data, mean: Matrix, size: int) -> tuple[Matrix, Matrix]:
     """Return the eigenvalues [Z] and eigenvectors [D, Z] of the covariance, largest first."""
     dimensions = len(mean)
     if dimensions <= EXACT:
@@ -217,7 +217,7 @@ def make_feature_model(name: str, encoder: Latent, components: Callable[[], Late
     ConfigError for an unknown name, and MissingExtra if transformers is not installed. The returned
     function raises TaskError for features that are not finite, or not one row for each sample.
     """
-    model = _model(name, encoder, components)
+    model = _load_feature_model(name, encoder, components)
 
     @torch.no_grad()
     def checked(x: Tensor) -> NDArray[np.float32]:
@@ -242,7 +242,9 @@ def check_features(name: str, setting: str = "partition.features") -> None:
         raise ConfigError(f"{setting} = {name!r} is unknown", remedy=f"choose {NAMES}")
 
 
-def _model(name: str, encoder: Latent, own: Callable[[], Latent]) -> Callable[[Tensor], Any]:
+def _load_feature_model(
+    name: str, encoder: Latent, own: Callable[[], Latent]
+) -> Callable[[Tensor], Any]:
     """Return the feature model called `name`, without checks of what it returns."""
     check_features(name)
     if name == "pixels":
@@ -251,7 +253,7 @@ def _model(name: str, encoder: Latent, own: Callable[[], Latent]) -> Callable[[T
         space = encoder if name in ("latent", encoder.kind) else own()
         return lambda x: space.encode(x).flatten(1)
     if name.startswith("transformers:"):
-        return _transformer(name.partition(":")[2])
+        return _vision_transformer_features(name.partition(":")[2])
     found = finder.load_object(name, ConfigError, "features")
     if not callable(found):
         raise ConfigError(f"features {name!r} is {found!r}, not a function of samples")
@@ -259,7 +261,7 @@ def _model(name: str, encoder: Latent, own: Callable[[], Latent]) -> Callable[[T
     return model
 
 
-def _transformer(model: str) -> Callable[[Tensor], Tensor]:
+def _vision_transformer_features(model: str) -> Callable[[Tensor], Tensor]:
     """Return a function that computes the class token of a vision transformer, normalised to 1."""
     automatic = import_extra("transformers", f"features transformers:{model}").AutoModel
     device = "cuda" if torch.cuda.is_available() else "cpu"
@@ -268,7 +270,7 @@ def _transformer(model: str) -> Callable[[Tensor], Tensor]:
 
     def tokens(x: Tensor) -> Tensor:
         parts = [
-            net(pixel_values=_viewed(part).to(device)).last_hidden_state[:, 0]
+            net(pixel_values=_prepare_vision_input(part).to(device)).last_hidden_state[:, 0]
             for part in torch.split(x, 64)
         ]
         return torch.nn.functional.normalize(torch.cat(parts).float(), dim=1).cpu()
@@ -276,7 +278,7 @@ def _transformer(model: str) -> Callable[[Tensor], Tensor]:
     return tokens
 
 
-def _viewed(x: Tensor) -> Tensor:
+def _prepare_vision_input(x: Tensor) -> Tensor:
     """Convert images [m, C, H, W] in [−1, 1], C 1 or 3, to the input of a vision transformer."""
     if x.ndim != 4 or x.shape[1] not in (1, 3):
         raise TaskError(

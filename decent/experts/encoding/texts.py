@@ -94,7 +94,7 @@ class TextEncoder(Encoder):
             )
             if found["missing_keys"]:  # they would get random values
                 raise ValueError(f"its weights lack {min(found['missing_keys'])}")
-            self.model.eval().to(_device())
+            self.model.eval().to(_best_device())
             self.longest = longest_text(self.model, self.tokenizer)
             self.sizes = self.encode(["a text"]).sizes()
 
@@ -156,7 +156,7 @@ class PipelineEncoder(Encoder):
             }
             own = {name: getattr(loaded, name) for name in self.index}
             made = make_text_pipeline(type(loaded), own, self.configs)
-            self.pipeline = made.to(_device(), torch.float32)
+            self.pipeline = made.to(_best_device(), torch.float32)
             self.sizes = self.encode(["a text"]).sizes()
 
     def encode(self, texts: Sequence[str]) -> Encoded:
@@ -213,7 +213,7 @@ def load(folder: Path, expected: str) -> Encoder:
         )
     with TaskError.about(folder, remedy="copy the ensemble's text encoder there"):
         if (found := folder_digest(folder)) != expected:
-            raise ValueError(f"it has the digest {found}, not {expected}")
+            raise ValueError(f"the text encoder has the digest {found}, not {expected}")
     sizes = caption_file.read_sizes(folder.parent) or _sizes_of_router(folder.parent)
     if sizes is None:
         return VectorEncoder(str(folder))
@@ -250,5 +250,5 @@ def _import_quietly(package: str, path: str) -> Any:
     return library
 
 
-def _device() -> str:
+def _best_device() -> str:
     return "cuda" if torch.cuda.is_available() else "cpu"

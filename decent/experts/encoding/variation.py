@@ -36,7 +36,7 @@ def vary(x: Tensor, table: DataTable) -> Tensor:
     """Return images x [N, C, H, W], each mirrored and cropped at random, by torch's global
     generator."""
     is_mirrored = torch.rand(len(x)) < 0.5 if table.flip else torch.zeros(len(x), dtype=torch.bool)
-    return _change(x, is_mirrored, table.crop)
+    return _mirror_and_crop(x, is_mirrored, table.crop)
 
 
 def versions(x: Tensor, table: DataTable) -> Tensor:
@@ -48,11 +48,11 @@ def versions(x: Tensor, table: DataTable) -> Tensor:
     is_mirrored = (torch.arange(len(x) * count) % 2 == 1) & table.flip
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        changed = _change(x.repeat_interleave(count, 0), is_mirrored, table.crop)
+        changed = _mirror_and_crop(x.repeat_interleave(count, 0), is_mirrored, table.crop)
     return changed.view(len(x), count, *x.shape[1:])
 
 
-def _change(x: Tensor, is_mirrored: Tensor, smallest: float) -> Tensor:
+def _mirror_and_crop(x: Tensor, is_mirrored: Tensor, smallest: float) -> Tensor:
     """Mirror some of the images x [N, C, H, W], and crop all at random.
 
     Crops have the shape of the image, and at least the part `smallest` of its height and width.

@@ -58,10 +58,10 @@ def export(folder: Path, out: Path, single: str = "") -> None:
     experts = [single] if single else [*map(store.expert_name, range(count))]
     records = store.trained_networks(folder, count)
     for name in experts if single else (*experts, ROUTER):
-        _check(folder / name, records.get(name))
+        _check_exportable(folder / name, records.get(name))
     pipeline = store.open_pipeline(folder, lazy=bool(single))
     if single:
-        module, record = _load(folder / single)
+        module, record = _load_merged_network(folder / single)
         if isinstance(module, Diffusers) and not module.takes_tokens:
             write_ordinary_model(pipeline, single, module, record, out)
             return
@@ -84,7 +84,7 @@ def export(folder: Path, out: Path, single: str = "") -> None:
     write_atomic(out / "README.md", card(out.absolute().name, pipeline, single).encode())
 
 
-def _check(place: Path, record: Record | None) -> None:
+def _check_exportable(place: Path, record: Record | None) -> None:
     """Check that a network can be exported."""
     if record is None:
         raise ModelError(
@@ -113,13 +113,13 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
         both[ROUTER] = pipeline.router
     for k, expert in enumerate(experts):
         name = store.expert_name(k)
-        module, parts[name] = _load(folder / expert)
+        module, parts[name] = _load_merged_network(folder / expert)
         save_model(out / name / WEIGHTS, module)
     save_model(out / WEIGHTS, nn.ModuleDict(both))
     config = {
         "_class_name": "ExpertMixture",
         NUMBER: formats.FORMAT,
-        "parts": {name: _built(part) for name, part in parts.items()},
+        "parts": {name: _build_instructions(part) for name, part in parts.items()},
         "pi": pipeline.pi if len(experts) > 1 else [1.0],
         "classes": [*pipeline.labels.values()],
     }
@@ -127,7 +127,7 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
     return _write_code(out, MIXTURE, {BUILT_IN[part.network] for part in parts.values()})
 
 
-def _load(folder: Path) -> tuple[nn.Module, Record]:
+def _load_merged_network(folder: Path) -> tuple[nn.Module, Record]:
     """Load a network, with its adapters merged if it has any."""
     module, record = store.load(folder)
     if record.options.get(ADAPTERS):
@@ -147,7 +147,7 @@ def merge_adapters(module: nn.Module) -> None:
                 setattr(parent, name, layer.get_base_layer())
 
 
-def _built(record: Record) -> dict[str, object]:
+def _build_instructions(record: Record) -> dict[str, object]:
     """Return how to build a network, with the name of its class."""
     keys = ("shape", "classes", "outputs")
     return {

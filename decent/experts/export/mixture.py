@@ -37,8 +37,8 @@ class ExpertMixture(ModelMixin, ConfigMixin):
         self, parts: dict[str, dict[str, Any]], pi: list[float], classes: list[int]
     ) -> None:
         super().__init__()
-        self.latent = _built(**parts["latent"])
-        self.router = _built(**parts["router"]) if "router" in parts else None
+        self.latent = _build_network_by_name(**parts["latent"])
+        self.router = _build_network_by_name(**parts["router"]) if "router" in parts else None
         self.experts = nn.ModuleDict()
         self.folder = Path()
 
@@ -54,7 +54,7 @@ class ExpertMixture(ModelMixin, ConfigMixin):
         name = f"expert_{k}"
         if name not in self.experts:
             with torch.random.fork_rng(devices=[]):  # the initial weights are not used
-                made = _built(**self.config.parts[name])
+                made = _build_network_by_name(**self.config.parts[name])
             load_model(made, self.folder / name / SAFETENSORS_WEIGHTS_NAME)
             self.experts[name] = made.to(self.device, self.dtype).eval()
         return self.experts[name]
@@ -97,9 +97,9 @@ class ExpertMixture(ModelMixin, ConfigMixin):
             nonlocal weights, calls
             x, t = torch.cat([x] * halves), torch.cat([t] * halves)
             if calls % chosen.steps == 0:
-                weights = self._weights(x, t, condition, chosen, trajectories)
+                weights = self._expert_weights(x, t, condition, chosen, trajectories)
             calls += 1
-            first, *rest = self._mixed(x, t, condition, weights).chunk(halves)
+            first, *rest = self._weighted_velocity(x, t, condition, weights).chunk(halves)
             if not rest:
                 return first
             return rest[0] + guidance * (first - rest[0])
@@ -107,7 +107,7 @@ class ExpertMixture(ModelMixin, ConfigMixin):
         steps = math.ceil(steps / chosen.steps) * chosen.steps
         return make_solver(method, shift)(velocity, noise, steps, on_step)
 
-    def _weights(
+    def _expert_weights(
         self,
         x: Tensor,
         t: Tensor,
@@ -125,7 +125,9 @@ class ExpertMixture(ModelMixin, ConfigMixin):
             logits = logits.reshape(2, count, -1)
         return chosen(logits, t[:count], trajectories).reshape(len(x), -1)
 
-    def _mixed(self, x: Tensor, t: Tensor, condition: Tensor | None, weights: Tensor) -> Tensor:
+    def _weighted_velocity(
+        self, x: Tensor, t: Tensor, condition: Tensor | None, weights: Tensor
+    ) -> Tensor:
         """Return Σ_k w_k u_k of the experts that have a weight."""
         mixed = torch.zeros_like(x)
         for k, weight in enumerate(weights.unbind(1)):
@@ -137,7 +139,9 @@ class ExpertMixture(ModelMixin, ConfigMixin):
         return mixed
 
 
-def _built(network: str, shape: list[int], options: dict[str, Any], **sizes: Any) -> nn.Module:
+def _build_network_by_name(
+    network: str, shape: list[int], options: dict[str, Any], **sizes: Any
+) -> nn.Module:
     """Return a network, given the name of its class, which is in the same file."""
     made: nn.Module = globals()[network](shape=tuple(shape), **sizes, **options)
     return made

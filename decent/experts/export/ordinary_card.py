@@ -77,9 +77,9 @@ def ordinary_card(
     or one for each channel, turn what it draws into the inputs of the decoder, or into images if
     there is no decoder.
     """
-    decode = f"x = x * {_numbers(scale)}"
+    decode = f"x = x * {_numbers_as_code(scale)}"
     if any(mean):
-        decode += f" + {_numbers(mean)}"
+        decode += f" + {_numbers_as_code(mean)}"
     is_flow = prediction == "velocity"
     imports = ["FlowMatchEulerDiscreteScheduler" if is_flow else "DDIMScheduler", model]
     if has_vae:
@@ -109,7 +109,7 @@ def ordinary_card(
     )
 
 
-def _numbers(values: Sequence[float]) -> str:
+def _numbers_as_code(values: Sequence[float]) -> str:
     """Return Python code for one number, or for one of each channel."""
     if len(values) == 1:
         return repr(values[0])

@@ -122,8 +122,10 @@ class ExpertPipeline(DiffusionPipeline):
         if isinstance(prompt, int):
             batch_size = prompt
             prompt = None
-        condition = self._labels(class_labels) if prompt is None else self._captions(prompt)
-        negative = None if negative_prompt is None else self._captions(negative_prompt)
+        condition = (
+            self._label_tensor(class_labels) if prompt is None else self._encode_prompts(prompt)
+        )
+        negative = None if negative_prompt is None else self._encode_prompts(negative_prompt)
         if latents is None:
             given = 0 if condition is None else len(condition)
             size = max(batch_size, given), *model.latent.shape
@@ -133,11 +135,11 @@ class ExpertPipeline(DiffusionPipeline):
         seed = int(torch.randint(2**31, (), generator=first, device=place))
         steps = num_inference_steps or config.num_inference_steps
         latents = latents.to(device, model.dtype)
-        away = None if negative is None else _repeat(negative, latents)
+        away = None if negative is None else _condition_for_batch(negative, latents)
         with self.progress_bar(total=steps) as bar:
             latents = model(
                 latents,
-                None if condition is None else _repeat(condition, latents),
+                None if condition is None else _condition_for_batch(condition, latents),
                 config.guidance_scale if guidance_scale is None else guidance_scale,
                 strategy or config.strategy,
                 steps,
@@ -147,7 +149,7 @@ class ExpertPipeline(DiffusionPipeline):
                 away,
                 config.shift if shift is None else shift,
             )
-        images = latents if output_type == "latent" else self._decoded(latents, output_type)
+        images = latents if output_type == "latent" else self._decode_output(latents, output_type)
         self.maybe_free_model_hooks()
         return ImagePipelineOutput(images) if return_dict else (images,)
 
@@ -156,7 +158,7 @@ class ExpertPipeline(DiffusionPipeline):
         shape = self.mixture.latent.data_shape
         return len(shape) == 3 and shape[0] in (1, 3)
 
-    def _labels(self, class_labels: int | list[int] | None) -> Tensor | None:
+    def _label_tensor(self, class_labels: int | list[int] | None) -> Tensor | None:
         """Return the labels as a tensor [1] or [N]. Raises ValueError for unknown classes."""
         if class_labels is None:
             return None
@@ -170,7 +172,7 @@ class ExpertPipeline(DiffusionPipeline):
             raise ValueError(f"class_labels = {class_labels}, but the classes are {known}")
         return labels
 
-    def _captions(self, texts: str | list[str]) -> Tensor:
+    def _encode_prompts(self, texts: str | list[str]) -> Tensor:
         """Return the captions [n, …] of `texts`. Raises ValueError if the experts know no texts."""
         options = [part["options"] for part in self.mixture.config.parts.values()]
         sizes = next((each["text"] for each in options if each.get("text")), None)
@@ -191,7 +193,7 @@ class ExpertPipeline(DiffusionPipeline):
             return encode_vectors(encode, given)
         return encode_prompts(encode, given, Sizes(**sizes))
 
-    def _decoded(self, latents: Tensor, output_type: str) -> Any:
+    def _decode_output(self, latents: Tensor, output_type: str) -> Any:
         samples = self.mixture.latent.decode(latents)
         if self._has_images:
             return VaeImageProcessor().postprocess(samples, output_type)
@@ -202,6 +204,6 @@ class ExpertPipeline(DiffusionPipeline):
         shutil.copytree(self.mixture.folder.parent, save_directory, dirs_exist_ok=True)
 
 
-def _repeat(condition: Tensor, latents: Tensor) -> Tensor:
+def _condition_for_batch(condition: Tensor, latents: Tensor) -> Tensor:
     """Return a condition [1, …] or [N, …] for each of `latents` [N, *Z], on their device."""
     return condition.to(latents.device).expand(len(latents), *condition.shape[1:])

@@ -33,7 +33,7 @@ def in_one_file(module: str, also: Iterable[str] = ()) -> str:
     imports = set[str]()
 
     def take(place: str, name: str) -> None:
-        statement, text = _defined(place)[name]
+        statement, text = _definitions(place)[name]
         if isinstance(statement, ast.ImportFrom) and str(statement.module).startswith(f"{OURS}."):
             below[place].add(str(statement.module))
             take(str(statement.module), name)
@@ -41,36 +41,38 @@ def in_one_file(module: str, also: Iterable[str] = ()) -> str:
             imports.add(text)
         elif statement.lineno not in needed[place]:
             needed[place][statement.lineno] = text
-            for used in _names(statement) & _defined(place).keys():
+            for used in _names_in_statement(statement) & _definitions(place).keys():
                 take(place, used)
 
-    for name, (statement, _) in _defined(module).items():
+    for name, (statement, _) in _definitions(module).items():
         if not isinstance(statement, Imported):
             take(module, name)
     for reference in also:
         take(*reference.split(":"))
     order = TopologicalSorter({place: sorted(below[place]) for place in sorted(needed)})
-    parts = [_together(place, needed[place]) for place in order.static_order() if needed[place]]
-    said = ast.get_docstring(ast.parse(_source(module)), clean=False)
+    parts = [
+        _join_module_parts(place, needed[place]) for place in order.static_order() if needed[place]
+    ]
+    said = ast.get_docstring(ast.parse(_module_source(module)), clean=False)
     head = f'"""{said}"""\n\n{FUTURE}\n\n' + "\n".join(sorted(imports - {FUTURE}))
     return re.sub(r"\n{4,}", "\n\n\n", "\n\n\n".join([head, *parts])).rstrip() + "\n"
 
 
-def _together(place: str, texts: dict[int, str]) -> str:
+def _join_module_parts(place: str, texts: dict[int, str]) -> str:
     """Join the parts of one module in their order."""
     return "\n".join([f"# {place}\n", *(text for _, text in sorted(texts.items()))])
 
 
-def _source(module: str) -> str:
+def _module_source(module: str) -> str:
     """Return the source of a module."""
     return Path(str(getattr(find_spec(module), "origin", None))).read_text()
 
 
 @cache
-def _defined(module: str) -> dict[str, tuple[ast.stmt, str]]:
+def _definitions(module: str) -> dict[str, tuple[ast.stmt, str]]:
     """Return the statement that defines or imports each name, and its text with the docstring after
     it."""
-    source = _source(module)
+    source = _module_source(module)
     lines, body = source.splitlines(), ast.parse(source).body
     found: dict[str, tuple[ast.stmt, str]] = {}
     for statement, behind in zip_longest(body, body[1:]):
@@ -86,11 +88,13 @@ def _defined(module: str) -> dict[str, tuple[ast.stmt, str]]:
         if isinstance(statement, ast.ClassDef | ast.FunctionDef):
             found[statement.name] = statement, f"\n\n{text}\n\n"
         else:
-            found |= dict.fromkeys(_names(statement, ast.Store), (statement, text))
+            found |= dict.fromkeys(_names_in_statement(statement, ast.Store), (statement, text))
     return found
 
 
-def _names(statement: ast.stmt, context: type[ast.expr_context] = ast.Load) -> set[str]:
+def _names_in_statement(
+    statement: ast.stmt, context: type[ast.expr_context] = ast.Load
+) -> set[str]:
     """Return the names in `statement` that are read, or with the context Store, defined."""
     return {
         node.id

@@ -81,7 +81,7 @@ class Partition:
     @cached_property
     def shape(self) -> tuple[int, ...]:
         """The shape of one latent. Stored latents have it, so training needs no autoencoder."""
-        stored = self._stored(LATENTS)
+        stored = self._stored_latents(LATENTS)
         return self.latent.shape if stored is None else stored.shape[1:]
 
     @cached_property
@@ -133,7 +133,7 @@ class Partition:
         table = self.settings.data
         if not variation.has_variation(table):
             return self.latents(indices)
-        if (stored := self._stored(VARIED)) is not None:
+        if (stored := self._stored_latents(VARIED)) is not None:
             versions = torch.randint(stored.shape[1], indices.shape).numpy()
             return torch.from_numpy(stored[indices, versions])
         return self.latent.encode(variation.vary(self.data.rows(indices), table))
@@ -141,12 +141,12 @@ class Partition:
     def latents(self, indices: Indices, tests: bool = False) -> Tensor:
         """Return the latents float32 [m, *Z] of the samples `indices` [m], or of the test samples
         `indices`."""
-        if (stored := self._stored(TESTS if tests else LATENTS)) is not None:
+        if (stored := self._stored_latents(TESTS if tests else LATENTS)) is not None:
             return torch.from_numpy(stored[indices])
         data = self.data.test if tests and self.data.test else self.data
         return self.latent.encode(data.rows(indices))
 
-    def _stored(self, name: str) -> Rows | None:
+    def _stored_latents(self, name: str) -> Rows | None:
         """Return the latents in a file, mapped into memory, or None if they are not stored.
 
         They are not stored if they equal the data except for a scale, and for principal components
@@ -181,7 +181,7 @@ class Partition:
         arrays = self.manifest.tensors
         method = self.manifest.method
         if method == "features":
-            return torch.from_numpy(self.manifest.assign(self._features(x)))
+            return torch.from_numpy(self.manifest.assign(self._feature_model(x)))
         if method == "random" or labels is None:
             return None
         known = torch.from_numpy(arrays["labels"])
@@ -193,7 +193,7 @@ class Partition:
         return torch.searchsorted(known, labels)
 
     @cached_property
-    def _features(self) -> Features:
+    def _feature_model(self) -> Features:
         name = self.settings.partition.features
         return latent.make_feature_model(
             name, self.latent, lambda: store.load_latent(self.folder / FEATURES)
@@ -281,7 +281,7 @@ def partition(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
         remark_long_captions(lengths, text_encoder.longest, tell)
         text_encoder = None  # which may be larger than the rest
     latents = write_latents(settings, data, encoder, saved.digest, folder, tell)
-    arrays = _divided(settings, data, encoder, latents, folder, tell)
+    arrays = _divide_samples(settings, data, encoder, latents, folder, tell)
     facts = {
         "seed": settings.seed,
         "source": settings.data.source,
@@ -307,7 +307,7 @@ def read_data(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
     archive = folder / decoding.FILE
     if not archive.is_file():
         partitioned = (folder / manifest.FILE).is_file()  # then images would be in the archive
-        items = None if partitioned else _images(source, options, tell)
+        items = None if partitioned else _find_source_images(source, options, tell)
         if items is None:
             return sources.load(source, **options)
         check = partial(checks.check_first_image, settings)
@@ -319,7 +319,7 @@ def read_data(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
     return replace(sources.load(str(archive)), name=source)
 
 
-def _images(source: str, options: dict[str, Any], tell: Tell) -> Iterable[Item] | None:
+def _find_source_images(source: str, options: dict[str, Any], tell: Tell) -> Iterable[Item] | None:
     """Return the images if `source` is a data set of Hugging Face, a zip or tar file, or a folder
     of such files or of images; None if it is something else.
 
@@ -370,7 +370,7 @@ def _sees_features(settings: Settings, data: Data) -> bool:
     return settings.partition.method == "features" or _validation_share(settings, data) > 0
 
 
-def _divided(
+def _divide_samples(
     settings: Settings,
     data: Data,
     encoder: Latent,
@@ -381,7 +381,7 @@ def _divided(
     """Divide the samples and return the arrays of the manifest."""
     table = settings.partition
     share = _validation_share(settings, data)
-    arrays = {} if table.method == "features" else _given(settings, data)
+    arrays = {} if table.method == "features" else _divide_by_label_or_chance(settings, data)
     arrays["held_out"] = np.zeros(len(data), bool)
     if _sees_features(settings, data):
         tell(f"computing the features {table.features}")
@@ -411,7 +411,7 @@ def _divided(
     return arrays
 
 
-def _given(settings: Settings, data: Data) -> Arrays:
+def _divide_by_label_or_chance(settings: Settings, data: Data) -> Arrays:
     """Divide the samples by label, or at random."""
     experts = settings.partition.experts
     if settings.partition.method == "random":

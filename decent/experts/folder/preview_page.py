@@ -82,12 +82,14 @@ def update_page(folder: Path, ensemble: bytes | None = None) -> None:
         trained = [is_trained(folder, name) for name in (*names, ROUTER)]
         if ensemble is None and not (all(trained) and (home / ENSEMBLE).is_file()):
             newest = [next(iter(_previews(home, name)), None) for name in names]
-            ensemble = _assemble(newest, divided.pi, divided.shape)
+            ensemble = _combine_grids(newest, divided.pi, divided.shape)
         if ensemble is not None:
             write_atomic(home / ENSEMBLE, ensemble)
         shares = dict(zip(names, divided.pi, strict=True))
-        sections = [_section(home, name, shares.get(name)) for name in (*names, DENSE, STUDENT)]
-        write_atomic(home / PAGE, _page(folder, sections, all(trained[:-1])).encode())
+        sections = [
+            _network_section(home, name, shares.get(name)) for name in (*names, DENSE, STUDENT)
+        ]
+        write_atomic(home / PAGE, _render_page(folder, sections, all(trained[:-1])).encode())
 
 
 def _previews(home: Path, name: str) -> list[Path]:
@@ -95,7 +97,7 @@ def _previews(home: Path, name: str) -> list[Path]:
     return sorted((home / name).glob("*.png"), reverse=True)
 
 
-def _assemble(
+def _combine_grids(
     grids: Sequence[Path | None], pi: Sequence[float], shape: Sequence[int]
 ) -> bytes | None:
     """Return a grid with images from those of the experts, in proportion to their shares `pi`."""
@@ -107,7 +109,7 @@ def _assemble(
     for grid, count in zip(grids, counts, strict=True):
         if grid is not None and count:
             with Image.open(grid) as picture:
-                cells += _cells(picture, shape)[:count]
+                cells += _images_in_grid(picture, shape)[:count]
     across = math.ceil(math.sqrt(len(cells)))
     width, height = cells[0].size
     gap = GAP * math.ceil(SEEN / shape[-2])
@@ -131,7 +133,7 @@ def divide_by_shares(count: int, shares: Sequence[float]) -> list[int]:
     return parts
 
 
-def _cells(grid: Image.Image, shape: Sequence[int]) -> list[Image.Image]:
+def _images_in_grid(grid: Image.Image, shape: Sequence[int]) -> list[Image.Image]:
     """Return the images of a grid that `pictures.png` has made of samples with this `shape`."""
     scale = math.ceil(SEEN / shape[-2])
     height = shape[-2] * scale
@@ -144,7 +146,7 @@ def _cells(grid: Image.Image, shape: Sequence[int]) -> list[Image.Image]:
     ]
 
 
-def _section(home: Path, name: str, share: float | None) -> str:
+def _network_section(home: Path, name: str, share: float | None) -> str:
     """Return the part of the page about one network; empty if it has no previews."""
     previews = _previews(home, name)[:SHOWN]
     if not previews:
@@ -160,7 +162,7 @@ def _section(home: Path, name: str, share: float | None) -> str:
     return f"<h2>{title}</h2>\n<div>\n{''.join(figures)}</div>\n"
 
 
-def _page(folder: Path, sections: Sequence[str], finished: bool) -> str:
+def _render_page(folder: Path, sections: Sequence[str], finished: bool) -> str:
     """Return the page as HTML."""
     title = f"Samples of {escape(folder.resolve().name)}"
     refresh = "" if finished else f'<meta http-equiv="refresh" content="{REFRESH_S}">\n'

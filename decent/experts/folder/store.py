@@ -227,7 +227,12 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
     for name, found in records.items():
         _check_part(folder, name, found, encoder, divided, next(iter(records.values())).classes)
     loaders: list[Callable[[], nn.Module]] = [
-        partial(_velocity, folder / name, device, records[name].digest if name in records else None)
+        partial(
+            _load_as_velocity,
+            folder / name,
+            device,
+            records[name].digest if name in records else None,
+        )
         for name in names
     ]
     return Pipeline(
@@ -255,7 +260,7 @@ def _load_all(loaders: Sequence[Callable[[], nn.Module]]) -> list[nn.Module]:
     return experts
 
 
-def _velocity(folder: Path, device: str, digest: str | None) -> nn.Module:
+def _load_as_velocity(folder: Path, device: str, digest: str | None) -> nn.Module:
     """Load an expert as a velocity on the linear path."""
     module, found = load(folder, device, digest)
     return module if found.prediction == Prediction() else AsVelocity(module, found.prediction)

@@ -113,7 +113,7 @@ class _Training:
         self.status |= {"state": "training", "device": device}
         try:
             config = training_config(self._folder, self._name, device=device, **self._options)
-            run = self._run(out)
+            run = self._new_or_resumed_run(out)
             check_unchanged(self._folder, self._name, config, resumes=bool(run.spans))
             if not run.spans:
                 remove_previews(self._folder, self._name)
@@ -129,7 +129,7 @@ class _Training:
             self.status |= {"state": "done", "step": self.status.get("steps") or 0}
             _remove_unfinished(self._folder, self._name)
 
-    def _run(self, out: Path) -> Run:
+    def _new_or_resumed_run(self, out: Path) -> Run:
         """Return the run in `out`, which resumes at its newest checkpoint if there is one."""
         newest = Checkpoints(out, 0, 1).newest()
         if newest is None:

@@ -52,7 +52,7 @@ def check_unchanged(folder: Path, name: str, config: Config, resumes: bool) -> N
         write_stored(path, msgspec.to_builtins(now))
     elif path.is_file():
         began_with = read_stored(path, "training_settings", TrainingSettings)
-        if changed := _differences(began_with, now):
+        if changed := _describe_differences(began_with, now):
             raise ConfigError(
                 f"{name}: the settings have changed since its training began: "
                 f"{'; '.join(changed[:SHOWN])}",
@@ -74,7 +74,7 @@ def _relevant_settings(folder: Path, name: str, config: Config) -> TrainingSetti
     )
 
 
-def _differences(before: TrainingSettings, now: TrainingSettings) -> list[str]:
+def _describe_differences(before: TrainingSettings, now: TrainingSettings) -> list[str]:
     """Return a text for each setting that differs."""
     old, new = (dict(flatten_settings(msgspec.to_builtins(each))) for each in (before, now))
     return [

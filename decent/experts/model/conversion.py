@@ -93,36 +93,36 @@ class Conversion(nn.Module):
             timesteps = VELOCITY_STEPS * t / norm
         else:
             norm = torch.hypot((1 - t) / self.scale, t)
-            timesteps = self._timesteps(self._angle(t))
+            timesteps = self._timesteps_at_angle(self._noise_angle(t))
         own_x = x / broadcast_times(norm, x)
         output = model(own_x, timesteps)
         data, noise = (
             broadcast_times(each.x, x) * own_x + broadcast_times(each.o, x) * output
-            for each in self._factors(t)
+            for each in self._data_and_noise_factors(t)
         )
         if self.limit < math.inf and not self.training:  # clipped values have no gradient
             clipped = data.clamp(-self.limit, self.limit)
-            ratio = 1 / self._angle(t).clamp(self.first, self.last).tan()  # α/σ
+            ratio = 1 / self._noise_angle(t).clamp(self.first, self.last).tan()  # α/σ
             noise = noise + broadcast_times(ratio, x) * (data - clipped)  # so that x̃ stays
             data = clipped
         velocity = noise - data / self.scale
         if self.kind == "velocity":
             return velocity
-        is_unknown = (self._angle(t) > self.last) & (t < 1)
+        is_unknown = (self._noise_angle(t) > self.last) & (t < 1)
         rescaling = (t - (1 - t) / self.scale**2) / norm**2  # n'/n, which keeps x/n as it is
         rescaled = broadcast_times(rescaling, x) * x
         return torch.where(broadcast_times(is_unknown, x) > 0, rescaled, velocity)
 
     def loss_weight(self, t: Tensor) -> Tensor:
         """Return the factors [N] for squared errors of the velocity at t [N]."""
-        data, noise = self._factors(t)
+        data, noise = self._data_and_noise_factors(t)
         return (noise.o - data.o / self.scale) ** -2
 
-    def _angle(self, t: Tensor) -> Tensor:
+    def _noise_angle(self, t: Tensor) -> Tensor:
         """Return the angle of (α, σ) at t."""
         return torch.atan2(t, (1 - t) / self.scale)
 
-    def _timesteps(self, angle: Tensor) -> Tensor:
+    def _timesteps_at_angle(self, angle: Tensor) -> Tensor:
         """Return the timesteps [N] at which (α, σ) have this angle, within the schedule."""
         self.angles = angles = self.angles.to(angle.device)
         angle = angle.float()
@@ -130,13 +130,13 @@ class Conversion(nn.Module):
         low, high = angles[above - 1], angles[above]
         return above - 1 + ((angle - low) / (high - low)).clamp(0, 1)
 
-    def _factors(self, t: Tensor) -> tuple[Factors, Factors]:
+    def _data_and_noise_factors(self, t: Tensor) -> tuple[Factors, Factors]:
         """Return how X and ε follow from the state and the output."""
         zero, one = torch.zeros_like(t), torch.ones_like(t)
         if self.kind == "velocity":
             sigma = t / ((1 - t) / self.scale + t)
             return Factors(one, -sigma), Factors(one, 1 - sigma)
-        angle = self._angle(t).clamp(max=self.last)
+        angle = self._noise_angle(t).clamp(max=self.last)
         if self.kind == "data":
             angle = angle.clamp(min=self.first)
         alpha, sigma = angle.cos(), angle.sin()

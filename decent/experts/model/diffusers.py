@@ -80,7 +80,7 @@ class Diffusers(nn.Module):
             complete |= text_sizes(kind, complete, caption_sizes(text))
         with ModelError.about(model, remedy="use a configuration that diffusers accepts"):
             made = kind(**complete)
-        self._wrap(made, classes, text)
+        self._add_condition_layers(made, classes, text)
         self.conversion = Conversion(schedule, scale)
         if lora:
             add_adapters(made, lora)
@@ -91,10 +91,12 @@ class Diffusers(nn.Module):
     ) -> Diffusers:
         """Wrap an existing model. Its label embedding must have `classes` + 1 rows."""
         wrapper = cls.__new__(cls)
-        wrapper._wrap(model, classes, text)
+        wrapper._add_condition_layers(model, classes, text)
         return wrapper
 
-    def _wrap(self, model: nn.Module, classes: int, text: int | Mapping[str, int] | None) -> None:
+    def _add_condition_layers(
+        self, model: nn.Module, classes: int, text: int | Mapping[str, int] | None
+    ) -> None:
         super().__init__()
         self.model = model
         self.conversion = Conversion()
@@ -136,7 +138,9 @@ class Diffusers(nn.Module):
 
     def forward(self, x: Tensor, t: Tensor, condition: Tensor | None = None) -> Tensor:
         """Return the velocity [N, C, H, W]."""
-        given = self._captions(t, condition) if self.text else self._labels(t, condition)
+        given = (
+            self._caption_inputs(t, condition) if self.text else self._label_inputs(t, condition)
+        )
         sides = t.new_tensor([PIXELS * side for side in x.shape[2:]]).expand(len(x), 2)
         pooled = given.pop("pooled", None)
         if self.takes_text_and_size:
@@ -160,7 +164,7 @@ class Diffusers(nn.Module):
         """Return the factors [N] for squared errors of the velocity at t [N]."""
         return self.conversion.loss_weight(t)
 
-    def _labels(self, t: Tensor, condition: Tensor | None) -> dict[str, Any]:
+    def _label_inputs(self, t: Tensor, condition: Tensor | None) -> dict[str, Any]:
         """Return the model's inputs for labels [N]; −1 and None become the last row."""
         labels = torch.full_like(t, -1, dtype=torch.int64) if condition is None else condition
         labels = labels.masked_fill(labels < 0, self.classes)
@@ -171,7 +175,7 @@ class Diffusers(nn.Module):
                 given["pooled"] = self.pooled(labels)
         return given
 
-    def _captions(self, t: Tensor, condition: Tensor | None) -> dict[str, Any]:
+    def _caption_inputs(self, t: Tensor, condition: Tensor | None) -> dict[str, Any]:
         """Return the model's inputs for captions [N, 1 + T, W]; −1 and None become the learned
         embedding of "no caption"."""
         assert self.text is not None

@@ -116,7 +116,7 @@ class Ensemble(nn.Module):
         """is called with t [N], the weights [N, K] and the trajectories of each step"""
         self._trajectories: Trajectories | None = None
         self._steps: EulerSteps | None = None
-        self._check(None if pi is None else len(pi))
+        self._check_parts_fit(None if pi is None else len(pi))
 
     @property
     def active(self) -> float:
@@ -154,21 +154,21 @@ class Ensemble(nn.Module):
         trajectories = self._trajectories or Trajectories.of(
             self.rows, range(len(x) // (1 + halves))
         )
-        logits, prior = self._logits(x, t, condition, trajectories)
+        logits, prior = self._router_logits(x, t, condition, trajectories)
         while True:
-            weights = self._weigh(logits, t, trajectories, halves)
-            answers, lost = self._ask(x, t, condition, weights)
+            weights = self._expert_weights(logits, t, trajectories, halves)
+            answers, lost = self._ask_experts(x, t, condition, weights)
             if not lost:
                 break
-            self._lose(lost, logits[: len(trajectories.rows)], t, trajectories, prior)
+            self._mark_lost_experts(lost, logits[: len(trajectories.rows)], t, trajectories, prior)
         self.rows += len(x)
         if self.on_weights is not None:
             self.on_weights(
                 t[: len(trajectories.rows)], weights[: len(trajectories.rows)], trajectories
             )
-        return _mixed(x, weights, answers)
+        return _weighted_sum(x, weights, answers)
 
-    def _check(self, shares: int | None) -> None:
+    def _check_parts_fit(self, shares: int | None) -> None:
         """Check that experts, router, shares and strategy fit together."""
         count = len(self.experts)
         if count == 0:
@@ -181,7 +181,7 @@ class Ensemble(nn.Module):
                 remedy="use the strategy ancestral, or train a router",
             )
 
-    def _logits(
+    def _router_logits(
         self, x: Tensor, t: Tensor, condition: Tensor | None, trajectories: Trajectories
     ) -> tuple[Tensor, bool]:
         """Return logits [N, K] without masks, and whether they are just log π."""
@@ -201,7 +201,9 @@ class Ensemble(nn.Module):
             raise RuntimeFault("the router returns NaN. Train it again")
         return logits, False
 
-    def _weigh(self, logits: Tensor, t: Tensor, trajectories: Trajectories, halves: bool) -> Tensor:
+    def _expert_weights(
+        self, logits: Tensor, t: Tensor, trajectories: Trajectories, halves: bool
+    ) -> Tensor:
         """Return the strategy's weights [N, K], with lost experts masked."""
         count = len(trajectories.rows)
         if self.lost:
@@ -230,7 +232,7 @@ class Ensemble(nn.Module):
                 f"floor of {self.floor:g}. Lost: {reasons}"
             )
 
-    def _ask(
+    def _ask_experts(
         self, x: Tensor, t: Tensor, condition: Tensor | None, weights: Tensor
     ) -> tuple[dict[int, Answer], dict[int, ExpertLost]]:
         """Ask each expert for its rows. Return the answers, and the experts that were lost."""
@@ -242,15 +244,15 @@ class Ensemble(nn.Module):
         for k, own in enumerate(parts):
             if len(own):
                 inputs = x[own], t[own], None if condition is None else condition[own]
-                with _noting(k, lost):
-                    calls[k] = _started(self.experts[k], self._steps, *inputs)
+                with _recording_lost_expert(k, lost):
+                    calls[k] = _start_expert(self.experts[k], self._steps, *inputs)
         for k in sorted(calls, key=lambda k: hasattr(self.experts[k], "submit")):
-            with _noting(k, lost):
-                answers[k] = parts[k], _checked(k, calls[k](), (len(parts[k]), *x.shape[1:]))
+            with _recording_lost_expert(k, lost):
+                answers[k] = parts[k], _checked_answer(k, calls[k](), (len(parts[k]), *x.shape[1:]))
                 self.asked += len(parts[k])
         return answers, lost
 
-    def _lose(
+    def _mark_lost_experts(
         self,
         lost: dict[int, ExpertLost],
         logits: Tensor,
@@ -273,7 +275,7 @@ def find_ensemble(model: Model) -> Ensemble | None:
     return next((each for each in modules if isinstance(each, Ensemble)), None)
 
 
-def _mixed(x: Tensor, weights: Tensor, answers: dict[int, Answer]) -> Tensor:
+def _weighted_sum(x: Tensor, weights: Tensor, answers: dict[int, Answer]) -> Tensor:
     """Return Σ_k w_k u_k, summed in the order of the experts."""
     mixed = torch.zeros_like(x)
     for k, (rows, answer) in sorted(answers.items()):
@@ -288,7 +290,7 @@ def _mixed(x: Tensor, weights: Tensor, answers: dict[int, Answer]) -> Tensor:
     return mixed
 
 
-def _started(expert: Model, steps: EulerSteps | None, *inputs: Any) -> Callable[[], Tensor]:
+def _start_expert(expert: Model, steps: EulerSteps | None, *inputs: Any) -> Callable[[], Tensor]:
     """Start an expert's work, and return a function that waits for its answer.
 
     A remote expert works in parallel; a local one works when the function is called.
@@ -302,7 +304,7 @@ def _started(expert: Model, steps: EulerSteps | None, *inputs: Any) -> Callable[
     return partial(expert, *inputs)
 
 
-def _checked(k: int, answer: Tensor, shape: tuple[int, ...]) -> Tensor:
+def _checked_answer(k: int, answer: Tensor, shape: tuple[int, ...]) -> Tensor:
     """Return the answer of expert `k` if it has the right shape. Raises ModelError otherwise."""
     if answer.shape != shape:
         raise ModelError(
@@ -313,7 +315,7 @@ def _checked(k: int, answer: Tensor, shape: tuple[int, ...]) -> Tensor:
 
 
 @contextmanager
-def _noting(k: int, lost: dict[int, ExpertLost]) -> Iterator[None]:
+def _recording_lost_expert(k: int, lost: dict[int, ExpertLost]) -> Iterator[None]:
     """Store an ExpertLost that is raised inside as the reason why expert `k` is lost."""
     try:
         yield

@@ -149,18 +149,22 @@ class AsVelocity(nn.Module):
         if own is self.path and kind == "velocity" and scale == 1:
             return self.module(x, t, condition)
         own_t = t if own is self.path else own.at_ratio(self.path.sigma(t) / self.path.alpha(t))
-        own_x = x * broadcast_times(_norm(own, own_t) / _norm(self.path, t), x)
+        own_x = x * broadcast_times(
+            _signal_and_noise_norm(own, own_t) / _signal_and_noise_norm(self.path, t), x
+        )
         output = self.module(own_x, own_t * scale, condition)
-        x0, noise = _ends(kind, own, own_x, own_t, output)
+        x0, noise = _data_and_noise(kind, own, own_x, own_t, output)
         return velocity(self.path, x0, noise, t)
 
 
-def _norm(path: Path, t: Tensor) -> Tensor:
+def _signal_and_noise_norm(path: Path, t: Tensor) -> Tensor:
     """Return √(α² + σ²) at t."""
     return torch.hypot(path.alpha(t), path.sigma(t))
 
 
-def _ends(kind: str, path: Path, x: Tensor, t: Tensor, output: Tensor) -> tuple[Tensor, Tensor]:
+def _data_and_noise(
+    kind: str, path: Path, x: Tensor, t: Tensor, output: Tensor
+) -> tuple[Tensor, Tensor]:
     """Return x₀ and ε, given the prediction `output` at x, t."""
     alpha, sigma = path.alpha(t), path.sigma(t)
     a, b = {
@@ -186,7 +190,7 @@ def expert_loss(model: Model, x: Tensor, labels: Tensor | None, table: TrainingT
     `labels` [N] are given if the model is conditioned on them. Like in the other losses, inputs are
     moved to the device of the model.
     """
-    inputs, u = _noisy(model, x, labels, table)
+    inputs, u = _noised_inputs(model, x, labels, table)
     return _flow_loss(model, inputs, u)
 
 
@@ -217,7 +221,7 @@ def student_loss(
 
     `clusters` [N] are the experts whose output is the target of each sample.
     """
-    (x, t, condition), target = _noisy(model, x, labels, table)
+    (x, t, condition), target = _noised_inputs(model, x, labels, table)
     with torch.no_grad():
         for k, expert in enumerate(experts):
             own = (clusters == k).nonzero()[:, 0].to(x.device)
@@ -239,13 +243,13 @@ def router_loss(
     Batches with equally many samples of each of the `clusters` [N] would teach it p_k/Σ_j p_j.
     Trained with `log_pi` [K] subtracted, its logits are those of the posterior again.
     """
-    logits = model(*_noisy(model, x, labels, table)[0])
+    logits = model(*_noised_inputs(model, x, labels, table)[0])
     if log_pi is not None:
         logits = logits - log_pi.to(logits)
     return cross_entropy(logits, clusters.to(logits.device))
 
 
-def _noisy(
+def _noised_inputs(
     model: Model, x: Tensor, labels: Tensor | None, table: TrainingTable
 ) -> tuple[Inputs, Tensor]:
     """Draw times and noise. Return the inputs of `model` for samples x [N, *Z], and the velocities

@@ -98,19 +98,19 @@ class Conditioning(nn.Module):
         angles = torch.outer(t, self.turns)
         known: Tensor = self.time(torch.cat([angles.cos(), angles.sin()], dim=1))
         if self.label is not None:
-            known = known + self.label(self._labels(t, condition))
+            known = known + self.label(self._embedding_rows(t, condition))
         if self.text is not None:
-            known = known + self.text(_vectors(t, condition, self.text.in_features))
+            known = known + self.text(_caption_vectors(t, condition, self.text.in_features))
         return F.silu(known)
 
-    def _labels(self, t: Tensor, condition: Tensor | None) -> Tensor:
+    def _embedding_rows(self, t: Tensor, condition: Tensor | None) -> Tensor:
         """Return rows of the embedding; −1 and None become the last row."""
         if condition is None:
             return torch.full(t.shape, self.classes, dtype=torch.int64, device=t.device)
         return condition.masked_fill(condition < 0, self.classes)
 
 
-def _vectors(t: Tensor, condition: Tensor | None, size: int) -> Tensor:
+def _caption_vectors(t: Tensor, condition: Tensor | None, size: int) -> Tensor:
     """Return a vector [N, size] for each caption; 0 for −1 and None, which no caption has."""
     if condition is None:
         return t.new_zeros(len(t), size)
@@ -242,7 +242,7 @@ class DiT(nn.Module):
                 )
             patch = int(cut)
             depth, width, heads = SIZES[name]
-        _check(shape, patch, width, depth, heads)
+        _check_dit_options(shape, patch, width, depth, heads)
         channels, height, across = shape
         self.patch = patch
         self.outputs = outputs
@@ -267,10 +267,14 @@ class DiT(nn.Module):
         if self.token is not None:
             h = h[:, :1]
         shift, scale = self.last(known)[:, None].chunk(2, dim=-1)
-        out: Tensor = self.leave(_modulated(h, shift, scale))
-        return out[:, 0] if self.token is not None else skip * x + inverse * self._image(out, x)
+        out: Tensor = self.leave(_norm_scale_and_shift(h, shift, scale))
+        return (
+            out[:, 0]
+            if self.token is not None
+            else skip * x + inverse * self._tokens_to_images(out, x)
+        )
 
-    def _image(self, tokens: Tensor, like: Tensor) -> Tensor:
+    def _tokens_to_images(self, tokens: Tensor, like: Tensor) -> Tensor:
         """Assemble tokens [N, H/p · W/p, C·p²] into images [N, C, H, W]."""
         whole: Tensor = F.fold(tokens.mT, like.shape[2:], self.patch, stride=self.patch)
         return whole
@@ -291,8 +295,8 @@ class Block(nn.Module):
 
     def forward(self, h: Tensor, known: Tensor) -> Tensor:
         parts = self.modulation(known)[:, None].chunk(6, dim=-1)
-        h = h + parts[2] * self._attention(_modulated(h, *parts[:2]))
-        widened = F.gelu(self.widen(_modulated(h, *parts[3:5])))
+        h = h + parts[2] * self._attention(_norm_scale_and_shift(h, *parts[:2]))
+        widened = F.gelu(self.widen(_norm_scale_and_shift(h, *parts[3:5])))
         answer: Tensor = h + parts[5] * self.narrow(widened)
         return answer
 
@@ -312,12 +316,14 @@ def position_embedding(rows: int, columns: int, width: int) -> Tensor:
     return torch.cat([wave for angle in angles for wave in (angle.sin(), angle.cos())], dim=1)
 
 
-def _modulated(h: Tensor, shift: Tensor, scale: Tensor) -> Tensor:
+def _norm_scale_and_shift(h: Tensor, shift: Tensor, scale: Tensor) -> Tensor:
     """Normalise h, then scale and shift it."""
     return F.layer_norm(h, h.shape[-1:]) * (1 + scale) + shift
 
 
-def _check(shape: tuple[int, ...], patch: int, width: int, depth: int, heads: int) -> None:
+def _check_dit_options(
+    shape: tuple[int, ...], patch: int, width: int, depth: int, heads: int
+) -> None:
     """Check that the options of a DiT fit samples of `shape`."""
     if len(shape) != 3:
         raise ModelError(

@@ -151,7 +151,7 @@ class _Run:
         self.model = Guided(model, guidance) if guidance != 1 else model
         self.evaluations = 0
         self.restarted = list[int]()
-        self._before = self._usage()
+        self._before = self._count_expert_calls()
 
     @torch.no_grad()
     def integrate(
@@ -189,12 +189,14 @@ class _Run:
         metadata: dict[str, Any] = {"evaluations": self.evaluations}
         if self.ensemble is None:
             return metadata
-        rows, asked = (now - old for now, old in zip(self._usage(), self._before, strict=True))
+        rows, asked = (
+            now - old for now, old in zip(self._count_expert_calls(), self._before, strict=True)
+        )
         metadata |= {"strategy": str(self.ensemble.strategy), "active": asked / max(rows, 1)}
         lost = {str(k): why for k, why in self.ensemble.lost.items()}
         return metadata | {"lost": lost, "restarted": sorted(self.restarted)}
 
-    def _usage(self) -> tuple[int, int]:
+    def _count_expert_calls(self) -> tuple[int, int]:
         """Return how many rows the ensemble answered, and how many its experts computed."""
         return (self.ensemble.rows, self.ensemble.asked) if self.ensemble else (0, 0)
 
@@ -244,7 +246,7 @@ def make_solver(
     if name == "adaptive":
         with suppress(ValueError):
             if 0 < (tolerance := float(number or 1e-3)) < 1:
-                return partial(_adaptive, tolerance=tolerance)
+                return partial(_integrate_adaptively, tolerance=tolerance)
         raise ConfigError(
             f"method {method!r} needs a tolerance between 0 and 1",
             remedy="write it like adaptive:1e-3",
@@ -256,7 +258,9 @@ def make_solver(
         )
 
     def fixed(field: Field, x: Tensor, steps: int, on_step: Progress) -> Tensor:
-        return _along(shifted_times(steps, shift), field, x, on_step, once=method == "euler")
+        return _integrate_fixed_steps(
+            shifted_times(steps, shift), field, x, on_step, once=method == "euler"
+        )
 
     return fixed
 
@@ -271,7 +275,7 @@ def shifted_times(steps: int, shift: float) -> list[float]:
     return [t / (t + (1 - t) / shift) for t in times]
 
 
-def _along(
+def _integrate_fixed_steps(
     times: Sequence[float], field: Field, x: Tensor, on_step: Progress, once: bool = False
 ) -> Tensor:
     """Return x after a step of Heun's method from each of `times` to the next.
@@ -288,7 +292,9 @@ def _along(
     return x
 
 
-def _adaptive(field: Field, x: Tensor, steps: int, on_step: Progress, tolerance: float) -> Tensor:
+def _integrate_adaptively(
+    field: Field, x: Tensor, steps: int, on_step: Progress, tolerance: float
+) -> Tensor:
     """Integrate with a step size for each row.
 
     A step is accepted if its error, the root mean square relative to tolerance·(1 + |x|), is at
@@ -365,7 +371,7 @@ def log_likelihood(
 
     times = [start + (1 - start) * i / steps for i in range(steps + 1)]
     state = torch.cat([x.flatten(1), torch.zeros_like(x.flatten(1)[:, :1])], 1)
-    state = _along(times, rates, state, lambda step, steps: None)
+    state = _integrate_fixed_steps(times, rates, state, lambda step, steps: None)
     normal = -0.5 * (state[:, :dims].square() + math.log(2 * math.pi)).sum(1)
     return normal + state[:, dims]
 

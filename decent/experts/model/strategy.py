@@ -84,13 +84,13 @@ class Trajectories:
 
     def uniform(self, n: int) -> Tensor:
         """Draw [N, n] float64 values, uniform in [0, 1)."""
-        return self._drawn((n,), lambda own: own.random(n))
+        return self._draw_uniform_numbers((n,), lambda own: own.random(n))
 
     def normal(self, shape: Sequence[int]) -> Tensor:
         """Draw [N, *shape] float64 values, standard normal."""
-        return self._drawn(shape, lambda own: own.standard_normal(tuple(shape)))
+        return self._draw_uniform_numbers(shape, lambda own: own.standard_normal(tuple(shape)))
 
-    def _drawn(
+    def _draw_uniform_numbers(
         self, shape: Sequence[int], draw: Callable[[np.random.Generator], np.ndarray[Any, Any]]
     ) -> Tensor:
         drawn = [draw(self.streams(row)) for row in self.rows.tolist()]
@@ -116,7 +116,7 @@ class Trajectories:
 
 def probabilities(logits: Tensor) -> Tensor:
     """Return the softmax, computed in float32 or float64."""
-    return torch.softmax(_wide(logits), -1)
+    return torch.softmax(_at_least_float32(logits), -1)
 
 
 def renormalise(logits: Tensor, keep: Tensor) -> Tensor:
@@ -124,15 +124,15 @@ def renormalise(logits: Tensor, keep: Tensor) -> Tensor:
     is_lost = torch.isneginf(logits)
     if logits.dim() == 3:
         is_lost = is_lost.all(0)
-    kept = _wide(logits).clamp(min=LEAST)
+    kept = _at_least_float32(logits).clamp(min=LEAST)
     return torch.softmax(kept.masked_fill(~keep | is_lost, -torch.inf), -1)
 
 
-def _wide(logits: Tensor) -> Tensor:
+def _at_least_float32(logits: Tensor) -> Tensor:
     return logits if logits.dtype == torch.float64 else logits.float()
 
 
-def _only(index: Tensor, like: Tensor) -> Tensor:
+def _mask_of_indices(index: Tensor, like: Tensor) -> Tensor:
     """Return a mask [N, K] of the experts `index` [N, n] of each row."""
     return torch.zeros_like(like, dtype=torch.bool).scatter(-1, index.to(like.device), True)
 
@@ -146,10 +146,10 @@ def _drawn_from(p: Tensor, uniform: Tensor) -> Tensor:
 
 def _best(logits: Tensor, n: int = 1) -> Tensor:
     """Return a mask of the `n` most probable experts."""
-    return _only(logits.sort(descending=True, stable=True).indices[:, :n], logits)
+    return _mask_of_indices(logits.sort(descending=True, stable=True).indices[:, :n], logits)
 
 
-def _nucleus(logits: Tensor, q: float) -> Tensor:
+def _nucleus_mask(logits: Tensor, q: float) -> Tensor:
     """Return a mask of the most probable experts until their sum reaches q."""
     p, order = probabilities(logits).sort(dim=-1, descending=True, stable=True)
     keep = p.cumsum(-1) - p < q
@@ -157,7 +157,7 @@ def _nucleus(logits: Tensor, q: float) -> Tensor:
     return torch.zeros_like(keep).scatter(-1, order, keep)
 
 
-def _ancestral(logits: Tensor, trajectories: Trajectories) -> Tensor:
+def _ancestral_mask(logits: Tensor, trajectories: Trajectories) -> Tensor:
     """Return a mask of the cluster that each row keeps. Rows without one draw it."""
     kept = trajectories.kept().to(logits.device)
     is_lost = torch.isneginf(logits.gather(-1, kept.clamp(min=0)[:, None]))[:, 0]
@@ -165,17 +165,17 @@ def _ancestral(logits: Tensor, trajectories: Trajectories) -> Tensor:
     if new.any():
         fresh = trajectories.select(new)
         fresh.keep(_drawn_from(probabilities(logits[new]), fresh.uniform(1))[:, 0])
-    return _only(trajectories.kept()[:, None], logits)
+    return _mask_of_indices(trajectories.kept()[:, None], logits)
 
 
-def _oracle(logits: Tensor, trajectories: Trajectories) -> Tensor:
+def _true_cluster_mask(logits: Tensor, trajectories: Trajectories) -> Tensor:
     """Return a mask of the true cluster of each row."""
     known = trajectories.kept()
     if (known < 0).any():
         raise ConfigError(
             "strategy 'oracle' needs the true cluster of every row", remedy="give clusters=…"
         )
-    chosen = _only(known[:, None], logits)
+    chosen = _mask_of_indices(known[:, None], logits)
     if torch.isneginf(logits[chosen]).any():
         raise RuntimeFault("strategy 'oracle': the expert of a row's true cluster is lost")
     return chosen
@@ -184,13 +184,13 @@ def _oracle(logits: Tensor, trajectories: Trajectories) -> Tensor:
 SELECTIONS: dict[str, Callable[[Tensor, Any, Trajectories], Tensor]] = {
     "full": lambda logits, _, trajectories: torch.ones_like(logits, dtype=torch.bool),
     "top_k": lambda logits, n, trajectories: _best(logits, n),
-    "nucleus": lambda logits, q, trajectories: _nucleus(logits, q),
+    "nucleus": lambda logits, q, trajectories: _nucleus_mask(logits, q),
     "threshold": lambda logits, least, trajectories: (
         (probabilities(logits) >= least) | _best(logits)
     ),
     "travel": lambda logits, _, trajectories: _best(logits),
-    "ancestral": lambda logits, _, trajectories: _ancestral(logits, trajectories),
-    "oracle": lambda logits, _, trajectories: _oracle(logits, trajectories),
+    "ancestral": lambda logits, _, trajectories: _ancestral_mask(logits, trajectories),
+    "oracle": lambda logits, _, trajectories: _true_cluster_mask(logits, trajectories),
 }
 """functions (logits [N, K], number, trajectories) → mask [N, K] of the experts that are asked"""
 NUMBERS = {"top_k": int, "nucleus": float, "threshold": float, "sample": int, "travel": int}
@@ -263,8 +263,8 @@ class Strategy:
 
     def __call__(self, logits: Tensor, t: Tensor, trajectories: Trajectories) -> Tensor:
         """Return the weights of the experts."""
-        weights = torch.zeros_like(_wide(logits))
-        for choice, rows in self._shares(t):
+        weights = torch.zeros_like(_at_least_float32(logits))
+        for choice, rows in self._choices_with_rows(t):
             weights[..., rows, :] = choice.weights(logits[..., rows, :], trajectories.select(rows))
         return weights
 
@@ -272,7 +272,7 @@ class Strategy:
         """Return whether π can replace p(k | x_t, t, c) at this step."""
         if not self.choices:
             return not self.routed
-        shares = self._shares(t)
+        shares = self._choices_with_rows(t)
         return all(
             choice.prior(t[rows], trajectories.select(rows), conditional) for choice, rows in shares
         )
@@ -280,7 +280,7 @@ class Strategy:
     def __str__(self) -> str:
         return ", ".join(map(str, self.choices)) or type(self).__name__
 
-    def _shares(self, t: Tensor) -> list[tuple[Choice, Tensor]]:
+    def _choices_with_rows(self, t: Tensor) -> list[tuple[Choice, Tensor]]:
         """Return the choices that apply, each with a mask of its rows."""
         shares = []
         left = torch.ones_like(t, dtype=torch.bool)
@@ -298,7 +298,7 @@ def strategy(text: str | Strategy) -> Strategy:
     """
     if isinstance(text, Strategy):
         return text
-    choices = [_choice(part.strip()) for part in text.split(",")]
+    choices = [_parse_choice(part.strip()) for part in text.split(",")]
     times = [choice.above for choice in choices]
     if times != sorted({*times, -1.0}, reverse=True):
         raise ConfigError(
@@ -310,7 +310,7 @@ def strategy(text: str | Strategy) -> Strategy:
     return Strategy(tuple(choices))
 
 
-def _choice(text: str) -> Choice:
+def _parse_choice(text: str) -> Choice:
     rule, has_time, above = text.partition("@")
     name, _, number = rule.partition(":")
     if name not in (*SELECTIONS, *NUMBERS):
@@ -322,12 +322,12 @@ def _choice(text: str) -> Choice:
         raise ConfigError(f"strategy {text!r}: {name} takes no number")
     return Choice(
         name,
-        _number(text, number, NUMBERS[name]) if name in NUMBERS else None,
-        _number(text, above, float) if has_time else -1.0,
+        _parse_number(text, number, NUMBERS[name]) if name in NUMBERS else None,
+        _parse_number(text, above, float) if has_time else -1.0,
     )
 
 
-def _number(text: str, number: str, kind: type) -> Any:
+def _parse_number(text: str, number: str, kind: type) -> Any:
     """Convert a number: an int must be 1 or more, a float must be from 0 to 1."""
     if kind is int:
         what = "a whole number of 1 or more"

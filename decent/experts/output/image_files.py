@@ -81,23 +81,25 @@ class ImageFolder:
     def missing(self, count: int) -> list[int]:
         """Return the numbers, below `count`, of the images that are not written yet."""
         written = {file.name for file in self.path.glob("*.png")}
-        return [number for number in range(count) if _name(number) not in written]
+        return [number for number in range(count) if _file_name(number) not in written]
 
     def write(self, numbers: Sequence[int], x: Tensor) -> None:
         """Write the images x [N, *S] with these numbers."""
         with explaining_write_errors(self.path):
             for number, image in zip(numbers, x, strict=True):
-                write_atomic(self.path / _name(number), picture_grid.png(image[None], smallest=1))
+                write_atomic(
+                    self.path / _file_name(number), picture_grid.png(image[None], smallest=1)
+                )
 
     def write_metadata(self, rows: Sequence[Mapping[str, str]]) -> None:
         """Write what is known about each image, such as {"label": "cat"}, the first one first."""
         lines = [
-            json.dumps({"file_name": _name(number), **row}, ensure_ascii=False) + "\n"
+            json.dumps({"file_name": _file_name(number), **row}, ensure_ascii=False) + "\n"
             for number, row in enumerate(rows)
         ]
         with explaining_write_errors(self.path):
             write_atomic(self.path / METADATA, "".join(lines).encode())
 
 
-def _name(number: int) -> str:
+def _file_name(number: int) -> str:
     return f"{number:05d}.png"

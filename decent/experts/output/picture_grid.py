@@ -56,13 +56,13 @@ def labels(label: str | None, count: int, known: Mapping[str, int]) -> Tensor | 
         return torch.tensor([*known.values()])[torch.arange(count) % len(known)]
     if label not in known:
         raise ConfigError(
-            f"--label {label} is not a class of this ensemble: {_listed([*known])}",
+            f"--label {label} is not a class of this ensemble: {_list_valid_labels([*known])}",
             remedy=did_you_mean(label, known),
         )
     return torch.full((count,), known[label])
 
 
-def _listed(known: list[str]) -> str:
+def _list_valid_labels(known: list[str]) -> str:
     """List the valid labels for an error message."""
     if not known:
         return "it was trained without labels"

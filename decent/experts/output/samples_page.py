@@ -33,7 +33,7 @@ def render_samples_page(
     parts = [
         markup.html_paragraph(description),
         markup.html_table(make_label_table(settings)),
-        markup.html_plots([_leaders(leaders)]),
+        markup.html_plots([_plot_leading_experts(leaders)]),
     ]
     for k, (number, png) in drawn.items():
         parts.append(f"<h2>Mostly drawn by expert {k}: {format_count(number, 'sample')}</h2>\n")
@@ -43,7 +43,7 @@ def render_samples_page(
     return markup.html_document(name, "".join(parts))
 
 
-def _leaders(leaders: np.ndarray[Any, Any]) -> Plot:
+def _plot_leading_experts(leaders: np.ndarray[Any, Any]) -> Plot:
     """Return the plot of the leading expert of each sample over time."""
 
     def draw(axes: Any) -> None:

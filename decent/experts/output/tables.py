@@ -94,8 +94,8 @@ def render_losses(report: Mapping[str, Any]) -> RenderableType:
     for row in report["rows"]:
         table.add_row(
             row["name"],
-            _estimate(None if row["mean"] is None else row, ".4f"),
-            _estimate(row["difference"], "+.4f"),
+            _format_estimate(None if row["mean"] is None else row, ".4f"),
+            _format_estimate(row["difference"], "+.4f"),
             f"{row['active']:.2f}",
             f"{row['multiply_adds']:,}",
         )
@@ -107,7 +107,7 @@ def render_losses(report: Mapping[str, Any]) -> RenderableType:
     if report["rows"][0]["bits"] is not None:
         bits = make_table("", "bits per dimension")
         for row in report["rows"]:
-            bits.add_row(row["name"], _estimate(row["bits"], ".3f"))
+            bits.add_row(row["name"], _format_estimate(row["bits"], ".3f"))
         parts += [Text(), bits]
     return Group(*parts)
 
@@ -127,7 +127,7 @@ def _render_quality(report: Mapping[str, Any]) -> list[RenderableType]:
     return [table, Text(note)]
 
 
-def _estimate(value: Mapping[str, float] | None, form: str) -> str:
+def _format_estimate(value: Mapping[str, float] | None, form: str) -> str:
     """Return a mean with its standard error."""
     if value is None:
         return ABSENT

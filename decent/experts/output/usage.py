@@ -24,9 +24,11 @@ class Usage:
 
     def __init__(self, ensemble: Ensemble, count: int) -> None:
         self.leaders = torch.zeros(count, PARTS, dtype=torch.int64)
-        ensemble.on_weights = self._note
+        ensemble.on_weights = self._record_leading_expert
 
-    def _note(self, t: Tensor, weights: Tensor, trajectories: Trajectories) -> None:
+    def _record_leading_expert(
+        self, t: Tensor, weights: Tensor, trajectories: Trajectories
+    ) -> None:
         """Record the leading expert of each row, for its time and all later parts."""
         samples = torch.tensor(trajectories.numbers)[trajectories.rows]
         leaders = weights.argmax(1, keepdim=True).cpu()

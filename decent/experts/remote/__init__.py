@@ -75,10 +75,10 @@ def connect(
     """
     hosts: Hosts = toml.load(path, Hosts, "hosts")
     records = records or {}
-    digests = {k: _digest(path, hosts, k, records) for k in range(experts)}
+    digests = {k: _expert_digest(path, hosts, k, records) for k in range(experts)}
     served: dict[tuple[str, str | None], dict[int, str]] = {}
     for replica in hosts.expert:
-        _check(path, replica, experts, insecure)
+        _check_replica(path, replica, experts, insecure)
         at_address = served.setdefault((replica.address, replica.key), {})
         at_address[replica.number] = digests[replica.number]
     own = None if hosts.key is None else read_key_pair(path.parent / hosts.key)
@@ -104,7 +104,7 @@ def connect(
     return remote
 
 
-def _digest(path: Path, hosts: Hosts, k: int, records: Mapping[str, Record]) -> str:
+def _expert_digest(path: Path, hosts: Hosts, k: int, records: Mapping[str, Record]) -> str:
     """Return the digest of expert k. Raises ConfigError if it is missing or ambiguous."""
     replicas = [replica for replica in hosts.expert if replica.number == k]
     if not replicas:
@@ -129,7 +129,7 @@ def _digest(path: Path, hosts: Hosts, k: int, records: Mapping[str, Record]) -> 
     return digests.pop()
 
 
-def _check(path: Path, replica: Replica, experts: int, insecure: bool) -> None:
+def _check_replica(path: Path, replica: Replica, experts: int, insecure: bool) -> None:
     """Check number, key and encryption of a replica. Raises ConfigError."""
     if not 0 <= replica.number < experts:
         raise ConfigError(

@@ -118,14 +118,14 @@ class ExpertHost:
         self._rows += rows
         try:
             async with asyncio.timeout(self._deadline_s):
-                message, tensors = await self._reply(seq)
+                message, tensors = await self._wait_for_reply(seq)
                 if isinstance(message, Missing):
                     for digest in message.captions:
                         await self._send(encode_caption(seq, captions, digest))
                     await self._send(frames)
                     if self.problem:
                         raise PeerError(self.problem)
-                    message, tensors = await self._reply(seq)
+                    message, tensors = await self._wait_for_reply(seq)
                 velocity = checked_answer(message, tensors, like)
         except (TimeoutError, PeerError) as error:
             self.failed = True
@@ -138,7 +138,7 @@ class ExpertHost:
         self.failed = False
         return velocity
 
-    async def _reply(self, seq: int) -> Reply:
+    async def _wait_for_reply(self, seq: int) -> Reply:
         """Wait for the next message about a request."""
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._requests[seq] = reply
@@ -318,9 +318,11 @@ class RemoteExpert:
             request = Captioned(seq, captions=tuple(captions), **options)
         if condition is not None:
             tensors["condition"] = condition
-        return self._experts.start(self._ask(seq, protocol.encode(request, tensors), x, captions))
+        return self._experts.start(
+            self._ask_replicas(seq, protocol.encode(request, tensors), x, captions)
+        )
 
-    async def _ask(
+    async def _ask_replicas(
         self, seq: int, frames: list[bytes], like: Tensor, captions: Mapping[str, Tensor]
     ) -> Tensor:
         """Return the first valid answer of the expert's hosts.

@@ -180,7 +180,7 @@ class Server:
 
     def round(self, wait_s: float) -> None:
         """Do a slice of work, then receive requests. Without work, wait for `wait_s` at most."""
-        if not self._work():
+        if not self._serve_next_client():
             self._transport.poller.poll(int(1000 * (SLICE_S if self.queues else wait_s)))
         for refusal in self._transport.refusals():
             self._count_refusal(refusal.why)
@@ -190,7 +190,7 @@ class Server:
             if self._clock() >= until_s:
                 break
 
-    def _work(self) -> bool:
+    def _serve_next_client(self) -> bool:
         """Do a slice of work for the next client that has any. Return whether there was one."""
         for client in list(self.queues):
             queue = self.queues.pop(client)
@@ -235,11 +235,11 @@ class Server:
             queue = self.queues.setdefault(client, ClientQueue())
             if queue.rows and queue.rows + len(x) > protocol.WAITING:
                 raise PeerError(f"more than {protocol.WAITING} of your rows would wait")
-            queue.work.append((len(x), self._answer(client, message, x, t, condition)))
+            queue.work.append((len(x), self._answer_request(client, message, x, t, condition)))
         except PeerError as error:
-            self._refuse(client, message, str(error))
+            self._refuse_request(client, message, str(error))
 
-    def _answer(
+    def _answer_request(
         self, client: bytes, request: Velocity, x: Tensor, t: Tensor, condition: Tensor | None
     ) -> Iterator[None]:
         """Work on a request slice by slice, and send the answer at the end."""
@@ -267,7 +267,7 @@ class Server:
         except (
             Exception
         ) as error:  # the model may be a user's code, and the inputs are a stranger's
-            self._refuse(
+            self._refuse_request(
                 client, request, f"expert {request.expert} failed: {describe_exception(error)}"
             )
             return
@@ -295,7 +295,7 @@ class Server:
         self.counts.forwards += 1
         return answer
 
-    def _refuse(self, client: bytes, message: Message, reason: str) -> None:
+    def _refuse_request(self, client: bytes, message: Message, reason: str) -> None:
         self._count_refusal(reason)
         self._send(client, Refuse(message.seq, reason=reason[:500]))
 

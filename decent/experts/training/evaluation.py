@@ -136,7 +136,7 @@ def evaluate(
     """
     if not strategies:
         strategies = ("full",) if bits else STRATEGIES
-    _check(strategies, bits, drawn != 0)
+    _check_strategies(strategies, bits, drawn != 0)
     pipeline = store.open_pipeline(folder, device)
     divided = open_partition(folder)
     held_out = has_held_out_samples(divided)
@@ -177,7 +177,9 @@ def evaluate(
         if loss is not None and reference is not None and name != first:
             difference = estimate_mean(loss - reference)._asdict()
         mean = {"mean": None, "error": None} if loss is None else estimate_mean(loss)._asdict()
-        likely = _bits(model, x[:bits], None if condition is None else condition[:bits])
+        likely = _bits_per_dimension(
+            model, x[:bits], None if condition is None else condition[:bits]
+        )
         distance = None
         if quality is not None:
             tell(f"drawing {quality.count:,} samples: {name}")
@@ -212,7 +214,7 @@ def _has_loss(name: str) -> bool:
     return all(choice.routed for choice in strategy(name).choices)
 
 
-def _check(strategies: Sequence[str], bits: int, drawn: bool) -> None:
+def _check_strategies(strategies: Sequence[str], bits: int, drawn: bool) -> None:
     """Check that the strategies have a paired loss, unless samples are drawn, and a density if
     `bits` is above 0."""
     for text in strategies:
@@ -230,7 +232,9 @@ def _check(strategies: Sequence[str], bits: int, drawn: bool) -> None:
             )
 
 
-def _bits(model: Model, x: Tensor, condition: Tensor | None) -> dict[str, float] | None:
+def _bits_per_dimension(
+    model: Model, x: Tensor, condition: Tensor | None
+) -> dict[str, float] | None:
     """Return bits per dimension, mean and error, by Hutchinson's estimate; None without samples."""
     if not len(x):
         return None
@@ -310,11 +314,11 @@ def prior_error(
     noise = torch.from_numpy(rng.standard_normal((count, *shape), dtype=np.float32))
     if labels is not None:
         labels = labels[torch.from_numpy(rng.integers(len(labels), size=count))]
-    logits = _logits(router, noise, torch.ones(count), labels)
-    return _variation(logits.softmax(1).mean(0), pi)
+    logits = _router_logits(router, noise, torch.ones(count), labels)
+    return _total_variation(logits.softmax(1).mean(0), pi)
 
 
-def _logits(router: Model, x: Tensor, t: Tensor, labels: Tensor | None) -> Tensor:
+def _router_logits(router: Model, x: Tensor, t: Tensor, labels: Tensor | None) -> Tensor:
     """Return the logits [N, K] as float64 on the CPU, computed batch by batch."""
     parts = []
     for rows in torch.split(torch.arange(len(x)), BATCH):
@@ -339,7 +343,7 @@ def calibration(
         rng = stream(0, "router", "calibration", i)
         t = torch.from_numpy(((i + rng.random(len(x))) / bins).astype(np.float32))
         noise = torch.from_numpy(rng.standard_normal(x.shape, dtype=np.float32))
-        logs = _logits(router, add_noise(LINEAR, x, noise, t), t, labels).log_softmax(1)
+        logs = _router_logits(router, add_noise(LINEAR, x, noise, t), t, labels).log_softmax(1)
         found = {
             "cross_entropy": cross_entropy(logs, clusters),
             "accuracy": (logs.argmax(1) == clusters).double().mean(),
@@ -360,10 +364,10 @@ def entropy_in_nats(pi: Sequence[float]) -> float:
 
 def share_distance(clusters: Tensor, pi: Sequence[float]) -> float:
     """Return the total variation, 0 to 1, between the shares of `clusters` [N] and `pi` [K]."""
-    return _variation(clusters.bincount(minlength=len(pi)).double() / len(clusters), pi)
+    return _total_variation(clusters.bincount(minlength=len(pi)).double() / len(clusters), pi)
 
 
-def _variation(shares: Tensor, pi: Sequence[float]) -> float:
+def _total_variation(shares: Tensor, pi: Sequence[float]) -> float:
     """Return the total variation between two distributions over the clusters."""
     return 0.5 * (shares - torch.tensor(pi, dtype=torch.float64)).abs().sum().item()
 

@@ -64,7 +64,7 @@ class Previews:
         self._divided = divided
         self._name = name
         self._prediction = prediction
-        self._condition = _some(conditions, divided.settings.seed)
+        self._condition = _preview_conditions(conditions, divided.settings.seed)
         self._latent: Latent | None = None
         self._costs: tuple[float, float] | None = None
         """seconds for one call of the network with all images, and to decode one image"""
@@ -80,7 +80,7 @@ class Previews:
             return
         begun_s = time.monotonic()
         try:
-            with _unchanged(model):
+            with _restoring_model(model):
                 velocity = as_velocity(model, self._prediction)
                 png = self._draw(velocity, SHARE * trained_s - self._spent_s, last)
             if png is not None:
@@ -98,11 +98,11 @@ class Previews:
             latent = store.load_latent(self._divided.folder / store.LATENT, encoder)
             self._latent = latent.to(device_of(model))
         if self._costs is None:
-            self._costs = _measure(model, self._latent, self._condition)
+            self._costs = _time_model_call(model, self._latent, self._condition)
         sampling = self._divided.settings.sampling
         if last:
             free_s = max(free_s, LAST_S)
-        images, steps = _choose(self._costs, sampling.steps, free_s)
+        images, steps = _affordable_images_and_steps(self._costs, sampling.steps, free_s)
         if images == 0 and not last:
             return None
         return _draw_grid(model, self._latent, self._condition, images or FEWEST, steps, sampling)
@@ -143,17 +143,23 @@ def draw_ensemble(folder: Path, device: str) -> None:
     if 0 < resource_usage.free_mb() < ENOUGH_MEMORY * size_mb:  # 0: unknown
         return
     pipeline = store.open_pipeline(folder, device)
-    condition = _some(divided.lazy_labels(divided.manifest.training()), divided.settings.seed)
+    condition = _preview_conditions(
+        divided.lazy_labels(divided.manifest.training()), divided.settings.seed
+    )
     ensemble = pipeline.ensemble()
     sampling = divided.settings.sampling
     trained_s = sum(record.seconds or 0 for record in pipeline.records.values())
-    costs = _measure(ensemble, pipeline.latent, condition)
-    images, steps = _choose(costs, sampling.steps, max(SHARE * trained_s, LAST_S))
+    costs = _time_model_call(ensemble, pipeline.latent, condition)
+    images, steps = _affordable_images_and_steps(
+        costs, sampling.steps, max(SHARE * trained_s, LAST_S)
+    )
     png = _draw_grid(ensemble, pipeline.latent, condition, images or FEWEST, steps, sampling)
     preview_page.update_page(folder, png)
 
 
-def _measure(model: nn.Module, latent: Latent, condition: Tensor | None) -> tuple[float, float]:
+def _time_model_call(
+    model: nn.Module, latent: Latent, condition: Tensor | None
+) -> tuple[float, float]:
     """Return how long one call of `model` with all images takes, and decoding one image."""
     noise = torch.zeros(IMAGES, *latent.shape, device=device_of(model))
     calls: list[Callable[[], Tensor]] = [
@@ -169,7 +175,9 @@ def _measure(model: nn.Module, latent: Latent, condition: Tensor | None) -> tupl
     return seconds[0], seconds[1]
 
 
-def _choose(costs: tuple[float, float], most_steps: int, free_s: float) -> tuple[int, int]:
+def _affordable_images_and_steps(
+    costs: tuple[float, float], most_steps: int, free_s: float
+) -> tuple[int, int]:
     """Return how many images can be drawn in `free_s`, and in how many steps. If there is no time
     for any, return 0 and the fewest steps."""
     call_s, decode_s = costs
@@ -200,7 +208,7 @@ def _draw_grid(
     return picture_grid.png(latent.decode(drawn.x))
 
 
-def _some(conditions: Any, seed: int) -> Tensor | None:
+def _preview_conditions(conditions: Any, seed: int) -> Tensor | None:
     """Return `IMAGES` of the `conditions`, always the same ones; None if there are none."""
     if conditions is None:
         return None
@@ -210,7 +218,7 @@ def _some(conditions: Any, seed: int) -> Tensor | None:
 
 
 @contextmanager
-def _unchanged(model: nn.Module) -> Iterator[None]:
+def _restoring_model(model: nn.Module) -> Iterator[None]:
     """Put `model` in evaluation mode, and restore it, its buffers and random numbers afterwards."""
     buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
     device = device_of(model)

@@ -65,7 +65,7 @@ class SampleQuality:
             divided.latent,
             lambda: latent.fit_latent_space(self.features, real),
         )
-        described = self._describe(real)
+        described = self._features_of(real)
         self._reference = described[: self.count]
         self.floor = frechet_distance(described[self.count :], self._reference)
 
@@ -83,13 +83,15 @@ class SampleQuality:
             batch=BATCH,
             shift=table.shift,
         )
-        return frechet_distance(self._describe(self._latent.decode(drawn.x).cpu()), self._reference)
+        return frechet_distance(
+            self._features_of(self._latent.decode(drawn.x).cpu()), self._reference
+        )
 
     def describe(self) -> dict[str, Any]:
         """Return what was compared, and the distance of perfect samples."""
         return {"features": self.features, "drawn": self.count, "floor": self.floor}
 
-    def _describe(self, x: Tensor) -> Tensor:
+    def _features_of(self, x: Tensor) -> Tensor:
         """Return the features [N, d] of samples x [N, *S]."""
         return torch.cat([torch.from_numpy(self._model(part)) for part in torch.split(x, BATCH)])
 

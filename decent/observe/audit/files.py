@@ -71,7 +71,7 @@ Results = dict[int, Result]
 def _check_workers(run: Path, ledgers: Ledgers, results: Results) -> Iterator[Finding]:
     """Yield missing and unexpected folders of workers, and missing or incomplete ledgers."""
     there = {worker.me for worker in RunFolder(run).existing_workers()}
-    count = _count(run) or max(there, default=-1) + 1
+    count = _count_workers(run) or max(there, default=-1) + 1
     for me in sorted({*range(count)} ^ there):
         if me < count:
             yield Finding(f"worker {me}: its folder is missing", [me])
@@ -87,7 +87,7 @@ def _check_workers(run: Path, ledgers: Ledgers, results: Results) -> Iterator[Fi
             yield Finding(f"worker {me}: the end of {file} is missing, with its merge", [me])
 
 
-def _count(run: Path) -> int | None:
+def _count_workers(run: Path) -> int | None:
     """Return how many workers the run had, or None if there is no configuration."""
     config = RunFolder(run).config
     if not config.is_file():

@@ -116,7 +116,7 @@ class WorkerLedger:
                 self._add_exchange(entry)
             case schema.InFlight():
                 for chunk in entry.chunks:
-                    self.in_flight[self._key(entry, entry.mine, chunk)] = entry.reason
+                    self.in_flight[self._chunk_key(entry, entry.mine, chunk)] = entry.reason
             case schema.Balance():
                 self._add_balance(entry)
             case schema.Mean():
@@ -150,7 +150,7 @@ class WorkerLedger:
             RecordedChunk(each.s, each.mix, each.size, each.moved) for each in means
         )
 
-    def _key(self, entry: schema.Chunks, mine: bool, chunk: int) -> ChunkKey:
+    def _chunk_key(self, entry: schema.Chunks, mine: bool, chunk: int) -> ChunkKey:
         initiator, responder = (self.worker, entry.peer) if mine else (entry.peer, self.worker)
         if initiator == responder:
             raise ValueError("a worker cannot exchange with itself")
@@ -162,7 +162,7 @@ class WorkerLedger:
         slots = len(self.opened.slots)
         mix = check_shape(entry.mix, slots) if entry.mix.size else np.zeros(slots)
         for chunk, moved in zip(entry.chunks, entry.moved, strict=True):
-            key = self._key(entry, entry.mine, chunk)
+            key = self._chunk_key(entry, entry.mine, chunk)
             recorded = self.chunks.setdefault(key, RecordedChunk(entry.s, mix, entry.size))
             recorded.moved = recorded.moved + check_shape(moved, PROBES)
             recorded.size = max(recorded.size, entry.size)
@@ -174,35 +174,35 @@ class WorkerLedger:
             check_shape(each, *self.steps.shape)
         if not np.isfinite(check_shape(entry.conserved, *2 * [len(self.steps)])).all():
             raise ValueError("the projection has numbers that are not finite")
-        self.findings += self._check(entry)
+        self.findings += self._check_balance(entry)
         self.steps = self.steps + entry.steps
-        self.bound += self._rounding(entry)
+        self.bound += self._rounding_bound(entry)
         self.last = entry
         self._since = {}
         self._gaps = self.gaps
         self._means = len(self.means)
 
-    def _rounding(self, entry: schema.Balance | schema.Worst) -> float:
+    def _rounding_bound(self, entry: schema.Balance | schema.Worst) -> float:
         """Return how far rounding may change the sums of this entry."""
         return SLACK * self.eps * entry.size * (entry.events + 1)
 
-    def _check(self, entry: schema.Balance) -> Iterator[Finding]:
+    def _check_balance(self, entry: schema.Balance) -> Iterator[Finding]:
         """Yield a finding if this balance does not follow from the last one and later entries."""
         last, worst = self.last, entry.worst
         when = f"{last.s:.6g}–{entry.s:.6g} s"
         where = f"worker {self.worker}, steps {last.step}–{entry.step} ({when})"
-        off, bound = largest_magnitude(worst.off), self._rounding(worst)
+        off, bound = largest_magnitude(worst.off), self._rounding_bound(worst)
         if not off <= bound:
-            what = f"{where}, chunk {worst.chunk}: {self._cause(entry, bound)}"
+            what = f"{where}, chunk {worst.chunk}: {self._probable_cause(entry, bound)}"
             yield Finding(what, [self.worker], entry.s, off, bound)
         moved = entry.expected - last.held - entry.steps - self.moved_by(self._since.values())
         moved -= self.moved_by_means([*self.means.values()][self._means :])
-        off, bound = largest_magnitude(entry.conserved @ moved), self._rounding(entry)
+        off, bound = largest_magnitude(entry.conserved @ moved), self._rounding_bound(entry)
         if not off <= bound and self.gaps == self._gaps:
             what = f"{where}: its state has changed more than the exchanges in its ledger explain"
             yield Finding(what, [self.worker], entry.s, off, bound)
 
-    def _cause(self, entry: schema.Balance, bound: float) -> str:
+    def _probable_cause(self, entry: schema.Balance, bound: float) -> str:
         """Return the probable cause, such as an exchange that was applied twice."""
         if not np.isfinite(entry.worst.off).all():
             return "its state is not finite"

@@ -50,7 +50,7 @@ def check_models(run: Path, ledgers: Ledgers, merges: Merges) -> Found:
     for worker in RunFolder(run).existing_workers():
         if not worker.model.exists():
             continue
-        with _opened(worker.model) as model:
+        with _open_model(worker.model) as model:
             owner = model.texts.get(WORKER, str(worker.me))
         if owner != str(worker.me):
             yield Finding(f"{worker.model.relative_to(run)} is the model of worker {owner}")
@@ -63,7 +63,7 @@ def _check_merged(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Fo
         if ledgers and all(ledger.closed for ledger in ledgers.values()):
             yield Finding(f"{name} exists, but no ledger contains a merge")
         return
-    with _opened(path) as model:
+    with _open_model(path) as model:
         if ADAPTERS in model.texts:
             yield Unchecked(f"{name} was not compared: the ledgers have the mean of the factors")
             return
@@ -71,10 +71,10 @@ def _check_merged(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Fo
     if opened.chunk is None:
         yield Unchecked(f"{name} was not compared: the ledgers do not record the size of a chunk")
         return
-    vector = _vector(path)
-    sums = _sums(run, opened, vector)
+    vector = _read_parameters(path)
+    sums = _probe_sums(run, opened, vector)
     off = min(largest_magnitude(merge.after - sums) for merge in merges.values())
-    bound = _bound(opened, vector, max(merge.size for merge in merges.values()))
+    bound = _rounding_bound(opened, vector, max(merge.size for merge in merges.values()))
     if vector.values.size == opened.values and off <= bound:
         return
     if vector.ordered or _is_ordered(run, opened, merges):
@@ -83,7 +83,7 @@ def _check_merged(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Fo
         yield Unchecked(f"{name} was not compared: it does not record the order of its parameters")
 
 
-def _sums(run: Path, opened: Opened, vector: _Vector) -> Sums:
+def _probe_sums(run: Path, opened: Opened, vector: _Vector) -> Sums:
     """Return the sums of a model's parameters in the directions of a ledger's probes."""
     assert opened.chunk is not None
     seed = opened.seed
@@ -96,7 +96,7 @@ def _sums(run: Path, opened: Opened, vector: _Vector) -> Sums:
     return total
 
 
-def _bound(opened: Opened, vector: _Vector, size: float) -> float:
+def _rounding_bound(opened: Opened, vector: _Vector, size: float) -> float:
     """Return how far rounding may change a model's sums; `size` is the norm in the ledger."""
     return SLACK * max(opened.eps, vector.coarse) * max(size, float(np.linalg.norm(vector.values)))
 
@@ -107,9 +107,9 @@ def _is_ordered(run: Path, opened: Opened, merges: Merges) -> bool:
     for (me, _), merge in merges.items():
         path = RunFolder(run).worker(me).model
         if path.is_file():
-            vector = _vector(path)
-            off = largest_magnitude(merge.before - _sums(run, opened, vector))
-            if off <= _bound(opened, vector, merge.size):
+            vector = _read_parameters(path)
+            off = largest_magnitude(merge.before - _probe_sums(run, opened, vector))
+            if off <= _rounding_bound(opened, vector, merge.size):
                 return True
     return False
 
@@ -157,25 +157,25 @@ class _Model:
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[_Model]:
+def _open_model(path: Path) -> Iterator[_Model]:
     known = DamagedFile.about(path, "a model that can be read")
     with known, safe_open(path, framework="numpy") as file:
         yield _Model(path, file)
 
 
-def _vector(path: Path) -> _Vector:
+def _read_parameters(path: Path) -> _Vector:
     """Return the parameters in a run's model, in their order: that recorded, or else the usual one,
     in which layers are numbered and a weight comes before its bias."""
-    with _opened(path) as model:
+    with _open_model(path) as model:
         ties = json.loads(model.texts.get(ALIASES, "{}"))
         recorded = [ties.get(name, name) for name in json.loads(model.texts.get(ORDER, "[]"))]
-        names = recorded or sorted(model.parameters, key=_usual)
+        names = recorded or sorted(model.parameters, key=_parameter_sort_key)
         flat = [model[name].reshape(-1) for name in names]
         values = np.concatenate(flat) if flat else np.zeros(0)
         return _Vector(values, model.coarseness(names), ordered=bool(recorded))
 
 
-def _usual(name: str) -> list[tuple[int, str]]:
+def _parameter_sort_key(name: str) -> list[tuple[int, str]]:
     """Return the key by which the names of parameters are sorted into their usual order."""
     parts = ["" if part == "weight" else part for part in name.split(".")]
     return [(int(part), "") if part.isdecimal() else (0, part) for part in parts]

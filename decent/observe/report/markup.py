@@ -57,14 +57,14 @@ def html_table(shown: Table) -> str:
     head = ""
     if shown.show_header:
         headings = [str(column.header) for column in shown.columns]
-        head = f"<thead><tr>{_cells('th', sides, headings)}</thead>"
+        head = f"<thead><tr>{_html_cells('th', sides, headings)}</thead>"
     body = ""
     cells_by_row = zip(*(column.cells for column in shown.columns), strict=True)
     for row, cells in zip(shown.rows, cells_by_row, strict=True):
-        body += f'<tr class="{row.style}">{_cells("td", sides, cells)}'
+        body += f'<tr class="{row.style}">{_html_cells("td", sides, cells)}'
     return f'<div class="wide"><table>{head}<tbody>{body}</table></div>\n'
 
 
-def _cells(tag: str, sides: Sequence[str], cells: Sequence[Any]) -> str:
+def _html_cells(tag: str, sides: Sequence[str], cells: Sequence[Any]) -> str:
     pairs = zip(sides, cells, strict=True)
     return "".join(f'<{tag} class="{side}">{escape(str(cell))}' for side, cell in pairs)

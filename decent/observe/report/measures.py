@@ -89,7 +89,7 @@ def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
     several = len(runs) > 1
     groups: dict[str, list[Curve]] = {}  # label → curves of the workers
     for run in runs:
-        known = {name: _curves(run, name) for name in plot.measures}
+        known = {name: _curves_of_measure(run, name) for name in plot.measures}
         names = [name for name, found in known.items() if found]
         if several or not plot.together:
             names = names[:1]
@@ -130,7 +130,7 @@ def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
     return Plot(plot.title, caption, draw)
 
 
-def _curves(run: Run, measure: str) -> list[Curve]:
+def _curves_of_measure(run: Run, measure: str) -> list[Curve]:
     """Return the curves of a measure that have at least two points."""
     return [each for each in run.curves if each.measure == measure and len(each.steps) > 1]
 

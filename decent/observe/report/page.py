@@ -40,10 +40,10 @@ def render_report(runs: Sequence[Run]) -> str:
     if len(runs) == 1:
         [run] = runs
         previews = render_previews(run.configuration)
-        body = [*_one_run(run), previews, _plots(runs), _configuration(run)]
+        body = [*_one_run(run), previews, _plots_section(runs), _configuration_section(run)]
         return markup.html_document(f"Run {run.name}", "".join(body))
-    body = [*_comparison(runs), _plots(runs)]
-    body += [_configuration(run, f"{run.name} · ") for run in runs]
+    body = [*_compare_runs(runs), _plots_section(runs)]
+    body += [_configuration_section(run, f"{run.name} · ") for run in runs]
     return markup.html_document(f"{len(runs)} runs", "".join(body))
 
 
@@ -55,7 +55,7 @@ def describe_outcome(run: Run) -> str:
         if run.is_running:
             return f"Still running: {state}"
         return f"Stopped without a summary: {state}"
-    text = _merged(summary)
+    text = _describe_merged(summary)
     if summary["interrupted"]:
         text = f"Interrupted. {text}"
     faults = describe_faults(summary)
@@ -65,7 +65,7 @@ def describe_outcome(run: Run) -> str:
     return f"{text}."
 
 
-def _merged(summary: Summary) -> str:
+def _describe_merged(summary: Summary) -> str:
     """Return which workers were merged."""
     n = summary["topology"]["n"]
     among = summary["merged_among"]
@@ -82,7 +82,7 @@ def _merged(summary: Summary) -> str:
     return f"Only {len(among)} of {n} workers were merged into one model"
 
 
-def _verdict(run: Run, name: str = "") -> str:
+def _outcome_paragraph(run: Run, name: str = "") -> str:
     """Return the outcome as a coloured paragraph."""
     colour = "green"
     if not run.summary:
@@ -94,14 +94,14 @@ def _verdict(run: Run, name: str = "") -> str:
 
 def _one_run(run: Run) -> Iterator[str]:
     """Yield the results of a single run: its outcome, warnings, and tables."""
-    yield _verdict(run)
+    yield _outcome_paragraph(run)
     summary = run.summary
     if not summary:
-        yield _audit(run)
+        yield _audit_paragraph(run)
         return
     yield markup.html_paragraph(headline(summary))
     yield markup.html_paragraph(describe_duration(summary), "dim")
-    yield _audit(run)
+    yield _audit_paragraph(run)
     faults = describe_faults(summary)
     if len(faults) > 1:  # a single one is in the outcome
         for fault in faults:
@@ -128,7 +128,7 @@ def _one_run(run: Run) -> Iterator[str]:
     yield markup.html_folding_section(title, table, len(members) <= FEW)
 
 
-def _comparison(runs: Sequence[Run]) -> Iterator[str]:
+def _compare_runs(runs: Sequence[Run]) -> Iterator[str]:
     """Yield the outcome of each of several runs, and a table with a row for each."""
     names = list(dict.fromkeys(name for run in runs for name in run.merged))
     table = make_table("run", "workers", "steps", "seconds", "MB sent", *names)
@@ -147,12 +147,12 @@ def _comparison(runs: Sequence[Run]) -> Iterator[str]:
             format_value(sum(sent) / 1e6 if any(sent) else None, ".1f"),
             *(format_metric(name, run.merged.get(name)) for name in names),
         )
-        yield _verdict(run, f"{run.name}: ")
-        yield _audit(run)
+        yield _outcome_paragraph(run, f"{run.name}: ")
+        yield _audit_paragraph(run)
     yield markup.html_table(table)
 
 
-def _plots(runs: Sequence[Run]) -> str:
+def _plots_section(runs: Sequence[Run]) -> str:
     """Return the plots for which these runs have data, the most important first."""
     drawings = [
         measures.plot_results(runs),
@@ -165,7 +165,7 @@ def _plots(runs: Sequence[Run]) -> str:
     return markup.html_plots(each for each in drawings if each is not None)
 
 
-def _configuration(run: Run, name: str = "") -> str:
+def _configuration_section(run: Run, name: str = "") -> str:
     """Return the section with the versions and the configuration of the run, closed at first."""
     versions = ""
     if run.summary:
@@ -177,7 +177,7 @@ def _configuration(run: Run, name: str = "") -> str:
     return markup.html_folding_section(title, f"{versions}<pre>{escape(run.configuration)}</pre>\n")
 
 
-def _audit(run: Run) -> str:
+def _audit_paragraph(run: Run) -> str:
     """Return a paragraph with the result of the audit, or with the command if it may take long.
 
     It is empty if the run has no ledger.

@@ -26,13 +26,13 @@ def render_previews(configuration: str) -> str:
         return ""
     if not isinstance(task, dict) or task.get("name") != TASK:
         return ""
-    figures = "".join(_figures(Path(str(task.get("folder", "")))))
+    figures = "".join(_html_figures(Path(str(task.get("folder", "")))))
     if not figures:
         return ""
     return f'<h2>What the experts draw</h2>\n<div class="plots">\n{figures}</div>\n'
 
 
-def _figures(folder: Path) -> Iterator[str]:
+def _html_figures(folder: Path) -> Iterator[str]:
     for title, file in _newest_previews(folder / "previews")[: MOST + 1]:
         data = b64encode(file.read_bytes()).decode()
         caption = markup.html_paragraph(title, "dim")

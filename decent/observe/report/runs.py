@@ -93,7 +93,7 @@ def read_run(folder: Path, name: str = "") -> Run:
     check_run_folder(folder)
     files = RunFolder(folder)
     ids = [worker.me for worker in files.existing_workers()]
-    timelines = {me: _timeline(folder, me, READ // len(ids)) for me in ids}
+    timelines = {me: _read_timeline(folder, me, READ // len(ids)) for me in ids}
     known = {me: timeline for me, timeline in timelines.items() if timeline.ended_s}
     status: list[Status] = []
     if files.status.exists():
@@ -105,12 +105,12 @@ def read_run(folder: Path, name: str = "") -> Run:
         configuration=files.config.read_text(errors="replace"),
         summary=read_summary(files.summary) if files.summary.exists() else None,
         status=status,
-        curves=read_curves(folder) + _distances(known.values()),
+        curves=read_curves(folder) + _distance_curve(known.values()),
         timelines=known,
     )
 
 
-def _distances(timelines: Iterable[Timeline]) -> list[Curve]:
+def _distance_curve(timelines: Iterable[Timeline]) -> list[Curve]:
     """Return the curve of the distance between two peers: each point is a mean over some exchanges
     that followed each other."""
     all_exchanges = [exchange for timeline in timelines for exchange in timeline.exchanges]
@@ -124,7 +124,7 @@ def _distances(timelines: Iterable[Timeline]) -> list[Curve]:
     return [Curve(None, DISTANCE, steps, values)]
 
 
-def _timeline(folder: Path, me: int, most: int) -> Timeline:
+def _read_timeline(folder: Path, me: int, most: int) -> Timeline:
     """Read the last `most` bytes of a worker's trace."""
     trace = [*read_events(folder, me, most)]
     if not trace:

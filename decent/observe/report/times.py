@@ -97,9 +97,11 @@ def plot_time_use(runs: Runs) -> Plot | None:
     if len(runs) == 1:
         run = runs[0]
         shown = [*run.timelines][:: 1 + len(run.timelines) // (MOST_BARS + 1)]
-        rows = {run.worker(me): _parts(run, [me]) for me in shown}
+        rows = {run.worker(me): _seconds_by_activity(run, [me]) for me in shown}
     else:
-        rows = {run.name: _parts(run, [*run.timelines]) for run in runs if run.timelines}
+        rows = {
+            run.name: _seconds_by_activity(run, [*run.timelines]) for run in runs if run.timelines
+        }
     if not rows:
         return None
 
@@ -126,7 +128,7 @@ def plot_time_use(runs: Runs) -> Plot | None:
     return Plot("How workers spent their time", caption, draw, height)
 
 
-def _parts(run: Run, ids: Sequence[int]) -> dict[str, float]:
+def _seconds_by_activity(run: Run, ids: Sequence[int]) -> dict[str, float]:
     """Return the seconds spent on each of `PARTS`, as the mean of these workers."""
     members = run.workers
     parts = []
@@ -186,7 +188,7 @@ def _partial_note(runs: Runs) -> str:
 def plot_events(runs: Runs) -> Plot | None:
     """Return the plot of faults, restarts and other events of one run."""
     run = runs[0]
-    found = _events(run)
+    found = _rare_events(run)
     if len(runs) > 1 or not found:
         return None
 
@@ -210,7 +212,7 @@ def plot_events(runs: Runs) -> Plot | None:
     return Plot("Faults, restarts and joins", caption, draw, 1.3 + 0.25 * rows)
 
 
-def _events(run: Run) -> dict[str, set[tuple[float, int]]]:
+def _rare_events(run: Run) -> dict[str, set[tuple[float, int]]]:
     """Return label → (time, worker) of the events that not every run has."""
     found: dict[str, set[tuple[float, int]]] = {}
     deaths = [] if run.summary is None else run.summary["faults"] + run.summary["restarts"]

@@ -50,15 +50,15 @@ class DriftTask:
             self._system = slots.system
             fastest = float(np.abs(slots.system.flow).sum(axis=1).max())
             self._max_age = max(1.0, MAX_PENDING / fastest) if fastest else math.inf
-            self.at = self._next(time)
+            self.at = self._next_update_time(time)
             worker.deferred.run("residual", self._publish_residual, now_s)
         elif time >= self.at:
-            self.at = self._next(time)
+            self.at = self._next_update_time(time)
             for chunk in slots.stale(time, self._max_age / 2):
-                worker.deferred.run(("drift", chunk), partial(self._update, chunk), now_s)
+                worker.deferred.run(("drift", chunk), partial(self._drift_chunks, chunk), now_s)
                 worker.context.keep_alive()
 
-    def _next(self, time: float) -> float:
+    def _next_update_time(self, time: float) -> float:
         """Return the time of the next update: soon after the next outer step, if that is first."""
         every = self._worker.slots.system.every
         if every == math.inf:
@@ -66,7 +66,7 @@ class DriftTask:
         outer_step = every * (time // every + 1)
         return min(time + self._max_age, outer_step + AFTER_OUTER_STEP)
 
-    def _update(self, chunk: int) -> None:
+    def _drift_chunks(self, chunk: int) -> None:
         self._worker.slots.drift(chunk, self._worker.context.time)
 
     def _publish_residual(self) -> None:

@@ -148,7 +148,7 @@ class Communicator:
     def run(self) -> None:
         """Serve until training asks to end. Raises EOFError if the training process has ended."""
         self.worker.start(self.now())
-        while not self._finished():
+        while not self._may_end():
             self.serve(1.0)
         self.worker.close(self.now())
         self._tell(stats=self.worker.context.stats.as_dict())
@@ -162,7 +162,7 @@ class Communicator:
             self.network.poller.poll(math.ceil(1000 * max(0.0, wait_s)))
         self.worker.context.now_s = self.now()
         self._handle_messages()
-        self._advance()
+        self._note_new_steps()
         while self._keep_alive.late:
             self.worker.receive(self._keep_alive.late.popleft(), self.now())
         for packet in self._arrived():
@@ -185,12 +185,12 @@ class Communicator:
         return all(reduction.closed for reduction in self.worker.reductions.values())
 
     def _do_due_work(self) -> None:
-        self._advance()
+        self._note_new_steps()
         now_s = self.now()
         self.worker.poll(now_s)
         self._drift.poll()
         self._flush()
-        self._report(now_s)
+        self._report_to_training(now_s)
         self.shared.wake_step = min(self.worker.wake_step(), self._drift.at)
         self.shared.cut_step = self.worker.checkpoint_step
         self._demand.plan()
@@ -199,13 +199,13 @@ class Communicator:
         self.shared.pulse += 1
         self._send_packets()
 
-    def _advance(self) -> None:
+    def _note_new_steps(self) -> None:
         """Tell the worker about new steps of training."""
         steps, at_s = self._steps_done()
         if steps > self.worker.context.clock.steps:
             self.worker.advance(steps, at_s)
 
-    def _finished(self) -> bool:
+    def _may_end(self) -> bool:
         """Return whether training has asked to end, and no peer still needs a result from here."""
         if self._close_at_s == math.inf:
             return False
@@ -216,7 +216,7 @@ class Communicator:
     def _handle_messages(self) -> None:
         for message in map(decode, self._messages()):
             if message["do"] == "merge":
-                self._merge(message)
+                self._begin_mean(message)
             elif message["do"] == "taken":
                 self._showing = False
             elif message["do"] == "cut":
@@ -230,20 +230,20 @@ class Communicator:
             elif message["do"] == "common":
                 self.worker.deferred.run("common", self._show_common, self.now())
             elif message["do"] == "leave":
-                self._advance()
+                self._note_new_steps()
                 self._leaving = True
                 self.worker.depart(message["within_s"], self.now())
             elif message["do"] == "close":
                 self._close_at_s = self.now() + LINGER_S
 
-    def _merge(self, message: dict[str, Any]) -> None:
+    def _begin_mean(self, message: dict[str, Any]) -> None:
         """Begin to take a mean over all workers: of a vector in the message, or of the model."""
         if message["vector"] is None:
             vector = self.shared.state[0]
         else:
             vector = np.frombuffer(message["vector"], self.spec.dtype)
         self._has_to_show = message.get("show", False)
-        self._advance()
+        self._note_new_steps()
         now_s = self.now()
         number = message["round"]
         self._merges[number] = self.worker.reduce(number, vector, message["weight"], now_s)
@@ -268,7 +268,7 @@ class Communicator:
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""
-        self._advance()
+        self._note_new_steps()
         if self.worker.reductions.started:  # since training has asked
             self._tell(cut=None)
             return
@@ -280,7 +280,7 @@ class Communicator:
         self._tell(cut=[tree["since"], tree["cut"]])
         self.records.keep(tree)
 
-    def _report(self, now_s: float) -> None:
+    def _report_to_training(self, now_s: float) -> None:
         """Send the training process what it waits for, and publish the counters."""
         if self.worker.context.fatal is not None:
             raise self.worker.context.fatal
@@ -299,7 +299,7 @@ class Communicator:
             for round, reduction in list(self._merges.items()):
                 if reduction.result is not None and not reduction.void:
                     del self._merges[round]
-                    self._deliver(round, reduction.result, reduction)
+                    self._deliver_mean(round, reduction.result, reduction)
         for round, reduction in self.worker.reductions.items():
             if reduction.closed and round not in self._merges:
                 reduction.free()
@@ -321,7 +321,7 @@ class Communicator:
                 flush=True,
             )
 
-    def _deliver(self, round: int, result: np.ndarray[Any, Any], reduction: Reduction) -> None:
+    def _deliver_mean(self, round: int, result: np.ndarray[Any, Any], reduction: Reduction) -> None:
         """Hand over a mean: the merged model in the shared state, any other in the message."""
         vector = None
         if round == 0:

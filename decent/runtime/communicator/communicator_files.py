@@ -33,7 +33,7 @@ class CommunicatorFiles:
         self._rejoins = spec.rejoins
         self.found: Tree | None = None
         if spec.span is not None:
-            self.found = self._read(spec.span, shared.steps)
+            self.found = self._read_checkpoint(spec.span, shared.steps)
 
         lengths = {"trace": 0, "books": 0}
         if spec.rejoins:
@@ -81,7 +81,7 @@ class CommunicatorFiles:
             journal.close()
         self._writer.wait()
 
-    def _read(self, span: Span, steps: int) -> Tree:
+    def _read_checkpoint(self, span: Span, steps: int) -> Tree:
         """Return the communicator's part of a checkpoint taken after so many local steps."""
         tree = self._checkpoints.tree(span)
         taken_at = tree["clock"]["steps"]

@@ -42,7 +42,7 @@ class Connections:
         self._sockets = sockets
         self._contacts = contacts
         self._host, self._port = split_address(own.address)
-        self._own = msgspec.structs.replace(own, outside=self._outside(spec.announced))
+        self._own = msgspec.structs.replace(own, outside=self._public_address(spec.announced))
         contacts.publish(spec.me, self._own)
         self._searches: dict[int, Search] = defaultdict(Search)  # by peer
         self._dialled: dict[int, Route] = {}  # the latest connections that we have made
@@ -69,13 +69,13 @@ class Connections:
                 if why:
                     worker.membership.on_end(peer.id, why)
                     continue
-            if self._look_for(worker, peer, now_s, passed_s):
+            if self._search_if_silent(worker, peer, now_s, passed_s):
                 # a peer that counts as dead gets no other message
                 worker.membership.greet(peer)
         for peer in worker.reductions.tree_neighbours.values():
-            self._look_for(worker, peer, now_s, passed_s)
+            self._search_if_silent(worker, peer, now_s, passed_s)
 
-    def _look_for(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
+    def _search_if_silent(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
         """If `peer` is silent, or gets no payloads, try its next address. Return whether there is a
         new connection."""
         if now_s - peer.heard_s <= 2 * self._spec.settings.limits.beat_s:
@@ -165,12 +165,12 @@ class Connections:
                     place, relays.token, self._spec.settings.run, self._spec.me, self._local
                 )
         seen = next((each.outside for each in self._tunnels.values() if each.outside), "")
-        outside = self._outside(seen)
+        outside = self._public_address(seen)
         if outside and not self._own.outside:
             self._own = msgspec.structs.replace(self._own, outside=outside)
             self._contacts.publish(self._spec.me, self._own)
 
-    def _outside(self, announced: str) -> str:
+    def _public_address(self, announced: str) -> str:
         """Return the address that belongs to HOST or HOST:PORT. Return "" if it is our own, or if
         there is none."""
         found = re.fullmatch(r"(\[[^]]+]|[^:]+)(?::(\d{1,5}))?", announced)

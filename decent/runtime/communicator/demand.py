@@ -70,14 +70,14 @@ class Demand:
         if wait and age > MAX_AGE:
             if shared.wanted[chunk] <= shared.copied[chunk]:
                 shared.wanted[:] = steps + 1
-            if steps < shared.wanted[chunk] and not self._pauses():
+            if steps < shared.wanted[chunk] and not self._is_step_overdue():
                 raise Busy
         self._count_use(steps)
         ahead = slice(chunk + 1, chunk + 1 + self._used + self._used_before)
         will_be_old = shared.copied[ahead] <= steps - MAX_AGE
         shared.wanted[ahead][will_be_old] = steps + 1
 
-    def _pauses(self) -> bool:
+    def _is_step_overdue(self) -> bool:
         """Return whether the running step takes much longer than usual."""
         context = self._worker.context
         return context.now_s > self._shared.stepped_s + PAUSE * context.clock.step_s

@@ -94,7 +94,7 @@ class Network:
     def arrived(self) -> Iterator[Packet]:
         """Yield the valid packets that have arrived."""
         for arrival in self._sockets.receive(BATCH):
-            packet = self._packet(arrival)
+            packet = self._accept_packet(arrival)
             if packet is not None:
                 yield packet
 
@@ -127,12 +127,12 @@ class Network:
             location = self.near.outgoing(message.dst, answer, key, packet.payload)
         return frames.encode(packet, self._spec.settings.run, location)
 
-    def _packet(self, arrival: Arrival) -> Packet | None:
+    def _accept_packet(self, arrival: Arrival) -> Packet | None:
         """Return the packet that has arrived; None if it is refused."""
         try:
             packet = self._decode(arrival)
         except PeerRefused as error:
-            self._refuse(arrival, error)
+            self._refuse_message(arrival, error)
             return None
         except ProtocolError as error:
             self.worker.context.refuse(str(error))
@@ -160,7 +160,7 @@ class Network:
             return packet._replace(payload=self.near.values(sender, start, stop))
         return packet
 
-    def _refuse(self, arrival: Arrival, error: PeerRefused) -> None:
+    def _refuse_message(self, arrival: Arrival, error: PeerRefused) -> None:
         """Handle a message of another run or version, or with a wrong key. If we connected to its
         sender, our own configuration is wrong; otherwise we tell the sender."""
         if arrival.dialled is not None:

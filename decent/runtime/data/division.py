@@ -118,7 +118,7 @@ class Division:
     def _first_step_of(self, epoch: int) -> int:
         return epoch * (self._run.planned or 0) // self.epochs
 
-    def _left(self, epoch: int) -> int:
+    def _samples_left(self, epoch: int) -> int:
         """Return the samples that this worker has until the end of `epoch`."""
         return self.leases.left(epoch, self.leases.me)
 
@@ -213,13 +213,13 @@ class Division:
         self.skipped += self.leases.use(LANE)  # a last batch that the loader has dropped
         if self.epoch == self._last_epoch:
             return self._wait_for_samples()
-        return self._left(self.epoch) > 0
+        return self._samples_left(self.epoch) > 0
 
     def _end_pass(self, batches: int) -> None:
         if self._has_stepped:
             self.leases.use(self.unused * self.data.batch_size)
         self.leases.put_back()
-        is_complete = not self._left(self.epoch)
+        is_complete = not self._samples_left(self.epoch)
         is_limited = not is_complete and not self.epochs and batches == self.data.batches
         if not self._has_stepped or is_limited:
             return  # the script has only looked at data, or reads `len(loader)` batches at most
@@ -235,7 +235,7 @@ class Division:
         any, if the run is over, or if nothing changes for long."""
         table: list[m.Lease] = []
         changed_s = longest_step_s = 0.0
-        while not self._left(self._last_epoch):
+        while not self._samples_left(self._last_epoch):
             if self.leases.table != table:
                 table = self.leases.table
                 changed_s = time.monotonic()
@@ -259,7 +259,7 @@ class Division:
         self._is_uneven |= any(0 < each.version < USED for each in self.leases.table)
         if not (batches and self.epochs and self._is_uneven):
             return 1.0
-        own_steps = 1 + math.ceil(self._left(self.epoch) / self.samples_in_step)
+        own_steps = 1 + math.ceil(self._samples_left(self.epoch) / self.samples_in_step)
         return max(0.0, self._first_step_of(self.epoch + 1) - step) / own_steps
 
     def reading(self) -> m.Reading:

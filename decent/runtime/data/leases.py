@@ -66,7 +66,7 @@ class Leases:
         known = {*self.table}
         for lease in leases:
             if lease not in known:
-                self._write(lease)
+                self._merge_lease(lease)
 
     def locate(self, place: int) -> tuple[int, int, int]:
         """Return the epoch of a place, its lane, and its number in that epoch and lane."""
@@ -78,11 +78,13 @@ class Leases:
 
     def left(self, epoch: int, owner: Owner | None = None) -> int:
         """Return how many places are not used yet, of one `owner` or of all."""
-        return sum(each.stop - each.start for each in self._unused(epoch, owner))
+        return sum(each.stop - each.start for each in self._unused_leases(epoch, owner))
 
     def first_epoch(self, owner: Owner | None = None) -> int | None:
         """Return the first epoch in which one `owner`, or any, has a place."""
-        return min((self.locate(each.start)[0] for each in self._unused(LANE, owner)), default=None)
+        return min(
+            (self.locate(each.start)[0] for each in self._unused_leases(LANE, owner)), default=None
+        )
 
     def used(self) -> int:
         """Return how many places are used."""
@@ -93,7 +95,7 @@ class Leases:
     def take(self, epoch: int, most: int) -> range:
         """Return some of this worker's places, which are not given away from now on; none if it has
         no more. The oldest come first."""
-        free = min(self._free(epoch), key=self._age, default=range(0))
+        free = min(self._untaken_places(epoch), key=self._age_order, default=range(0))
         places = free[:most]
         if places:
             self._taken.append(places)
@@ -105,7 +107,7 @@ class Leases:
         while self._taken and used < count:
             places = self._taken.popleft()
             now, later = places[: count - used], places[count - used :]
-            self._write(Lease(now.start, now.stop, USED, 0, 0))
+            self._merge_lease(Lease(now.start, now.stop, USED, 0, 0))
             used += len(now)
             if later:
                 self._taken.appendleft(later)
@@ -118,7 +120,7 @@ class Leases:
     def skip(self, epoch: int) -> int:
         """Mark all places of this worker as used. Return how many they were."""
         self.put_back()
-        self._taken.extend([*self._free(epoch)])
+        self._taken.extend([*self._untaken_places(epoch)])
         return self.use(LANE)
 
     # owners change
@@ -126,8 +128,8 @@ class Leases:
     def inherit(self, is_gone: Callable[[Owner], bool]) -> None:
         """Take all places whose owner `is_gone`."""
         for lease in [*self.table]:
-            if lease.version < USED and _owner(lease) != self.me and is_gone(_owner(lease)):
-                self._pass(range(lease.start, lease.stop), self.me)
+            if lease.version < USED and _owner_of(lease) != self.me and is_gone(_owner_of(lease)):
+                self._change_owner(range(lease.start, lease.stop), self.me)
 
     def balance(self, epoch: int, rates: Mapping[Owner, float], batch: int) -> None:
         """Give places to other workers, so that all finish `epoch` at the same time.
@@ -145,38 +147,38 @@ class Leases:
         takers = {owner: count for owner, count in lacking.items() if count > 0}
         for owner in sorted(takers, key=takers.__getitem__):
             count = round(gift * takers[owner] / sum(takers.values()))
-            self._give(epoch, count, owner)
+            self._give_away(epoch, count, owner)
             gift -= count
             del takers[owner]
 
-    def _give(self, epoch: int, count: int, owner: Owner) -> None:
+    def _give_away(self, epoch: int, count: int, owner: Owner) -> None:
         """Give away so many places. The latest go first."""
-        for free in sorted(self._free(epoch), key=self._age, reverse=True):
+        for free in sorted(self._untaken_places(epoch), key=self._age_order, reverse=True):
             if count > 0:
-                self._pass(free[-count:], owner)
+                self._change_owner(free[-count:], owner)
                 count -= len(free)
 
-    def _pass(self, places: range, owner: Owner) -> None:
+    def _change_owner(self, places: range, owner: Owner) -> None:
         for lease in [*self.table]:
             start, stop = max(lease.start, places.start), min(lease.stop, places.stop)
             if start < stop and lease.version < USED:
                 version = min(lease.version + 1, USED - 1)
-                self._write(Lease(start, stop, version, owner.worker, owner.since))
+                self._merge_lease(Lease(start, stop, version, owner.worker, owner.since))
 
     # the table
 
-    def _unused(self, epoch: int, owner: Owner | None) -> Iterator[Lease]:
+    def _unused_leases(self, epoch: int, owner: Owner | None) -> Iterator[Lease]:
         for lease in self.table:
-            if lease.version < USED and owner in (None, _owner(lease)):
+            if lease.version < USED and owner in (None, _owner_of(lease)):
                 lane = lease.start // LANE
                 stop = min(lease.stop, lane * LANE + (epoch + 1) * self._lengths[lane])
                 if lease.start < stop:
                     yield lease._replace(stop=stop)
 
-    def _free(self, epoch: int) -> Iterator[range]:
+    def _untaken_places(self, epoch: int) -> Iterator[range]:
         """Yield the places of this worker that it has not taken."""
         taken = sorted(self._taken, key=lambda each: each.start)
-        for lease in self._unused(epoch, self.me):
+        for lease in self._unused_leases(epoch, self.me):
             start = lease.start
             for places in taken:
                 if places.start < lease.stop and start < places.stop:
@@ -186,11 +188,11 @@ class Leases:
             if start < lease.stop:
                 yield range(start, lease.stop)
 
-    def _age(self, places: range) -> tuple[int, bool]:
+    def _age_order(self, places: range) -> tuple[int, bool]:
         epoch, lane, _ = self.locate(places.start)
         return epoch, lane != self.me.worker
 
-    def _write(self, new: Lease) -> None:
+    def _merge_lease(self, new: Lease) -> None:
         """Enter a lease wherever it is newer than the table."""
         table: list[Lease] = []
         for old in self.table:
@@ -208,7 +210,7 @@ class Leases:
         self.table = table
 
 
-def _owner(lease: Lease) -> Owner:
+def _owner_of(lease: Lease) -> Owner:
     return Owner(lease.since, lease.worker)
 
 
@@ -217,7 +219,7 @@ def share_out(
 ) -> None:
     """Take the tables of the `neighbours` that have the same data as this worker, whose report is
     `own`. Then inherit and give places, up to those of `last_epoch`."""
-    rates = {leases.me: _rate(own)}
+    rates = {leases.me: _samples_per_second(own)}
     undecided = set[Owner]()  # they have not said yet how they read their data
     for worker, (dead, _, report) in neighbours.items():
         owner = Owner(0 if report is None else report.since, worker)
@@ -228,7 +230,7 @@ def share_out(
         elif report.training.reading.leases and report.training.data == own.training.data:
             leases.merge(report.training.reading.leases)
             if trains:
-                rates[owner] = _rate(report) or rates[leases.me]
+                rates[owner] = _samples_per_second(report) or rates[leases.me]
 
     def is_gone(owner: Owner) -> bool:
         neighbour = neighbours.get(owner.worker)
@@ -246,6 +248,6 @@ def share_out(
         leases.balance(epoch, rates, own.training.batch)
 
 
-def _rate(report: Progress) -> float:
+def _samples_per_second(report: Progress) -> float:
     """Return the samples that a worker uses in a second; 0 if that is not known yet."""
     return report.training.batch / max(report.step_s, 1e-9) if report.step_s else 0.0

@@ -92,7 +92,7 @@ class Readers:
         """Return a new reader; `length` is described there."""
         reader = Reader(self, length)
         self._readers.append(reader)
-        self._restore(len(self._readers) - 1)
+        self._restore_position(len(self._readers) - 1)
         return reader
 
     def begin(
@@ -111,9 +111,9 @@ class Readers:
             division.reset()
         self._positions = [None if each is None else Position(*each) for each in positions or []]
         for number in range(len(self._readers)):
-            self._restore(number)
+            self._restore_position(number)
 
-    def _restore(self, number: int) -> None:
+    def _restore_position(self, number: int) -> None:
         if number < len(self._positions):
             self._readers[number].restore(self._positions[number])
 
@@ -236,17 +236,17 @@ class Reader:
         current = Pass(epoch, skipped, evaluating)
         self.passes.append(current)
         try:
-            yield from self._counted(current, batches(epoch, skipped))
+            yield from self._count_batches(current, batches(epoch, skipped))
             if skipped and current.batches == skipped:  # a stream had been read to its end
                 self._shift += 1
                 self._before = (self._before or 0) + 1
                 current.epoch += 1
                 current.batches = 0
-                yield from self._counted(current, batches(current.epoch, 0))
+                yield from self._count_batches(current, batches(current.epoch, 0))
         finally:
             self.passes.remove(current)
 
-    def _counted(self, current: Pass, batches: Iterator[Any]) -> Iterator[Any]:
+    def _count_batches(self, current: Pass, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield `batches` and count them, until all planned steps are done after a restart."""
         readers = self._readers
         for batch in batches:

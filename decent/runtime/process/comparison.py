@@ -50,7 +50,7 @@ class ModelComparison:
         totals = np.zeros((len(workers) + 2, len(workers)))
         counts = np.zeros(len(workers))
         known = np.ones(len(totals), bool)
-        for row, vector in enumerate(self._models(gossip)):
+        for row, vector in enumerate(self._parameters_of_all(gossip)):
             doing = f"testing model {row + 1} of {len(totals)} on held-out data"
             gossip.world.report({"doing": doing})
             if vector is None:
@@ -71,7 +71,7 @@ class ModelComparison:
         gossip.note(held_out=held_out)
         return {"loss": merged_loss(held_out)}
 
-    def _models(self, gossip: Gossip) -> Iterator[Vector | None]:
+    def _parameters_of_all(self, gossip: Gossip) -> Iterator[Vector | None]:
         """Yield the parameters of all models in the order of `held_out.model_names`, the merged one
         last; None for that of a worker that has failed since the merge."""
         merged = to_vector(self._trainer.model)

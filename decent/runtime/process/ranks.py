@@ -33,7 +33,9 @@ def other_ranks(world: World, main: Main) -> Iterator[None]:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    os.environ.update({"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), **_gpus(world)})
+    os.environ.update(
+        {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), **_gpu_variables(world)}
+    )
     assignment: Assignment = {
         "me": world.me,
         "n": world.n,
@@ -43,7 +45,7 @@ def other_ranks(world: World, main: Main) -> Iterator[None]:
     }
     others = spawn(main, (assignment,), world.ranks - 1, join=False)  # type: ignore[no-untyped-call]
     ended = threading.Event()
-    threading.Thread(target=_watch, args=(world, others, ended), daemon=True).start()
+    threading.Thread(target=_end_if_a_rank_fails, args=(world, others, ended), daemon=True).start()
     succeeded = False
     try:
         yield
@@ -60,7 +62,7 @@ def other_ranks(world: World, main: Main) -> Iterator[None]:
             process.kill()
 
 
-def _watch(world: World, others: ProcessContext, ended: threading.Event) -> None:
+def _end_if_a_rank_fails(world: World, others: ProcessContext, ended: threading.Event) -> None:
     """End the whole worker if another rank fails: the rest would hang in a collective operation."""
     try:
         while not (ended.is_set() or others.join(POLL_S)):
@@ -75,7 +77,7 @@ def _watch(world: World, others: ProcessContext, ended: threading.Event) -> None
         os._exit(FAILED)
 
 
-def _gpus(world: World) -> dict[str, str]:
+def _gpu_variables(world: World) -> dict[str, str]:
     """Return the environment variable that gives this worker its GPUs, if there are enough."""
     count = torch.cuda.device_count()
     if count < world.ranks:

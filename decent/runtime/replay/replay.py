@@ -82,12 +82,12 @@ def replay(run: Path, config: Config, until: Until | None = None) -> list[Replay
     if until is not None and until.worker >= n:
         raise ConfigError(f"--worker {until.worker}: this run has workers 0 to {n - 1}")
     exact = recorded_on(run) == [arithmetic_environment()]
-    workers = _repeat(run, config, until, exact)
+    workers = _replay_workers(run, config, until, exact)
     _check_models(run, config, workers)
     return workers
 
 
-def _repeat(
+def _replay_workers(
     run: Path, config: Config, until: Until | None, exact: bool, disturbed: bool = False
 ) -> list[Replayed]:
     """Return the workers of the run, at its end or at the moment `until`."""
@@ -124,7 +124,7 @@ def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
     tolerance = max(TOLERANCE, *(each.worker.context.stats.codec_error for each in workers))
     if all(each.distance <= tolerance for each in workers):
         return
-    others = _repeat(run, config, None, exact=False, disturbed=True)
+    others = _replay_workers(run, config, None, exact=False, disturbed=True)
     for each, other in zip(workers, others, strict=True):
         for path, off in each.distances.items():
             here = each.models[path]
@@ -235,9 +235,9 @@ class Replayed(Communicator):
             what = f"it {now}, but in the run it {then}"
         else:
             what = f"it {now}, but with other content than in the run"
-        return self._difference(f"{what} ({self.tape.path}, line {self.tape.count})")
+        return self._difference_error(f"{what} ({self.tape.path}, line {self.tape.count})")
 
-    def _difference(self, what: str) -> RuntimeFault:
+    def _difference_error(self, what: str) -> RuntimeFault:
         where = f"worker {self.spec.me}, step {self.worker.context.clock.steps}, {self.now_s:.3f} s"
         return RuntimeFault(f"the first difference is at {where}: {what}")
 
@@ -278,7 +278,7 @@ class Replayed(Communicator):
             _, peer, mark = self.tape.next
             packet = self._mailbox.take(self.spec.me, mark)
             if packet is None:
-                raise self._difference(
+                raise self._difference_error(
                     f"in the run it received a packet of worker {peer}, which does not send it now"
                 )
             self.tape.advance()
@@ -312,11 +312,11 @@ class Replayed(Communicator):
     def _tell(self, **message: Any) -> None:
         """Compare the worker's own model when it is final, and the merged model."""
         if "fixed" in message:
-            self._compare(RunFolder(self._run).worker(self.spec.me).model)
+            self._compare_model(RunFolder(self._run).worker(self.spec.me).model)
         elif message.get("merged") == 0 and message["among"] == read_merged_among(self._run):
-            self._compare(RunFolder(self._run).merged)
+            self._compare_model(RunFolder(self._run).merged)
 
-    def _compare(self, path: Path) -> None:
+    def _compare_model(self, path: Path) -> None:
         self.training.model_sync.copy_to_model()
         here = self.training.values()
         there = load_state(path)
@@ -325,7 +325,7 @@ class Replayed(Communicator):
             off = distance(here, there)
             if self._exact:
                 what = f"{name} differs from {path}; the models are {off:.1e} apart"
-                raise self._difference(what)
+                raise self._difference_error(what)
             self.models[path] = here
             self.distances[path] = off
         self.same.append(path)

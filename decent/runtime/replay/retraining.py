@@ -45,7 +45,7 @@ class Training:
         self.model_sync = ModelSync(inspect_model(self.trainer.model), shared, every_step=True)
         self._read: tuple[Any, list[float]] | None = None  # state and residual, for the next step
         if residual:
-            self.trainer.optimizer.register_step_pre_hook(self._add)
+            self.trainer.optimizer.register_step_pre_hook(self._add_residual_to_gradients)
 
     def proceed(self, count: int) -> Iterator[int]:
         """Train until training has locked the state `count` times; yield the steps done after each
@@ -59,18 +59,18 @@ class Training:
             if trains:
                 self.trainer.step()
                 if self._disturbance is not None:
-                    self._disturb(self._disturbance)
+                    self._perturb_last_bits(self._disturbance)
             self.model_sync.sync()
             self._rates.set_factor(self.model_sync.lr_factor)
             self._read = None
             yield self.trainer.steps
 
-    def _add(self, *_: object) -> None:
+    def _add_residual_to_gradients(self, *_: object) -> None:
         assert self._read is not None
         state, residual = self._read
         add_residual(self.model_sync.parameters.values(), self.layout.parts(state), residual)
 
-    def _disturb(self, generator: torch.Generator) -> None:
+    def _perturb_last_bits(self, generator: torch.Generator) -> None:
         """Change each parameter to the next larger or smaller number, as other rounding might."""
         for parameter in self.trainer.model.parameters():
             up = torch.rand(parameter.shape, generator=generator) < 0.5

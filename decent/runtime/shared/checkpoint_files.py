@@ -250,9 +250,9 @@ class BackgroundWriter:
         if self._latest is not None:
             self._latest.cancel()  # has no effect on one that is being written
         try:
-            self._latest = self._thread.submit(_try, write)
+            self._latest = self._thread.submit(_write_or_report, write)
         except RuntimeError:  # the process ends, and its threads have ended
-            _try(write)
+            _write_or_report(write)
 
     def wait(self) -> None:
         """Wait until everything is written, for at most WRITE_S."""
@@ -260,7 +260,7 @@ class BackgroundWriter:
             wait([self._latest], WRITE_S)
 
 
-def _try(write: Callable[[], None]) -> None:
+def _write_or_report(write: Callable[[], None]) -> None:
     try:
         write()
     except Exception as error:

@@ -157,7 +157,7 @@ class CommunicatorProcess:
                     return message
             if not self._channel.poll(wait_s):
                 return None
-            message = self._read()
+            message = self._read_message()
             if "error" in message:
                 raise as_error(message["error"], message["text"])
             self._unread.append(message)
@@ -224,7 +224,7 @@ class CommunicatorProcess:
             self._process.kill()
         return stats
 
-    def _read(self) -> dict[str, Any]:
+    def _read_message(self) -> dict[str, Any]:
         try:
             return dict(decode(self._channel.recv_bytes()))
         except (EOFError, OSError):

@@ -67,7 +67,7 @@ class Contacts:
 
     def find(self, worker: int) -> Contact:
         """Return what is known of a worker."""
-        contact = _read(self._files.worker(worker).contact)
+        contact = _read_contact(self._files.worker(worker).contact)
         if contact.phase != self._phase:
             return Contact(epoch=contact.epoch, phase=contact.phase, gone=contact.gone)
         address = contact.address
@@ -83,7 +83,7 @@ class Contacts:
         contact = self.find(worker)
         if contact.phase != self._phase:
             return contact
-        proxy = _read(self._files.proxy).address
+        proxy = _read_contact(self._files.proxy).address
         return msgspec.structs.replace(contact, address=proxy or contact.address)
 
     def find_relays(self) -> Relays:
@@ -104,7 +104,7 @@ class Contacts:
         return self._owners.get(key)
 
 
-def _read(path: Path) -> Contact:
+def _read_contact(path: Path) -> Contact:
     """Return the contact in a file; an empty one if the file is missing or invalid."""
     try:
         with path.open("rb") as file:

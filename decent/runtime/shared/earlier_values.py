@@ -77,11 +77,13 @@ class EarlierValues:
         """Keep all values of a chunk. `kind` is DRIFTED or MIXED."""
         if self._form[0] == NOTHING:
             return
-        span = self._span(chunk)
+        span = self._chunk_span(chunk)
         if not self._changed[chunk]:
             self._base[span] = self._vector[span]
         elif self._lengths[chunk]:
-            positions, before = (each[: self._lengths[chunk]].copy() for each in self._list(chunk))
+            positions, before = (
+                each[: self._lengths[chunk]].copy() for each in self._list_memory(chunk)
+            )
             self._base[span] = self._vector[span]
             self._base[span][positions[::-1]] = before[::-1]  # the first entry of a position counts
         self._lengths[chunk] = 0
@@ -89,7 +91,7 @@ class EarlierValues:
 
     def before_sparse_change(self, chunk: int, positions: Array) -> None:
         """Keep the values at these `positions` of the vector, which are all in one chunk."""
-        listed_positions, before = self._list(chunk)
+        listed_positions, before = self._list_memory(chunk)
         length = int(self._lengths[chunk]) if self._changed[chunk] else 0
         is_whole = self._changed[chunk] and not length
         end = length + len(positions)
@@ -106,7 +108,7 @@ class EarlierValues:
     def add_changes(self, part: slice, v: Array) -> None:
         """Add x − b to v."""
         x = self._vector[part]
-        for entries in self._entries(part):
+        for entries in self._list_entries(part):
             at = entries.positions
             v[at] = x[at] + (v[at] - entries.values)
 
@@ -114,7 +116,7 @@ class EarlierValues:
         """Copy v to b, and let x follow, so that x − b stays as it is."""
         x = self._vector[part]
         changes = []
-        for entries in self._entries(part):
+        for entries in self._list_entries(part):
             at = entries.positions
             own = v[at]
             changes.append((at, x[at] + (own - entries.values)))
@@ -126,27 +128,29 @@ class EarlierValues:
     def equal(self, part: slice, v: Array) -> bool:
         """Return whether v equals b."""
         b = self._vector[part].copy()
-        for entries in self._entries(part):
+        for entries in self._list_entries(part):
             b[entries.positions] = entries.values
         return np.array_equal(b, v)
 
-    def _entries(self, part: slice) -> Iterator[Entries]:
+    def _list_entries(self, part: slice) -> Iterator[Entries]:
         """Yield the entries of each list that are in `part`. The latest come first, because NumPy
         keeps the last of several values that are assigned to one position."""
         for chunk in range(part.start // self._chunk, -(-part.stop // self._chunk)):
-            span = self._span(chunk)
-            positions, before = (each[: self._lengths[chunk]][::-1] for each in self._list(chunk))
+            span = self._chunk_span(chunk)
+            positions, before = (
+                each[: self._lengths[chunk]][::-1] for each in self._list_memory(chunk)
+            )
             positions = positions + np.int64(span.start - part.start)
             inside: Array | slice = slice(None)
             if span.start < part.start or part.stop < span.stop:
                 inside = np.flatnonzero((positions >= 0) & (positions < part.stop - part.start))
             yield Entries(positions[inside], before, inside)
 
-    def _span(self, chunk: int) -> slice:
+    def _chunk_span(self, chunk: int) -> slice:
         return slice(chunk * self._chunk, min((chunk + 1) * self._chunk, len(self._base)))
 
-    def _list(self, chunk: int) -> tuple[Array, Array]:
+    def _list_memory(self, chunk: int) -> tuple[Array, Array]:
         """Return the memory for the positions and for the values of a chunk's list."""
-        memory = self._base[self._span(chunk)]
+        memory = self._base[self._chunk_span(chunk)]
         most = len(memory) // LIST_SHARE
         return memory[:most].view(np.int32)[:most], memory[most : 2 * most]

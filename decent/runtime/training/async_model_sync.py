@@ -189,7 +189,7 @@ class AsyncModelSync(ModelSync):
         self._wide = getattr(torch, self.layout.dtype)
         self._buckets = [
             Bucket(numbers, span, copies.host_memory(span.stop - span.start, self._wide))
-            for numbers, span in _divide(self._ordered)
+            for numbers, span in _divide_into_buckets(self._ordered)
         ]
         self._max_sent = max(MAX_SENT, self.layout.numel // 4)
         self._waiting = deque[Bucket]()
@@ -207,10 +207,10 @@ class AsyncModelSync(ModelSync):
         """the numbers of those that the script has written since they were sent"""
         self._error: Exception | None = None
         self._throttled = True
-        self._reset()
+        self._reset_buckets()
         self._threaded = thread
         if thread:
-            threading.Thread(target=self._run, daemon=True).start()
+            threading.Thread(target=self._synchronise_in_thread, daemon=True).start()
 
     @property
     def under_way(self) -> int:
@@ -228,13 +228,13 @@ class AsyncModelSync(ModelSync):
             copy.wait()
             self._access(bucket.numbers, SET, copy.values)
         self._shared.changed[:] = 0
-        self._reset()
+        self._reset_buckets()
 
     def close(self) -> None:
         super().close()
         self._arrived.put(None)
 
-    def _reset(self) -> None:
+    def _reset_buckets(self) -> None:
         """Begin with no bucket under way, and the model equal to the vector except for rounding."""
         self._waiting.clear()
         for bucket in self._buckets:
@@ -268,22 +268,22 @@ class AsyncModelSync(ModelSync):
                 if sent and sent + bucket.size > self._max_sent:
                     break
                 sent += bucket.size
-                self._begin(self._waiting.popleft())
+                self._begin_bucket(self._waiting.popleft())
             self._continue()
 
     def _sync(self) -> None:
         """Wait for all buckets, send each once more, and copy the result to the model."""
         self._throttled = False
-        self._wait()  # these lack the latest local steps
+        self._wait_for_buckets()  # these lack the latest local steps
         for _ in self._buckets:
-            self._begin(self._waiting.popleft())
+            self._begin_bucket(self._waiting.popleft())
             self._continue(wait=True)  # copies of all at once might not fit on the GPU
-        self._wait()
+        self._wait_for_buckets()
         with self._lock(slice(None)):
             self._copy_to_model()
         self._throttled = True
 
-    def _wait(self) -> None:
+    def _wait_for_buckets(self) -> None:
         """Wait until no bucket is under way."""
         while self.under_way:
             self._raise_error()
@@ -298,26 +298,26 @@ class AsyncModelSync(ModelSync):
         if self._error is not None:
             raise self._error
 
-    def _begin(self, bucket: Bucket) -> None:
+    def _begin_bucket(self, bucket: Bucket) -> None:
         """Begin to copy the bucket's correction to the device, or send its values without one."""
         if bucket.is_corrected:
             copy = self._copies.to_device(bucket.memory, self._device(bucket))
             self._to_device.append((bucket, copy))
         else:
-            self._send(bucket, None)
+            self._send_to_host(bucket, None)
 
     def _continue(self, wait: bool = False) -> None:
         """Take the next step with buckets whose copies are complete. `wait` until all are."""
         while self._added:
             bucket, rounded_off = self._added.popleft()
-            self._send(bucket, None, rounded_off)
+            self._send_to_host(bucket, None, rounded_off)
         if not self._corrected:
             for bucket, correction in _take_complete(self._to_device, wait):
-                self._send(bucket, correction)
+                self._send_to_host(bucket, correction)
         for bucket, _ in _take_complete(self._to_host, wait):
             self._arrived.put(bucket)
 
-    def _send(
+    def _send_to_host(
         self, bucket: Bucket, correction: Tensor | None, rounded_off: Tensor | None = None
     ) -> None:
         """Add the correction to the model, and begin to copy its values to the host, together with
@@ -387,7 +387,7 @@ class AsyncModelSync(ModelSync):
         if part == span:
             shared.changed[chunk] = 0
 
-    def _run(self) -> None:
+    def _synchronise_in_thread(self) -> None:
         """Synchronise buckets for at most half of the time, unless training waits for it."""
         try:
             while True:
@@ -414,7 +414,7 @@ def _take_complete(
         yield bucket, copy.values
 
 
-def _divide(parameters: Sequence[nn.Parameter]) -> Iterator[tuple[range, slice]]:
+def _divide_into_buckets(parameters: Sequence[nn.Parameter]) -> Iterator[tuple[range, slice]]:
     """Divide the parameters into buckets; yield their numbers, and their part of the vector."""
     first = start = end = 0
     for number, parameter in enumerate(parameters):

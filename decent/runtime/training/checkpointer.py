@@ -124,7 +124,7 @@ class Checkpointer:
             metrics = RunFolder(world.folder).worker(world.me).metrics
         self.found: TrainingState | None = None
         if self._files and world.span is not None:
-            self.found = _load(self._files, world.span)
+            self.found = _read_checkpoint(self._files, world.span)
             self._check_owner(self._files, self.found["whose"])
             self._files.discard(self._span.cut)
         elif self._files and world.rejoins:
@@ -215,16 +215,16 @@ class Checkpointer:
     def check(self, steps: int) -> None:
         """Take a checkpoint if one is due. May be called while one is taken."""
         if self._session and steps >= self._session.checkpoint_step(self.steps, self._every):
-            self._take(steps)
+            self._take_checkpoint(steps)
 
     def take(self, steps: int) -> bool:
         """Take a checkpoint now and wait until it is written; return False if there is none."""
         before = self._span
-        self._take(steps)
+        self._take_checkpoint(steps)
         self._writer.wait()
         return self._span != before
 
-    def _take(self, steps: int) -> None:
+    def _take_checkpoint(self, steps: int) -> None:
         """Copy everything while the communicator copies its part; then write it in a thread."""
         session = self._session
         if session is None or self._files is None:
@@ -233,7 +233,7 @@ class Checkpointer:
         try:
             session.sync()
             start_s = time.perf_counter()
-            copy = partial(self._copy, steps, session.joined)
+            copy = partial(self._copy_state, steps, session.joined)
             state, agreed = session.checkpoint(copy, self._span)
         finally:
             self._session = session
@@ -242,9 +242,9 @@ class Checkpointer:
             self._span = agreed
             state["whose"] = self._owner | {"checkpoint": [*agreed]}
             self._pauses_s.append(time.perf_counter() - start_s)
-            self._writer.put(partial(_save, self._files, agreed, state))
+            self._writer.put(partial(_write_checkpoint, self._files, agreed, state))
 
-    def _copy(self, steps: int, joined: bool) -> TrainingState:
+    def _copy_state(self, steps: int, joined: bool) -> TrainingState:
         """Return a copy of the whole state.
 
         If the worker is `joined` to others, the communicator's part has the learnable parameters.
@@ -286,14 +286,14 @@ class Checkpointer:
         }
 
 
-def _save(files: Checkpoints, span: Span, state: TrainingState) -> None:
+def _write_checkpoint(files: Checkpoints, span: Span, state: TrainingState) -> None:
     path = files.path(span, "training")
     with digests.updating_digest(path), replacing_durably(path) as file:
         torch.save(formats.add_format_number(state), file)
     files.prune()
 
 
-def _load(files: Checkpoints, span: Span) -> TrainingState:
+def _read_checkpoint(files: Checkpoints, span: Span) -> TrainingState:
     path = files.path(span, "training")
     digests.check_digest(path)
     allowed = torch.serialization.safe_globals([*CONTAINERS, *FACTORIES])

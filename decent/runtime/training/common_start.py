@@ -75,7 +75,7 @@ def must_adopt(
     own_parameters = hashlib.blake2b(shared.state[0].data, digest_size=16).hexdigest()
     if world.me == 0:
         if not world.rejoins:
-            fixed = _fixed(model, world)
+            fixed = _describe_fixed_tensors(model, world)
             own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
             write_stored(path, {**own})
         return False
@@ -104,7 +104,7 @@ def _fixed_tensors(model: nn.Module, world: World) -> dict[str, Tensor]:
     }
 
 
-def _fixed(model: nn.Module, world: World) -> dict[str, FixedTensor]:
+def _describe_fixed_tensors(model: nn.Module, world: World) -> dict[str, FixedTensor]:
     """Describe the tensors that do not learn."""
     found: dict[str, FixedTensor] = {}
     published = 0

@@ -37,7 +37,7 @@ class FirstBatch:
         self._digest: str | None = None
         self._handle = register_optimizer_step_pre_hook(self._before_step)
         self._next = Batches.__next__
-        self._watched_next = self._watched(self._next)
+        self._watched_next = self._recording_forward(self._next)
         Batches.__next__ = self._watched_next
 
     def close(self) -> str:
@@ -49,7 +49,7 @@ class FirstBatch:
         self._digest = self._digest or ""
         return self._digest
 
-    def _watched(self, next_batch: Any) -> Any:
+    def _recording_forward(self, next_batch: Any) -> Any:
         def watched(batches: Any) -> Any:
             batch = next_batch(batches)
             if self._digest is None and self._model.training and torch.is_grad_enabled():
@@ -74,7 +74,9 @@ def is_capturing() -> bool:
 
 def digest(values: Any, at_most: int = BATCH_VALUES) -> str:
     """Return a digest of all tensors in a batch; empty if there are none with readable values."""
-    tensors = [each.detach().flatten()[:at_most] for each in _tensors(values) if each.numel()]
+    tensors = [
+        each.detach().flatten()[:at_most] for each in _nested_tensors(values) if each.numel()
+    ]
     if not tensors:
         return ""
     made = hashlib.blake2b(digest_size=8)
@@ -87,20 +89,20 @@ def _gradient_digest(optimizer: Optimizer) -> str:
     """Return a digest of the gradients; empty if all are 0 or missing."""
     parameters: Iterable[Tensor] = (p for group in optimizer.param_groups for p in group["params"])
     found = [local_part(each.grad) for each in parameters if each.grad is not None]
-    gradients = [*_tensors(found)]
+    gradients = [*_nested_tensors(found)]
     if not any(each.any() for each in gradients):
         return ""
     return digest(gradients, GRADIENT_VALUES)
 
 
-def _tensors(value: Any) -> Iterator[Tensor]:
+def _nested_tensors(value: Any) -> Iterator[Tensor]:
     """Yield the tensors in nested lists, tuples and dictionaries."""
     if isinstance(value, Tensor):
         if value.layout == torch.strided and not value.is_meta:
             yield value
     elif isinstance(value, Mapping):
         for each in value.values():
-            yield from _tensors(each)
+            yield from _nested_tensors(each)
     elif isinstance(value, (list, tuple)):
         for each in value:
-            yield from _tensors(each)
+            yield from _nested_tensors(each)

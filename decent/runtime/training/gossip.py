@@ -116,10 +116,12 @@ class Gossip:
         self._samples = samples
 
         self._choose_method(averaging, topology, schedule, dynamics, merge)
-        self._prepare(steps or self.world.steps, int(batch_size or 0), topology is not None)
-        self._restore()
+        self._prepare_local_state(
+            steps or self.world.steps, int(batch_size or 0), topology is not None
+        )
+        self._restore_checkpoint()
         if self._workers > 1 and self._group.is_first:
-            self._join()
+            self._join_peers()
         self._begin_training(steps)
 
     # the five steps of the start
@@ -146,7 +148,9 @@ class Gossip:
             self._lr_power = scaled_rates.power_for(self._method.schedule, self._optimizers)
         self.world = phases.begin(self.world, self._phase.number, self._workers)
 
-    def _prepare(self, planned: int | None, batch_size: int, has_own_topology: bool) -> None:
+    def _prepare_local_state(
+        self, planned: int | None, batch_size: int, has_own_topology: bool
+    ) -> None:
         """Create what a worker needs even without peers: checkpoints, progress and results."""
         world = self.world
         inventory = self._inventory
@@ -196,14 +200,14 @@ class Gossip:
         self._pid = os.getpid()
         atexit.register(self.close)
 
-    def _restore(self) -> None:
+    def _restore_checkpoint(self) -> None:
         """Load the checkpoint, if this process resumes from one."""
         self._checkpointer.restore()
         found = self._checkpointer.found
         if found and found.get("progress"):
             self._progress.restore(found["progress"])
 
-    def _join(self) -> None:
+    def _join_peers(self) -> None:
         """Start the communicator, and wait until all workers can begin."""
         world = self.world
         method = self._method
@@ -220,11 +224,11 @@ class Gossip:
             spec,
             self._inventory,
             self._optimizers,
-            self._steps,
+            self._own_steps,
             self._while_waiting,
             self._group.access,
         )
-        self._report(state="starting", communicator=session.pid)
+        self._report_status(state="starting", communicator=session.pid)
         is_shared = world.config.shares_progress_with(method.names["averaging"])
         knows_all = len(self.topology.neighbours(world.me)) == self.topology.n - 1
         self._progress.connect(session, is_shared, knows_all)
@@ -237,7 +241,7 @@ class Gossip:
             largest = largest_factor(self.topology.n, self._lr_power)
             told = scaled_rates.describe(self._optimizers, self._lr_power, largest)
             print(f"worker {world.me}: {told}", flush=True)
-        self._report(state="ready")
+        self._report_status(state="ready")
         world.wait_for_start()
 
     def _begin_training(self, steps: int | None) -> None:
@@ -252,12 +256,12 @@ class Gossip:
         self._progress.begin(*counts)
         world.readers.begin(model, self.steps, self._progress.planned, read)
         world.readers.before_pass = self._progress.before_pass
-        seeding.seed_worker(world, steps, self._steps)
+        seeding.seed_worker(world, steps, self._own_steps)
         if self._workers > 1 and world.config.script.is_set:
             self._first_batch = FirstBatch(model)
-        seeding.save_initial_model(world, self._inventory, self._steps)
+        seeding.save_initial_model(world, self._inventory, self._own_steps)
         self._checkpointer.begin(self._session, self._progress.state)
-        self._report(state="training")
+        self._report_status(state="training")
         world.stop.patient = True
 
     # training
@@ -282,15 +286,15 @@ class Gossip:
         written = self._metrics.step(self.steps, metrics)
         self._status["loss"] = written.get("loss", self._status.get("loss"))
         self._schedulers.publish(self.steps)
-        self._checkpointer.check(self._steps)
+        self._checkpointer.check(self._own_steps)
         if (reports or is_first) and self._result.ended == "training" and not self._closed:
             progress.exchange()
         if reports:
             self._result.check_included()
             self._heed_finish()
-            self._report()
+            self._report_status()
             if self._session.joined and self.world.asked_to_leave():
-                self._leave()
+                self._leave_run()
         self.world.stop.heed(self._save_before_stop, self._while_waiting)
         progress.find_target()
         self._synchronise_group()
@@ -360,13 +364,13 @@ class Gossip:
         self.close()
         raise SystemExit(0)
 
-    def _leave(self) -> None:
+    def _leave_run(self) -> None:
         """Leave the run before its end, because `decent leave` has asked for it.
 
         What this worker has learned goes to its neighbours, and its model is saved. Raises
         SystemExit, so that the script ends with exit code 0.
         """
-        self._report(state="leaving")
+        self._report_status(state="leaving")
         self._result.note(left_to=self._session.leave(LEAVE_S))
         self._result.ended = "left"
         with unfrozen(self._learnable):
@@ -400,7 +404,7 @@ class Gossip:
         return self._progress.step
 
     @property
-    def _steps(self) -> int:
+    def _own_steps(self) -> int:
         """The steps that this worker has made itself."""
         return self._progress.own_steps
 
@@ -512,7 +516,7 @@ class Gossip:
             saves = self._session.saves_own_model
             self._result.begin_merge(model, self.steps, saves)
             if self._session.joined:
-                self._report(state="merging")
+                self._report_status(state="merging")
             keep_own = partial(self._result.save_own_model, model, self.steps)
             among = self._session.merge(weight, keep_own if saves else lambda: None)
             self._result.set_merged(among, self._apart)
@@ -616,9 +620,9 @@ class Gossip:
     def _while_waiting(self) -> None:
         """Do what is due while this process waits for its communicator."""
         self._result.check_included()
-        self._report()
+        self._report_status()
         self._heed_finish()
-        self._checkpointer.check(self._steps)
+        self._checkpointer.check(self._own_steps)
         self.world.stop.heed(self._save_before_stop, self._while_waiting)
 
     def _save_before_stop(self) -> None:
@@ -626,9 +630,9 @@ class Gossip:
 
         The next report, and none before, says that everything is saved.
         """
-        self._report(state="keeping")
+        self._report_status(state="keeping")
         try:
-            if not self._checkpointer.take(self._steps):
+            if not self._checkpointer.take(self._own_steps):
                 self._session.sync()
                 with unfrozen(self._learnable):
                     self._result.save_own_model(self._whole_model, self.steps)
@@ -642,7 +646,7 @@ class Gossip:
         if self.world.stop.leave:  # the model is in the checkpoint
             return
         with suppress(RuntimeFault):  # the launcher has ended
-            self._report(state="keeping")
+            self._report_status(state="keeping")
         whole = self._whole_model is self._inventory.model
         with unfrozen(self._learnable):
             self._result.save_unmerged_model(self._inventory.model, self.steps, whole)
@@ -659,7 +663,7 @@ class Gossip:
         )
         self.world.report({"phase": self.world.phase, "result": result})
 
-    def _report(self, **news: Any) -> None:
+    def _report_status(self, **news: Any) -> None:
         """Report the status of this worker to the launcher."""
         self._reported_s = time.monotonic()
         self._status |= cast(Status, news) | self._session.status()

@@ -109,10 +109,10 @@ def numbers(given: Mapping[str, Any]) -> dict[str, Number]:
                 f"a metric cannot be called {name!r}: each line of metrics.jsonl has that key",
                 remedy="use another name",
             )
-    return {name: _number(name, each) for name, each in given.items() if each is not None}
+    return {name: _as_number(name, each) for name, each in given.items() if each is not None}
 
 
-def _number(name: str, value: Any) -> Number:
+def _as_number(name: str, value: Any) -> Number:
     try:
         plain = value.item() if hasattr(value, "item") else value  # torch, NumPy and similar
         if isinstance(plain, int) and plain.bit_length() < 64:
@@ -122,12 +122,12 @@ def _number(name: str, value: Any) -> Number:
     except (TypeError, ValueError, ArithmeticError, RuntimeError):
         pass
     raise InputError(
-        f"the metric {name} is {_described(value)}, not a single number",
+        f"the metric {name} is {_describe_value(value)}, not a single number",
         remedy=f"log its mean, such as {name}={name}.mean(), or leave it out",
     )
 
 
-def _described(value: Any) -> str:
+def _describe_value(value: Any) -> str:
     """Return the type of a value, with its shape if it has one."""
     shape = getattr(value, "shape", None)
     kind = f"{type(value).__module__}.{type(value).__qualname__}".removeprefix("builtins.")

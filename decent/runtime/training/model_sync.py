@@ -136,7 +136,9 @@ class ModelSync:
         self._written = np.zeros(len(shared.copied), bool)
         """the chunks to which the script has written since they were copied to the vector"""
 
-        for number, (name, (_, x)) in enumerate(zip(self.parameters, self._parts(), strict=True)):
+        for number, (name, (_, x)) in enumerate(
+            zip(self.parameters, self._parameters_with_values(), strict=True)
+        ):
             x.copy_(self._access(range(number, number + 1), READ, None))
             check_finite(name, x)
         shared.changed[:] = 0
@@ -243,7 +245,7 @@ class ModelSync:
         self._closed = True
 
     def _copy_to_model(self) -> None:
-        for parameter, x in self._parts():
+        for parameter, x in self._parameters_with_values():
             parameter.data.copy_(x.view(parameter.shape))
         self._shared.changed[:] = 0
 
@@ -297,7 +299,7 @@ class ModelSync:
         copied = wanted
         if self._rounds and take_over:  # x changes too, as it keeps what is rounded off
             copied = wanted | (shared.changed != 0)
-        runs = _runs(copied)
+        runs = _true_ranges(copied)
         with self._lock(shared.span(runs[0][0], runs[-1][1]) if runs else slice(0, 0)):
             self._lr_factor = shared.lr_factor
             changed = shared.changed != 0
@@ -323,7 +325,7 @@ class ModelSync:
             self._next_drift_s = now_s + took_s / DRIFT_SHARE
 
     def _synchronise_chunks(self, chosen: Vector, action: Action) -> None:
-        for first, end in _runs(chosen):
+        for first, end in _true_ranges(chosen):
             self._synchronise_part(self._shared.span(first, end), action)
 
     def _synchronise_part(self, part: slice, action: Action) -> None:
@@ -362,9 +364,9 @@ class ModelSync:
 
     def _copy(self, part: slice, v: Tensor) -> None:
         """Copy v to x."""
-        self._replace(torch.from_numpy(self._vector[part]), v)
+        self._overwrite_vector(torch.from_numpy(self._vector[part]), v)
 
-    def _replace(self, x: Tensor, v: Tensor) -> None:
+    def _overwrite_vector(self, x: Tensor, v: Tensor) -> None:
         """Copy v to x, which has its values except for the script's changes."""
         if v.dtype != x.dtype:
             self._combine(x, x, v)
@@ -376,7 +378,7 @@ class ModelSync:
         """Copy v to b, and let x follow, so that x − b remains what the model lacks."""
         x, b = self._x_and_b(part)
         x.sub_(b)
-        self._replace(b, v)
+        self._overwrite_vector(b, v)
         x.add_(b)
 
     def _copy_past_list(self, part: slice, v: Tensor) -> None:
@@ -403,7 +405,7 @@ class ModelSync:
         tensors = [self._ordered[k].data for k in numbers]
         return access_tensors(tensors, action, values)
 
-    def _parts(self) -> Iterator[tuple[nn.Parameter, Tensor]]:
+    def _parameters_with_values(self) -> Iterator[tuple[nn.Parameter, Tensor]]:
         """Yield each parameter with its part of the vector."""
         parts = self.layout.parts(self._vector)
         for parameter, x in zip(self._ordered, parts, strict=True):
@@ -459,7 +461,7 @@ class ModelSync:
             )
 
 
-def _runs(chosen: Vector) -> list[list[int]]:
+def _true_ranges(chosen: Vector) -> list[list[int]]:
     """Return [first, last + 1] for each run of consecutive elements that are true."""
     edges = np.flatnonzero(np.diff(chosen, prepend=False, append=False))
     runs: list[list[int]] = edges.reshape(-1, 2).tolist()

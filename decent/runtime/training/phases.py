@@ -111,7 +111,7 @@ def _wait_for_others(world: World, folder: Path) -> None:
             logged_s = now_s
             names = ", ".join(map(str, missing))
             print(f"worker {world.me}: waiting for worker {names} to train again", flush=True)
-        world.stop.heed(_nothing, _nothing)
+        world.stop.heed(_save_nothing, _save_nothing)
         world.report({})  # raises RuntimeFault if the launcher has ended
         time.sleep(POLL_S)
 
@@ -124,7 +124,7 @@ def _sign_of_life(folder: Path, worker: int) -> str:
         return ""
 
 
-def _nothing() -> None:
+def _save_nothing() -> None:
     """There is nothing to save between two trainings."""
 
 

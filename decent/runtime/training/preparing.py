@@ -95,7 +95,7 @@ def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str)
     """Wait until one of these workers has succeeded with this call, or all have failed."""
     logged_s = time.monotonic()
     while True:
-        outcomes = [_outcome(folder, worker, call) for worker in workers]
+        outcomes = [_has_succeeded(folder, worker, call) for worker in workers]
         if True in outcomes or None not in outcomes:
             return
         if time.monotonic() > logged_s + LOG_S:
@@ -106,7 +106,7 @@ def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str)
         time.sleep(POLL_S)
 
 
-def _outcome(folder: Path, worker: int, call: str) -> bool | None:
+def _has_succeeded(folder: Path, worker: int, call: str) -> bool | None:
     """Return whether a worker has succeeded with this call; None if it has not finished it."""
     files = RunFolder(folder).worker(worker)
     try:
@@ -168,13 +168,13 @@ class _Replacer(MetaPathFinder):
 
         def load_and_replace(module: ModuleType) -> None:
             load(module)
-            _replace(module, *REPLACED[name])
+            _replace_methods(module, *REPLACED[name])
 
         spec.loader.exec_module = load_and_replace  # type: ignore[method-assign]
         return spec
 
 
-def _replace(module: ModuleType, class_name: str, *methods: str) -> None:
+def _replace_methods(module: ModuleType, class_name: str, *methods: str) -> None:
     kind = getattr(module, class_name, None)
     for name in methods:
         if hasattr(kind, name):

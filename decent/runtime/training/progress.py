@@ -202,7 +202,7 @@ class RunProgress:
             division.restore(stored)
         elif self._world.rejoins:
             self._wait_for_first_steps()
-            if any(each.reading and each.reading.leases for each in self._others()):
+            if any(each.reading and each.reading.leases for each in self._peer_reports()):
                 self._begin_division(division)
                 for reading in self._readings_with(self._fingerprint(division.data.fingerprint)):
                     if reading.leases:
@@ -211,7 +211,7 @@ class RunProgress:
     def _wait_for_first_steps(self) -> None:
         """Wait until an older worker has made a step, and so has said how it reads its data."""
         end_s = time.monotonic() + PATIENCE_S
-        self._ask(wait_s=None)
+        self._ask_communicator(wait_s=None)
         while time.monotonic() < end_s and not self.is_over:
             reports = [each.progress for each in self._neighbours.values() if not each.dead]
             older = [each for each in reports if each and each.since < self._own.since]
@@ -219,13 +219,15 @@ class RunProgress:
                 return
             self.wait_for_peers()
 
-    def _others(self) -> list[m.Training]:
+    def _peer_reports(self) -> list[m.Training]:
         return [each.progress.training for each in self._neighbours.values() if each.progress]
 
     def _readings_with(self, fingerprint: int) -> list[m.Reading]:
         """Return the readings of the peers whose data have this fingerprint."""
         return [
-            each.reading for each in self._others() if each.data == fingerprint and each.reading
+            each.reading
+            for each in self._peer_reports()
+            if each.data == fingerprint and each.reading
         ]
 
     def _choose_division(self) -> None:
@@ -248,7 +250,7 @@ class RunProgress:
             self._division.is_leased = False
         since = 0
         if self._world.rejoins or self._world.span is not None:
-            self._ask(wait_s=None)
+            self._ask_communicator(wait_s=None)
             since = self._own.since
         division.begin(self, Owner(since, self._world.me))
         self._division = division
@@ -259,8 +261,8 @@ class RunProgress:
         share = self._world.readers.training_share()
         if share is None or not self._knows_all:
             return {}
-        self._ask(wait_s=None)
-        own = self._training()
+        self._ask_communicator(wait_s=None)
+        own = self._own_report()
         readings = [own.reading or m.Reading(), *self._readings_with(own.data)]
         if self._division is not None:
             seen = self._division.leases.used() - sum(each.skipped for each in readings)
@@ -279,7 +281,7 @@ class RunProgress:
     def _fingerprint(self, found: int) -> int:
         return declared_fingerprint(self._world.config, self._world.me) or found
 
-    def _training(self) -> m.Training:
+    def _own_report(self) -> m.Training:
         batch = self._batch
         share = self._world.readers.training_share()
         found = 0 if share is None else share.fingerprint
@@ -298,14 +300,14 @@ class RunProgress:
     def tell(self, at_once: bool = False) -> None:
         """Tell the communicator what has changed. With `at_once`, it tells the peers before its
         next heartbeat."""
-        training = self._training()
+        training = self._own_report()
         if training != self._told and self._session.tell_progress(training, at_once):
             self._told = training
 
     def exchange(self) -> None:
         """Take what the communicator knows of the peers' data, and tell it what has changed."""
         if self._division is not None:
-            self._ask(wait_s=WAIT_SHARE * self._own.step_s)
+            self._ask_communicator(wait_s=WAIT_SHARE * self._own.step_s)
         self.tell()
 
     def wait_for_peers(self) -> Mapping[int, Neighbour]:
@@ -313,16 +315,16 @@ class RunProgress:
         self.tell(at_once=True)
         self._meanwhile()
         time.sleep(PAUSE_S)
-        self._ask(wait_s=None)
+        self._ask_communicator(wait_s=None)
         self._look_for_end()
         return self._neighbours
 
-    def _ask(self, wait_s: float | None) -> None:
+    def _ask_communicator(self, wait_s: float | None) -> None:
         answer = self._session.neighbours(wait_s)
         if answer is None:
             return
         own, self._neighbours = answer
-        self._own = m.Progress(self._training(), own.steps, own.step_s, own.since)
+        self._own = m.Progress(self._own_report(), own.steps, own.step_s, own.since)
         if self._division is not None:
             self._division.update(self._own, self._neighbours)
 

@@ -49,7 +49,7 @@ class Following:
         scheduler = self.scheduler
         groups = scheduler.optimizer.param_groups
         self._owed += by
-        advances = _advances(scheduler)
+        advances = _count_scheduler_steps(scheduler)
         if advances and abs(advances + self._owed - step) <= 1 + MISSED * advances:
             if self._owed < 0 and self._before is not None:
                 state, rates, then = self._before
@@ -57,10 +57,10 @@ class Following:
                 for group, rate in zip(groups, rates, strict=False):
                     _set_rate(group, rate)
                 self._owed += advances - then
-            _advance(scheduler, self._owed)
+            _step_scheduler(scheduler, self._owed)
             self._owed = min(0, self._owed)
         rates = [float(group["lr"]) for group in groups]
-        self._before = scheduler.state_dict(), rates, _advances(scheduler)
+        self._before = scheduler.state_dict(), rates, _count_scheduler_steps(scheduler)
 
 
 class Schedulers:
@@ -97,7 +97,7 @@ class Schedulers:
         """Advance each scheduler until it has done so as often as `expected`."""
         for name, count in expected.items():
             scheduler = self._schedulers[name]
-            _advance(scheduler, count - _advances(scheduler))
+            _step_scheduler(scheduler, count - _count_scheduler_steps(scheduler))
 
     def follow(self, step: int, by: int, last: int | None = None) -> None:
         """Note that the run has reached `step`, `by` so many more than the script has made since
@@ -108,7 +108,9 @@ class Schedulers:
         if self._following is None:
             if not by and (last is None or step < last):
                 return
-            self._following = [*map(Following, _find(self._optimizers, self._schedulers.values()))]
+            self._following = [
+                *map(Following, _find_schedulers(self._optimizers, self._schedulers.values()))
+            ]
         for each in self._following:
             each.follow(step - beyond, by)
 
@@ -117,7 +119,7 @@ class Schedulers:
         if steps < self._publish_at or self._files is None or not self._schedulers:
             return
         self._publish_at = 2 * steps
-        advanced = {name: _advances(each) for name, each in self._schedulers.items()}
+        advanced = {name: _count_scheduler_steps(each) for name, each in self._schedulers.items()}
         path = self._files.worker(self._me).schedulers
         write_stored(path, msgspec.to_builtins(Progress(steps, advanced)))
 
@@ -133,7 +135,9 @@ class Schedulers:
         return max(found, key=lambda each: each.steps)
 
 
-def _find(optimizers: Sequence[Optimizer], kept: Iterable[LRScheduler]) -> list[LRScheduler]:
+def _find_schedulers(
+    optimizers: Sequence[Optimizer], kept: Iterable[LRScheduler]
+) -> list[LRScheduler]:
     """Return the `kept` schedulers and those of these optimizers, except parts of other schedulers.
 
     An optimizer does not know its schedulers, so all objects are searched. It may be a wrapper of
@@ -152,7 +156,7 @@ def _find(optimizers: Sequence[Optimizer], kept: Iterable[LRScheduler]) -> list[
     return [each for each in dict.fromkeys([*kept, *found]) if id(each) not in parts]
 
 
-def _advance(scheduler: LRScheduler, times: int) -> None:
+def _step_scheduler(scheduler: LRScheduler, times: int) -> None:
     if times > 0:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about steps of a scheduler without its optimizer's
@@ -167,8 +171,8 @@ def _set_rate(group: dict[str, Any], rate: float) -> None:
         group["lr"] = rate
 
 
-def _advances(scheduler: LRScheduler) -> int:
+def _count_scheduler_steps(scheduler: LRScheduler) -> int:
     """Return how often a scheduler has advanced."""
     if isinstance(scheduler, ChainedScheduler):  # it does not count itself
-        return _advances(scheduler._schedulers[0])
+        return _count_scheduler_steps(scheduler._schedulers[0])
     return scheduler.last_epoch

@@ -33,20 +33,21 @@ class ScriptWrites:
     def remember(self) -> None:
         """Accept the present values: an optimizer, or decent itself, has written them."""
         self._versions = [each._version for each in self._parameters]
-        addresses = [_address(each) for each in self._parameters]
+        addresses = [_memory_address(each) for each in self._parameters]
         if addresses != self._addresses:
             self._addresses = addresses
             self._views = [_sample_of(each) for each in self._parameters]
-        self._values = self._gather()
+        self._values = self._sample_values()
 
     def check(self) -> None:
         """Note the parameters that were written since `remember`."""
         written = {
             number
             for number, each in enumerate(self._parameters)
-            if (each._version, _address(each)) != (self._versions[number], self._addresses[number])
+            if (each._version, _memory_address(each))
+            != (self._versions[number], self._addresses[number])
         }
-        if written or not torch.equal(self._gather(), self._values):
+        if written or not torch.equal(self._sample_values(), self._values):
             remembered = torch.split(self._values, [len(view) for view in self._views])
             for number, (view, values) in enumerate(zip(self._views, remembered, strict=True)):
                 if number in written or bool((view != values).any()):
@@ -58,18 +59,18 @@ class ScriptWrites:
         self._found = set()
         return found
 
-    def _gather(self) -> Tensor:
+    def _sample_values(self) -> Tensor:
         return torch.cat(self._views)
 
 
-def _address(parameter: nn.Parameter) -> int:
+def _memory_address(parameter: nn.Parameter) -> int:
     """Return where the values are in memory; 0 for a subclass of Tensor, such as a sharded one."""
     return parameter.data_ptr() if type(parameter) is nn.Parameter else 0
 
 
 def _sample_of(parameter: nn.Parameter) -> Tensor:
     """Return a view of some values, or an empty tensor if they cannot be read at once."""
-    if not (parameter.is_cpu and _address(parameter)):
+    if not (parameter.is_cpu and _memory_address(parameter)):
         return torch.empty(0, device="cpu")
     stride = (parameter.numel() // SAMPLED) | 1  # odd, so that it does not stay in one column
     return parameter.detach().as_strided([parameter.numel() // stride], [stride])

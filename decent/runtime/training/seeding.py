@@ -31,7 +31,7 @@ def seed_script(config: Config, me: int) -> None:
     """Seed all generators before a script starts: alike at all workers, unless `init` is "own"."""
     own = [me] if config.init == "own" else []
     seed = int(stream(config.seed, "script", *own).integers(2**32))
-    _seed(seed, seed, seed)
+    _set_seeds(seed, seed, seed)
 
 
 def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> None:
@@ -64,10 +64,10 @@ def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> Non
         int(np.random.randint(2**32)),
         int(torch.randint(2**32, (), device="cpu")),
     )
-    _seed(*(int(stream(each, *names).integers(2**32)) for each in drawn))
+    _set_seeds(*(int(stream(each, *names).integers(2**32)) for each in drawn))
 
 
-def _seed(for_python: int, for_numpy: int, for_torch: int) -> None:
+def _set_seeds(for_python: int, for_numpy: int, for_torch: int) -> None:
     random.seed(for_python)
     np.random.seed(for_numpy)
     torch.manual_seed(for_torch)

@@ -67,7 +67,7 @@ def shard(data: Any) -> Any:
 
         return split_dataset_by_node(data, world.me, world.n)
     if is_stream:
-        return _every(data, world)
+        return _shard_stream(data, world)
     _check_size(len(data), world)
     order = stream(world.config.seed, "shard").permutation(len(data))
     own = sorted(order[world.me :: world.n].tolist())
@@ -112,10 +112,10 @@ class Every(IterableDataset[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         if self.reader is None or self.in_loader:
-            return self._items(0, 0)
-        return self.reader.read(self._items)
+            return self._items_of_share(0, 0)
+        return self.reader.read(self._items_of_share)
 
-    def _items(self, epoch: int, skipped: int) -> Iterator[Any]:
+    def _items_of_share(self, epoch: int, skipped: int) -> Iterator[Any]:
         return islice(iter(self.data), self.first + skipped * self.n, None, self.n)
 
     def __getattr__(self, name: str) -> Any:
@@ -140,15 +140,15 @@ class SizedEvery(Every):
         return len(range(self.first, len(self.data), self.n))  # type: ignore[arg-type]
 
 
-def _every(data: Iterable[Any], world: World) -> Every:
+def _shard_stream(data: Iterable[Any], world: World) -> Every:
     kind = SizedEvery if isinstance(data, Sized) else Every
     share = kind(data, world.me, world.n)
     if world.folder is not None:
-        share.reader = world.readers.add(partial(_length, share))
+        share.reader = world.readers.add(partial(_length_or_none, share))
     return share
 
 
-def _length(data: Any) -> int | None:
+def _length_or_none(data: Any) -> int | None:
     """Return the length of a stream or loader, or None if it has none."""
     try:
         return len(data)
@@ -178,11 +178,11 @@ class Loader(DataLoader[Any]):
         division = self.division
         assert self.reader is not None
         if division is None or division.is_open or not self.reader.is_training_pass:
-            return self._read(epoch, skipped, None)
+            return self._read_batches(epoch, skipped, None)
         self.reader.before_pass(division)
-        return division.read(epoch, partial(self._read, epoch, skipped))
+        return division.read(epoch, partial(self._read_batches, epoch, skipped))
 
-    def _read(self, epoch: int, skipped: int, division: Division | None) -> Iterator[Any]:
+    def _read_batches(self, epoch: int, skipped: int, division: Division | None) -> Iterator[Any]:
         if isinstance(self.sampler, Epochs | EveryIndex):
             self.sampler.begin(epoch, skipped * (self.batch_size or 1), division)
             skipped = 0
@@ -260,11 +260,11 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
     settings: Any = {name: getattr(loader, name) for name in names if hasattr(loader, name)}
     data: Any = loader.dataset
     if isinstance(data, IterableDataset):
-        stream = _every(data, world)
+        stream = _shard_stream(data, world)
         stream.in_loader = True
         share = Loader(stream, **settings)
         if stream.reader is not None:
-            stream.reader.length = partial(_length, share)
+            stream.reader.length = partial(_length_or_none, share)
         share.reader = stream.reader
         return share
     if world.n == 1 and not _can_replace_sampler(loader):
@@ -272,9 +272,9 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
     else:
         _check_sampler(loader)
         _check_size(len(data), world)
-        share = Loader(data, sampler=_sampler(loader, world), **settings)
+        share = Loader(data, sampler=_sampler_of_share(loader, world), **settings)
     if world.folder is not None:
-        share.reader = world.readers.add(partial(_length, share))
+        share.reader = world.readers.add(partial(_length_or_none, share))
         if isinstance(share.sampler, Epochs):
             share.sampler.reader = share.reader
         if isinstance(share.sampler, Epochs | EveryIndex):
@@ -289,7 +289,7 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
     return share
 
 
-def _sampler(loader: DataLoader[Any], world: World) -> sets.Sampler[Any]:
+def _sampler_of_share(loader: DataLoader[Any], world: World) -> sets.Sampler[Any]:
     """Return the sampler of this worker's share."""
     data: Any = loader.dataset
     shuffles = type(loader.sampler) is sets.RandomSampler

@@ -99,28 +99,30 @@ class WorkerGroup(SingleProcess):
 
     def access(self, numbers: range, action: int, values: Tensor | None = None) -> Tensor:
         """Access these parameters at all ranks (see `model_sync.access_tensors`)."""
-        self._send(ACCESS, numbers.start, numbers.stop, action)
+        self._send_command(ACCESS, numbers.start, numbers.stop, action)
         return self._access(numbers, action, values)
 
     def model_state(self) -> dict[str, Any]:
         """Return the whole state of the model, in CPU memory."""
         self._write_back()
-        self._send(MODEL_STATE)
+        self._send_command(MODEL_STATE)
         return self._model_state()
 
     def optimizer_state(self, number: int) -> dict[str, Any]:
         """Return the whole state of an optimizer, in CPU memory."""
-        self._send(OPTIMIZER_STATE, number)
+        self._send_command(OPTIMIZER_STATE, number)
         return self._optimizer_state(number)
 
     def load_optimizer(self, number: int, state: dict[str, Any]) -> None:
         """Load the whole state of an optimizer at all ranks."""
-        self._send(LOAD_OPTIMIZER, number)
+        self._send_command(LOAD_OPTIMIZER, number)
         self._load_optimizer(number, state)
 
     def let_continue(self) -> None:
         self._write_back()
-        self._send(CONTINUE, round(self.lr_factor * FACTOR_UNITS), self.target, self.is_over)
+        self._send_command(
+            CONTINUE, round(self.lr_factor * FACTOR_UNITS), self.target, self.is_over
+        )
         self.lr_factor = round(self.lr_factor * FACTOR_UNITS) / FACTOR_UNITS
 
     def gather(self, parameter: nn.Parameter) -> Tensor:
@@ -149,7 +151,7 @@ class WorkerGroup(SingleProcess):
     def whole_optimizers(self, optimizers: Sequence[Optimizer]) -> list[Any]:
         return [GatheredOptimizer(self, number, each) for number, each in enumerate(optimizers)]
 
-    def _send(self, *command: int) -> None:
+    def _send_command(self, *command: int) -> None:
         message = torch.zeros(4, dtype=torch.int64)
         message[: len(command)] = torch.tensor(command)
         distributed.broadcast(message, 0, group=self._commands)
@@ -158,7 +160,7 @@ class WorkerGroup(SingleProcess):
 
     def follow(self) -> None:
         while True:
-            command, *arguments = self._receive()
+            command, *arguments = self._receive_command()
             if command == CONTINUE:
                 self.lr_factor = arguments[0] / FACTOR_UNITS
                 self.target = arguments[1]
@@ -174,7 +176,7 @@ class WorkerGroup(SingleProcess):
             else:
                 self._load_optimizer(arguments[0], {})
 
-    def _receive(self) -> list[int]:
+    def _receive_command(self) -> list[int]:
         message = torch.zeros(4, dtype=torch.int64)
         distributed.broadcast(message, 0, group=self._commands)
         command: list[int] = message.tolist()

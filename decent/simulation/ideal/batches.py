@@ -51,7 +51,7 @@ def plan(
     """
     visits = Visits(events, len(last))
     batch = visits.batches(patient)
-    sizes = _sizes(events, batch)
+    sizes = _batch_sizes(events, batch)
     if not whole:
         sizes = sizes[: _count_to_last_large(sizes)]
     rows = sum(g + 2 * e for g, e in sizes)
@@ -122,7 +122,7 @@ class Visits:
         return batch
 
 
-def _sizes(events: Events, batch: Ints) -> list[tuple[int, int]]:
+def _batch_sizes(events: Events, batch: Ints) -> list[tuple[int, int]]:
     """Return the numbers of gradients and exchanges in each batch."""
     kinds = 2 * batch + (events.peer >= 0)
     counts = np.bincount(kinds, minlength=2 * (int(batch.max(initial=-1)) + 1))

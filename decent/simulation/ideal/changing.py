@@ -44,7 +44,7 @@ class Changing(Superposed):
         events = Events.none()
         while self._now < time:
             edges = np.array(self._varying.edges(self._round))
-            rate = _rate(self._varying, self._models, len(edges))
+            rate = _edge_rate(self._varying, self._models, len(edges))
             self.connect(edges, np.full(len(edges), rate))
             stop = (self._round + 1) * self._period
             events = events.then(super().until(min(time, stop)))
@@ -62,10 +62,10 @@ def mean_topology(varying: Varying, models: float, rounds: int) -> Topology:
     for k in range(rounds):
         edges = varying.edges(k)
         for edge in edges:
-            rates[edge] = rates.get(edge, 0.0) + _rate(varying, models, len(edges)) / rounds
+            rates[edge] = rates.get(edge, 0.0) + _edge_rate(varying, models, len(edges)) / rounds
     return Topology.from_edges(varying.n, list(rates), list(rates.values()), family=varying.name)
 
 
-def _rate(varying: Varying, models: float, edges: int) -> float:
+def _edge_rate(varying: Varying, models: float, edges: int) -> float:
     """Return the rate of each edge of a round with `edges` edges."""
     return models * varying.n / (2 * max(edges, 1))

@@ -102,7 +102,7 @@ class Engine:
             )
         self._to_check: list[Tensor] = []  # a number for each gradient, finite if the gradient is
         self._outer_done = 0.0  # all outer steps before this time are done
-        self.rows = _transformed(state.transpose(0, 1).to(self.device), self._drift.basis)
+        self.rows = _transform_slots(state.transpose(0, 1).to(self.device), self._drift.basis)
         if self.rows.data_ptr() == state.data_ptr():
             self.rows = self.rows.clone()  # do not change the caller's tensor
         self._buffer = self.rows[:0]
@@ -123,7 +123,7 @@ class Engine:
         """Return `rows`, which are in the coordinates `basis`, in those of this engine."""
         if np.array_equal(basis, self.basis):
             return rows
-        return _transformed(rows, self.basis @ np.linalg.inv(basis))
+        return _transform_slots(rows, self.basis @ np.linalg.inv(basis))
 
     @property
     def gradients(self) -> int:
@@ -155,11 +155,11 @@ class Engine:
             end = self.source.end
             self.finished = end is not None and target >= end
             self.time = target if end is None else min(target, end)
-            self._advance(events, whole=self.finished or self.time >= until)
+            self._apply_events(events, whole=self.finished or self.time >= until)
             if watch is not None:
                 watch()
 
-    def _advance(self, events: Events, whole: bool) -> None:
+    def _apply_events(self, events: Events, whole: bool) -> None:
         """Carry out events, means over all workers, and outer steps, in order.
 
         Unless `whole`, some of the last events wait for the next window.
@@ -174,19 +174,21 @@ class Engine:
         for at, _, act in sorted(common, key=lambda each: each[:2]):
             before = events.time <= at
             self._carry_out(events.select(before), whole=True)
-            self.rows, self.last = self._drifted(self.rows, self.last, at)
+            self.rows, self.last = self._drift_rows(self.rows, self.last, at)
             act()
             events = events.select(~before)
         self._carry_out(events, whole)
 
-    def _drifted(self, rows: Tensor, since: Floats, time: float | Floats) -> tuple[Tensor, Floats]:
+    def _drift_rows(
+        self, rows: Tensor, since: Floats, time: float | Floats
+    ) -> tuple[Tensor, Floats]:
         """Let all workers' `rows`, which are as of the times `since`, drift to `time`.
 
         Returns the rows and the times that they are now as of.
         """
         elapsed = np.maximum(0.0, self._clock(np.atleast_1d(time)) - since)
         if not self._drift.still:
-            rows = self._drift.apply(rows, self._coefficients(elapsed))
+            rows = self._drift.apply(rows, self._drift_coefficients(elapsed))
         return rows, since + elapsed
 
     def _take_outer_step(self) -> None:
@@ -196,7 +198,7 @@ class Engine:
         """Return all workers' rows after an outer step."""
         assert self.system.outer is not None
         basis = self._drift.basis
-        return _transformed(rows, basis @ self.system.outer @ np.linalg.inv(basis))
+        return _transform_slots(rows, basis @ self.system.outer @ np.linalg.inv(basis))
 
     def _take_mean(self) -> None:
         """Let all workers of each replica exchange at the same time.
@@ -221,25 +223,25 @@ class Engine:
         Workers drift to a common `time`, or to one for each worker. By default each worker is as of
         its latest event.
         """
-        return self._slots(slice(None), time).transpose(0, 1)
+        return self._slots_at(slice(None), time).transpose(0, 1)
 
     def points(self, time: float | None = None) -> Tensor:
         """Return the parameters of all workers at `time`, by default the present time, [n, d]."""
-        return self._slots(slice(1), self.time if time is None else time)[:, 0]
+        return self._slots_at(slice(1), self.time if time is None else time)[:, 0]
 
-    def _slots(self, which: slice, time: float | Floats | None) -> Tensor:
+    def _slots_at(self, which: slice, time: float | Floats | None) -> Tensor:
         """Return some of the slots of all workers at `time`, [n, T, d]."""
         rows = self.rows.clone()
         since = self.last
         if time is not None and not np.ndim(time):
             for at in self.system.steps(self._outer_done, float(time)):
-                rows, since = self._drifted(rows, since, at)
+                rows, since = self._drift_rows(rows, since, at)
                 rows = self._after_outer_step(rows)
         if time is not None:
-            rows, _ = self._drifted(rows, since, time)
-        return _transformed(rows, np.linalg.inv(self._drift.basis)[which])
+            rows, _ = self._drift_rows(rows, since, time)
+        return _transform_slots(rows, np.linalg.inv(self._drift.basis)[which])
 
-    def _coefficients(self, elapsed: Floats) -> list[Tensor]:
+    def _drift_coefficients(self, elapsed: Floats) -> list[Tensor]:
         """Return the coefficients of drift over these times, on the engine's device."""
         return [each.to(self.device, self.rows.dtype) for each in self._drift.coefficients(elapsed)]
 
@@ -268,7 +270,7 @@ class Engine:
             drawn = torch.split(self.objective.draw(local), [g for g, _ in sizes])
         drifts: Iterable[tuple[Tensor, ...]] = repeat(())
         if not self._drift.still:
-            coefficients = self._coefficients(planned.elapsed[span])
+            coefficients = self._drift_coefficients(planned.elapsed[span])
             drifts = zip(*(torch.split(each, rows) for each in coefficients), strict=True)
         batches = zip(sizes, torch.split(workers, rows), drifts, drawn, strict=False)
         for (g, e), batch, batch_drifts, batch_drawn in batches:
@@ -358,7 +360,7 @@ def initial_state(dynamics: Dynamics, points: Tensor) -> Tensor:
     return torch.from_numpy(dynamics.initial(flat)).reshape(-1, *points.shape)
 
 
-def _transformed(rows: Tensor, matrix: NDArray[np.floating]) -> Tensor:
+def _transform_slots(rows: Tensor, matrix: NDArray[np.floating]) -> Tensor:
     """Apply `matrix` [T, S] to the slots of `rows` [n, S, d]; returns [n, T, d]."""
     if np.array_equal(matrix, np.eye(rows.shape[1])):
         return rows.contiguous()

@@ -129,9 +129,9 @@ class Scheduled:
     def until(self, time: float) -> Events:
         """Return the events since the last call and before `time`."""
         time = min(time, self._horizon)
-        gradients = _joined([steps.until(time) for steps in self._steps])
+        gradients = _concatenate_events([steps.until(time) for steps in self._steps])
         time = min(time, self.end or time)
-        contacts = _joined([contacts_until(time) for contacts_until in self._contacts])
+        contacts = _concatenate_events([contacts_until(time) for contacts_until in self._contacts])
         # All workers yield a mean over all at the same time: keep that of worker 0.
         contacts = contacts.select((contacts.peer != EVERYONE) | (contacts.worker == 0))
         peer = contacts.peer + self._first_of_replica[contacts.worker]
@@ -147,7 +147,7 @@ class Scheduled:
         return min(1.0, done / steps)
 
 
-def _joined(parts: Sequence[WorkerEvents]) -> Events:
+def _concatenate_events(parts: Sequence[WorkerEvents]) -> Events:
     """Return the events of all workers, one worker after the other."""
     if not parts:
         return Events.none()
@@ -301,7 +301,7 @@ class Recorded:
                 f"a column of events has values that are not numbers: {error}",
                 remedy="give the time, worker and peer of each event",
             ) from None
-        self._check(*columns)
+        self._check_events(*columns)
         self._events = Events(columns[0], columns[1].astype(np.int64), columns[2].astype(np.int64))
         times = self._events.time
         last = float(times[-1]) if len(times) else 0.0
@@ -315,7 +315,7 @@ class Recorded:
         self._returned = max(start, int(np.searchsorted(self._events.time, time)))
         return self._events.select(np.arange(start, self._returned))
 
-    def _check(self, time: Floats, worker: Floats, peer: Floats) -> None:
+    def _check_events(self, time: Floats, worker: Floats, peer: Floats) -> None:
         """Raise ScheduleError, which names the first invalid event."""
         if not (time.shape == worker.shape == peer.shape and time.ndim == 1):
             raise ScheduleError(

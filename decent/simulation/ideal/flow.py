@@ -43,7 +43,7 @@ class Modes:
     still = False
 
     def __init__(self, flow: Floats) -> None:
-        blocks, self._vectors = cdf2rdf(*_eigen(flow))
+        blocks, self._vectors = cdf2rdf(*_eigendecomposition(flow))
         self.basis = np.linalg.inv(self._vectors)
         self._decay = torch.tensor(blocks.diagonal())
         rotation = blocks - np.diag(blocks.diagonal())
@@ -85,7 +85,7 @@ class Relative:
         self.basis = system.basis
         self._flow = system.relative.flow
         self.still = not self._flow.any()
-        self._modes = _accurate_modes(system.relative)
+        self._modes = _well_conditioned_eigenmodes(system.relative)
         # In A²CiD², slot 1 drifts independently of slot 0.
         self._is_triangular = len(self._flow) == 2 and not self._flow[:, 0].any()
 
@@ -107,7 +107,7 @@ class Relative:
         return rows
 
 
-def _eigen(flow: Floats) -> tuple[NDArray[Any], NDArray[Any]]:
+def _eigendecomposition(flow: Floats) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return the eigenvalues [S] and eigenvectors [S, S] of the flow matrix.
 
     If an eigenvalue occurs several times (as 0 does for DADAO), the eigenvectors that LAPACK finds
@@ -126,7 +126,7 @@ def _eigen(flow: Floats) -> tuple[NDArray[Any], NDArray[Any]]:
     return merged, vectors
 
 
-def _accurate_modes(system: System) -> Modes | None:
+def _well_conditioned_eigenmodes(system: System) -> Modes | None:
     """Return the modes of a system, or None if they differ from the matrix exponential.
 
     They are compared over the time scales of the flow.
@@ -146,7 +146,7 @@ def _accurate_modes(system: System) -> Modes | None:
 def drift(system: System, short: bool) -> Modes | Relative:
     """Return the coordinates to use for a system, whose vectors are `short` or not."""
     if short and system.flow.any():
-        modes = _accurate_modes(system)
+        modes = _well_conditioned_eigenmodes(system)
         if modes is not None and np.linalg.cond(modes.basis) < LARGEST_CONDITION:
             return modes
     return Relative(system)

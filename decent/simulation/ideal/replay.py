@@ -53,7 +53,7 @@ def replay(path: Path) -> dict[str, Any]:
     Raises ConfigError for a file that is not of this kind, TaskError for data that are not finite,
     and ScheduleError for invalid events.
     """
-    file = _read(path)
+    file = _read_event_file(path)
     n, m, d = file["design"].shape
     objective = RidgeObjective(file["design"], file["target"])
     dynamics = Dadao(float(file["mu"]), float(file["L"]))
@@ -62,7 +62,9 @@ def replay(path: Path) -> dict[str, Any]:
     state[0] = torch.from_numpy(file["x0"])
     system = dynamics.system(float(file["chi_1"]), float(file["chi_2"]))
     engine = Engine(objective, system, events, state)
-    errors = [_error(engine, float(time), file["x_star"]) for time in file["error_time"]]
+    errors = [
+        _mean_squared_distance(engine, float(time), file["x_star"]) for time in file["error_time"]
+    ]
     engine.run(np.inf)
     final = engine.state(file["final_time"]).transpose(0, 1).numpy()
     scale = np.abs(file["final_state"]).max(axis=(0, 2))[:, np.newaxis]
@@ -80,7 +82,7 @@ def replay(path: Path) -> dict[str, Any]:
     }
 
 
-def _error(engine: Engine, time: float, optimum: NDArray[np.float64]) -> float:
+def _mean_squared_distance(engine: Engine, time: float, optimum: NDArray[np.float64]) -> float:
     """Return the mean over workers of ‖x_i − x*‖² after all events up to and including `time`."""
     if time > 0:
         engine.run(float(np.nextafter(time, np.inf)))
@@ -88,7 +90,7 @@ def _error(engine: Engine, time: float, optimum: NDArray[np.float64]) -> float:
     return float((points - torch.from_numpy(optimum)).square().sum(1).mean())
 
 
-def _read(path: Path) -> Arrays:
+def _read_event_file(path: Path) -> Arrays:
     """Read the arrays of the file; raises ConfigError if any is missing or invalid."""
     try:
         with np.load(path, allow_pickle=False) as archive:

@@ -87,7 +87,7 @@ class IdealRun(StackedRun):
         )
         self.engine.weights = self.weights
         if resume and out is not None:
-            self._restore(RunFolder(out).checkpoint)
+            self._restore_checkpoint(RunFolder(out).checkpoint)
 
     def _can_follow(self, system: System, clocks: Sequence[Clock]) -> bool:
         """Return whether drift by the schedule's clocks has the effect of the changed rates.
@@ -116,7 +116,7 @@ class IdealRun(StackedRun):
                 due = self.engine.time >= saved_at + self.checkpoint_every
                 if due or interrupted():
                     saved_at = self.engine.time
-                    self._save()
+                    self._save_checkpoint()
             if interrupted():
                 raise KeyboardInterrupt
 
@@ -167,7 +167,7 @@ class IdealRun(StackedRun):
         slots = zip(rest[0].tolist(), self.engine.state(), strict=True)
         return torch.stack([share * slot for share, slot in slots]).sum(0)
 
-    def _save(self) -> None:
+    def _save_checkpoint(self) -> None:
         """Write the checkpoint."""
         assert self.out is not None
         texts = {
@@ -176,9 +176,9 @@ class IdealRun(StackedRun):
             "curve": json.dumps(self.curve),
             "digest": self.config.to_toml(),
         }
-        write_atomic(RunFolder(self.out).checkpoint, to_bytes(self._tensors(), texts))
+        write_atomic(RunFolder(self.out).checkpoint, to_bytes(self._state_tensors(), texts))
 
-    def _restore(self, path: Path) -> None:
+    def _restore_checkpoint(self, path: Path) -> None:
         """Continue from a checkpoint; raises ConfigError if it is missing or from another run."""
         try:
             stored = load_state(path)
@@ -189,7 +189,7 @@ class IdealRun(StackedRun):
                 remedy="resume a run that was started with --checkpoint-every",
             ) from None
         stored = formats.upgrade_tensors("ideal", stored, texts, path)
-        live = self._tensors()
+        live = self._state_tensors()
         if not self._has_configuration(texts.get("digest", "")) or stored.keys() != live.keys():
             raise ConfigError(
                 f"{path} is the checkpoint of another configuration", remedy="start from scratch"
@@ -220,7 +220,7 @@ class IdealRun(StackedRun):
         except (InputError, tomllib.TOMLDecodeError):
             return False
 
-    def _tensors(self) -> dict[str, Tensor]:
+    def _state_tensors(self) -> dict[str, Tensor]:
         """Return everything that changes during a run.
 
         The tensors share memory with the run, except `generator` and `left.…`.

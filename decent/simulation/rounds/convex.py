@@ -113,7 +113,7 @@ class ADOM:
     def rounds(self, problem: Problem) -> Iterator[Round]:
         """Yield the start, and then every round."""
         mu, L = problem.constants(self.name)
-        W, chi, T = self._gossip(problem)
+        W, chi, T = self._gossip_matrix(problem)
         tau_2 = math.sqrt(mu / L)
         sigma_2 = tau_2 / (16 * chi)
         tau_1 = 1 / (1 / tau_2 + 0.5)
@@ -153,7 +153,7 @@ class ADOM:
             y = y_new
             yield Round(x, k, k * 2 * T * len(problem.topology.edges))
 
-    def _gossip(self, problem: Problem) -> tuple[Tensor, float, int]:
+    def _gossip_matrix(self, problem: Problem) -> tuple[Tensor, float, int]:
         """Return W, its χ, and T, how many times an edge is used to apply W once."""
         matrix, gap = problem.gossip_matrix()
         if not self.multi_consensus:

@@ -39,7 +39,7 @@ class RoundsRun(StackedRun):
         self._uses_optimizer = False
         self.problem = Problem(
             self.objective,
-            self._mixing(),
+            self._mixing_matrices(),
             self.topology,
             points,
             optimizer=None if step_from_theory else lambda: self._local_optimizer(points),
@@ -65,7 +65,7 @@ class RoundsRun(StackedRun):
         self._uses_optimizer = True
         return self.optimizer(points)
 
-    def _mixing(self) -> Varying:
+    def _mixing_matrices(self) -> Varying:
         """Return the mixing matrices that `method.rounds` names."""
         name = self.config.method.rounds
         if name == "random_matching":
@@ -85,9 +85,13 @@ class RoundsRun(StackedRun):
 
     def details(self) -> Outcome:
         """Return the entries of the outcome, with the graph that the method has used."""
-        return {**super().details(), "topology": self._graph(), "notices": self._unused_keys()}
+        return {
+            **super().details(),
+            "topology": self._summarise_graph(),
+            "notices": self._unused_keys(),
+        }
 
-    def _graph(self) -> TopologySummary:
+    def _summarise_graph(self) -> TopologySummary:
         """Return the graph that the method has used, and what it has sent. It has no χ's, because
         these belong to the rates of a topology, which no round-based method follows."""
         name = round_names.graph_of_method(self.config)

@@ -71,7 +71,7 @@ class DPSGD:
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
         """Yield the start, and then every round."""
-        optimizer = problem.local(self._part(problem))
+        optimizer = problem.local(self._step_times_smoothness(problem))
         x = problem.start
         messages = 0.0
         yield Round(x, 0, 0)
@@ -81,7 +81,7 @@ class DPSGD:
             messages += problem.mixing.exchanges(k)
             yield Round(x, k + 1, messages)
 
-    def _part(self, problem: Problem) -> float:
+    def _step_times_smoothness(self, problem: Problem) -> float:
         """Return η·L for local steps without an optimizer."""
         if self.adapt_first:
             return 1.0

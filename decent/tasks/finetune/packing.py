@@ -36,9 +36,9 @@ def pack(texts: Iterable[Tokens], context: int) -> Windows:
     tokens = 0
     for text in texts:
         tokens += len(text.ids)
-        pieces += [piece for piece in _cut(text, context) if piece.counted[1:].any()]
+        pieces += [piece for piece in _cut_into_pieces(text, context) if piece.counted[1:].any()]
     pieces.sort(key=lambda piece: -len(piece.ids))
-    places, windows = _place([len(piece.ids) for piece in pieces], context)
+    places, windows = _assign_windows([len(piece.ids) for piece in pieces], context)
 
     shape = (windows, context)
     packed = Windows(np.zeros(shape, np.int32), np.zeros(shape, bool), np.zeros(shape, np.int32), 0)
@@ -51,7 +51,7 @@ def pack(texts: Iterable[Tokens], context: int) -> Windows:
     return packed._replace(left_out=tokens - sum(len(piece.ids) for piece in pieces))
 
 
-def _cut(text: Tokens, context: int) -> Iterator[Tokens]:
+def _cut_into_pieces(text: Tokens, context: int) -> Iterator[Tokens]:
     """Yield pieces of at most `context` tokens; only the first one of a conversation."""
     is_conversation = not text.counted.all()
     end = context if is_conversation else len(text.ids)
@@ -60,7 +60,7 @@ def _cut(text: Tokens, context: int) -> Iterator[Tokens]:
         yield Tokens(text.ids[piece], text.counted[piece])
 
 
-def _place(lengths: Sequence[int], context: int) -> tuple[list[tuple[int, int]], int]:
+def _assign_windows(lengths: Sequence[int], context: int) -> tuple[list[tuple[int, int]], int]:
     """Return a window and a start in it for pieces of these lengths, and the number of windows."""
     places = []
     free: list[tuple[int, int]] = []  # (free places, window), sorted

@@ -60,7 +60,10 @@ class Sample(NamedTuple):
     @property
     def digest(self) -> int:
         """A hash of the content, 0 to 2⁶⁴ − 1, which does not depend on spaces."""
-        words = [_normal(self.text), *((role, _normal(text)) for role, text in self.messages)]
+        words = [
+            _normalise_spaces(self.text),
+            *((role, _normalise_spaces(text)) for role, text in self.messages),
+        ]
         content = json.dumps(words).encode()
         return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "big")
 
@@ -69,7 +72,7 @@ class UnusableRow(Exception):
     """A row is no sample; the text says why."""
 
 
-def _normal(text: str) -> str:
+def _normalise_spaces(text: str) -> str:
     return " ".join(text_files.normalise_text(text).split())
 
 
@@ -117,14 +120,16 @@ def samples_of(row: Row, source: str = "") -> Iterator[Sample]:
     """Yield the samples in a row. Raises UnusableRow if there are none."""
     for name in CONVERSATIONS:
         if row.get(name) is not None:
-            yield _conversation(row[name], source)
+            yield _parse_conversation(row[name], source)
             return
-    answer = _first(row, ANSWERS)
-    questions = [each for each in (_first(row, QUESTIONS), _first(row, DETAILS)) if each]
+    answer = _first_present(row, ANSWERS)
+    questions = [
+        each for each in (_first_present(row, QUESTIONS), _first_present(row, DETAILS)) if each
+    ]
     if answer is not None and questions:
-        yield _pair(_first(row, SYSTEM), questions, answer, source)
+        yield _question_and_answer(_first_present(row, SYSTEM), questions, answer, source)
         return
-    text = _first(row, TEXTS)
+    text = _first_present(row, TEXTS)
     if text is None:
         raise UnusableRow("rows without a known column")
     if not isinstance(text, str) or not text.strip():
@@ -134,15 +139,15 @@ def samples_of(row: Row, source: str = "") -> Iterator[Sample]:
         yield Sample(source, piece, is_end=number == len(pieces))
 
 
-def _first(row: Row, names: Sequence[str]) -> Any:
+def _first_present(row: Row, names: Sequence[str]) -> Any:
     """Return the value in the first of these columns that the row has, or None."""
     return next((row[name] for name in names if row.get(name) is not None), None)
 
 
-def _pair(system: Any, questions: Sequence[Any], answer: Any, source: str) -> Sample:
+def _question_and_answer(system: Any, questions: Sequence[Any], answer: Any, source: str) -> Sample:
     """Return a question, perhaps in several parts, and its answer as a conversation."""
     if isinstance(answer, list) and isinstance(questions[0], list):
-        return _conversation([*questions[0], *answer], source)
+        return _parse_conversation([*questions[0], *answer], source)
     if not all(isinstance(each, str) for each in (*questions, answer)):
         raise UnusableRow("questions or answers that are not text")
     messages = [
@@ -151,14 +156,14 @@ def _pair(system: Any, questions: Sequence[Any], answer: Any, source: str) -> Sa
     ]
     if isinstance(system, str) and system.strip():
         messages.insert(0, {"role": "system", "content": system})
-    return _conversation(messages, source)
+    return _parse_conversation(messages, source)
 
 
-def _conversation(messages: Any, source: str) -> Sample:
+def _parse_conversation(messages: Any, source: str) -> Sample:
     """Return a list of messages as a sample, up to its last answer."""
     if not isinstance(messages, list):
         raise UnusableRow("conversations that are not lists of messages")
-    found = [_message(each) for each in messages]
+    found = [_parse_message(each) for each in messages]
     while found and found[-1].role != "assistant":
         found.pop()
     if not any(each.role == "assistant" and each.content.strip() for each in found[1:]):
@@ -166,7 +171,7 @@ def _conversation(messages: Any, source: str) -> Sample:
     return Sample(source, messages=tuple(found))
 
 
-def _message(value: Any) -> Message:
+def _parse_message(value: Any) -> Message:
     if not isinstance(value, Mapping):
         raise UnusableRow("conversations that are not lists of messages")
     role = value.get("role", value.get("from"))

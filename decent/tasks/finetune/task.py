@@ -166,10 +166,10 @@ class Finetune:
         ]
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        scores, answers = self._predict(model, batch)
+        scores, answers = self._scores_and_targets(model, batch)
         return cross_entropy(scores, answers)
 
-    def _predict(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
+    def _scores_and_targets(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
         """Return the scores [counted, vocabulary] and the right tokens [counted] of a batch."""
         device = next(model.parameters()).device
         tokens, counted, positions = (each.to(device) for each in batch)
@@ -233,7 +233,7 @@ class Finetune:
                     )
                     break
                 batch = [column[start : start + TOGETHER] for column in columns]
-                scores, answers = self._predict(model, batch)
+                scores, answers = self._scores_and_targets(model, batch)
                 total += float(cross_entropy(scores, answers, reduction="sum"))
                 count += len(answers)
         if self._most_tested is None:
@@ -274,7 +274,7 @@ def _find_model(model: str) -> str:
     return model
 
 
-def _remedy(name: str, for_folder: str) -> str:
+def _remedy_for_model(name: str, for_folder: str) -> str:
     """Return what to do if the model `name` cannot be opened."""
     if Path(name).is_dir():
         return for_folder
@@ -288,7 +288,7 @@ def _load_base(model: str) -> nn.Module:
 
     name = _find_model(model)
     _show_progress(f"loading {name}")
-    with TaskError.about(name, remedy=_remedy(name, "give a language model")):
+    with TaskError.about(name, remedy=_remedy_for_model(name, "give a language model")):
         base: nn.Module = AutoModelForCausalLM.from_pretrained(name, dtype="auto")
     return base
 
@@ -298,7 +298,9 @@ def _load_tokenizer(model: str) -> Any:
     from transformers import AutoTokenizer
 
     name = _find_model(model)
-    with TaskError.about(name, remedy=_remedy(name, "give a folder that has a tokenizer too")):
+    with TaskError.about(
+        name, remedy=_remedy_for_model(name, "give a folder that has a tokenizer too")
+    ):
         tokenizer = AutoTokenizer.from_pretrained(name)
     if not tokenizer.is_fast:
         raise TaskError(

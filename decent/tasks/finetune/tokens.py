@@ -84,7 +84,7 @@ def format_conversation(messages: Sequence[Message], tokenizer: Any) -> Formatte
     An answer is looked for after the prompt that asks for it, because the same words may stand
     before. The special token that follows an answer ends it, so it belongs to it.
     """
-    text = _render(messages, tokenizer)
+    text = _apply_template(messages, tokenizer)
     special = "|".join(map(re.escape, tokenizer.all_special_tokens))
     end_of_answer = re.compile(rf"\s*(?:{special})" if special else "")
     answers = []
@@ -92,7 +92,7 @@ def format_conversation(messages: Sequence[Message], tokenizer: Any) -> Formatte
         is_answer = message.role == "assistant" and number > 0  # the first one answers nothing
         if not is_answer or not message.content.strip():
             continue
-        prompt = _render(messages[:number], tokenizer, add_generation_prompt=True)
+        prompt = _apply_template(messages[:number], tokenizer, add_generation_prompt=True)
         start, end = _find_answer(message.content, text, _common_length(prompt, text))
         closing = end_of_answer.match(text, end)
         answers.append(slice(start, closing.end() if closing else end))
@@ -118,7 +118,7 @@ def _find_answer(answer: str, text: str, after: int) -> tuple[int, int]:
     return start, end
 
 
-def _render(messages: Sequence[Message], tokenizer: Any, **options: bool) -> str:
+def _apply_template(messages: Sequence[Message], tokenizer: Any, **options: bool) -> str:
     text: str = tokenizer.apply_chat_template(
         [message._asdict() for message in messages],
         chat_template=None if tokenizer.chat_template else PLAIN,

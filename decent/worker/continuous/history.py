@@ -115,7 +115,7 @@ class History:
         origin.early.pop(origin.count, None)
         origin.ask_at_s = math.inf
         origin.attempts = 0
-        self._keep(entry)
+        self._keep_for_peers(entry)
 
     def between(self, worker: int, first: int, last: int) -> Iterator[Entry]:
         """Yield the updates of a worker with these numbers that are kept, a batch at most."""
@@ -131,7 +131,7 @@ class History:
             while origin.kept and origin.forgotten < everywhere:
                 self._forget_first(origin)
 
-    def _keep(self, entry: Entry) -> None:
+    def _keep_for_peers(self, entry: Entry) -> None:
         self.origins[entry.content.origin].kept.append(entry)
         self._kept_bytes += entry.payload.nbytes + OVERHEAD
         while self._kept_bytes > MAX_KEPT:
@@ -155,5 +155,5 @@ class History:
         """Return the history of a checkpoint."""
         history = cls(msgspec.convert(state["mark"], m.Mark))
         for content, payload in state["kept"]:
-            history._keep(Entry(msgspec.convert(content, m.Content), payload))
+            history._keep_for_peers(Entry(msgspec.convert(content, m.Content), payload))
         return history

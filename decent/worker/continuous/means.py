@@ -120,7 +120,7 @@ class ContinuousMeans:
                 self.context.deferred.run("judge", self._judge_again, self.context.now_s)
             self.sender.poll()
             if self._merges and self._is_settled():
-                self.context.deferred.run("fix", self._fix, self.context.now_s)
+                self.context.deferred.run("fix", self._fix_contribution, self.context.now_s)
         if self.context.now_s >= self._next_status_s():
             self._send_status()
 
@@ -137,20 +137,26 @@ class ContinuousMeans:
     # statuses
 
     @property
-    def _stage(self) -> m.Stage:
+    def _current_stage(self) -> m.Stage:
         if self._fixed:
             return m.Stage.FIXED
         if self.sender.done and self.replica.complete:
             return m.Stage.SENT
         return m.Stage.ENDING if self.sender.ending else m.Stage.TRAINING
 
-    def _urgent(self) -> tuple[object, ...]:
+    def _urgent_news(self) -> tuple[object, ...]:
         replica = self.replica
         greeted = [(other.peer.met, other.peer.epoch) for other in replica.others.values()]
-        return self._stage, replica.history.root, replica.complete, replica.screen.holds, greeted
+        return (
+            self._current_stage,
+            replica.history.root,
+            replica.complete,
+            replica.screen.holds,
+            greeted,
+        )
 
     def _next_status_s(self) -> float:
-        if self._urgent() != self._announced:
+        if self._urgent_news() != self._announced:
             return -math.inf
         beat_s = self.context.limits.beat_s
         if not self._has_news:
@@ -165,7 +171,7 @@ class ContinuousMeans:
         history = replica.history
         self._status_s = context.now_s
         self._has_news = False
-        self._announced = self._urgent()
+        self._announced = self._urgent_news()
         fields: dict[str, Any] = {
             "sent_s": context.now_s,
             "root": history.root,
@@ -173,7 +179,7 @@ class ContinuousMeans:
             "complete": replica.complete,
             "counts": history.counts,
             "forgotten": history.forgotten,
-            "stage": self._stage,
+            "stage": self._current_stage,
             "weight": self.sender.counted_weight if self.recovery.has_parameters else 0.0,
             "steps": context.clock.steps,
             "report": replica.screen.report,
@@ -343,7 +349,7 @@ class ContinuousMeans:
         # With different common models the merge sends them whole, which only takes longer.
         return not lacks or self.context.now_s > self._stalled_s + self.context.limits.dead_s
 
-    def _fix(self) -> None:
+    def _fix_contribution(self) -> None:
         """Decide what this worker contributes to the final merge."""
         if self._fixed or not self._is_settled():
             return

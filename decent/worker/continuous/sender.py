@@ -150,9 +150,9 @@ class Sender:
         now_s = self._context.now_s
         if self._difference is None and self.next_s() <= now_s:
             self._waits = True
-            self._context.deferred.run("difference", self._look, now_s)
+            self._context.deferred.run("difference", self._measure_next_piece, now_s)
         if self._difference is not None and not self._waits:
-            self._encode(*self._difference)
+            self._encode_update(*self._difference)
 
     def _peers_keep_up(self) -> bool:
         """Return whether all peers that answer have said where they are, and none is far behind."""
@@ -206,7 +206,7 @@ class Sender:
 
     # one piece: look at it, encode it, send it
 
-    def _look(self) -> None:
+    def _measure_next_piece(self) -> None:
         """Compute the difference in the next piece, and decide whether it is sent."""
         self._waits = False
         replica = self._replica
@@ -252,7 +252,7 @@ class Sender:
             self.next_step = steps + 1
         return decision is Decision.SEND
 
-    def _encode(self, difference: Array, version: int) -> None:
+    def _encode_update(self, difference: Array, version: int) -> None:
         """Select what is sent of a piece. That takes long, so it is not done inside the guard."""
         self._difference = None
         round = self._round
@@ -268,11 +268,11 @@ class Sender:
         if not self._replica.screen.report.written:  # what a script has written is no step
             weight = part.share if self._has_straggled else part.factor
             weight *= self._replica.step_size.gain
-        rate = self._rate(round.seconds)
+        rate = self._bytes_per_second(round.seconds)
         encoded = None
         if weight and not is_straggler:
             limit = largest_payload(self._context.limits.chunk, difference.dtype)
-            share = self._share(rate, round.seconds, difference.size, limit)
+            share = self._share_to_send(rate, round.seconds, difference.size, limit)
             round.share = share
             encoded = sparse.encode(difference, share, UNIT / weight)
             while encoded is not None and encoded.payload.nbytes > limit:
@@ -286,7 +286,7 @@ class Sender:
             if self._round is not round or version != self._replica.version:
                 return
             if encoded is not None:
-                self._send(round.piece, encoded, weight, rate)
+                self._send_update(round.piece, encoded, weight, rate)
             self._replica.screen.note_unsent(round.piece, difference)
             round.left += float(difference @ difference)
             round.piece += 1
@@ -296,7 +296,7 @@ class Sender:
         self._waits = True
         self._context.deferred.run("update", send, self._context.now_s)
 
-    def _send(self, piece: int, encoded: sparse.Encoded, weight: float, rate: float) -> None:
+    def _send_update(self, piece: int, encoded: sparse.Encoded, weight: float, rate: float) -> None:
         context = self._context
         replica = self._replica
         history = replica.history
@@ -319,7 +319,7 @@ class Sender:
 
     # how much is sent
 
-    def _rate(self, round_s: float) -> float:
+    def _bytes_per_second(self, round_s: float) -> float:
         """Return the bytes per second that each peer is sent. The slowest link decides, because all
         peers need the same updates."""
         values = self._replica.slots.values
@@ -336,7 +336,7 @@ class Sender:
         measured = min(map(rate_to, receivers), default=math.inf)
         return min(allowed, more_than_enough, max(least, measured))
 
-    def _share(self, rate: float, round_s: float, size: int, limit: int) -> float:
+    def _share_to_send(self, rate: float, round_s: float, size: int, limit: int) -> float:
         """Return the share of a piece's values to send, in a payload of at most `limit` bytes."""
         values = self._replica.slots.values
         bits = min(MOST_BITS, FILL * 8 * rate * round_s / values, FILL * 8 * limit / size)

@@ -50,7 +50,7 @@ def share_of(members: Sequence[Member]) -> Share:
     """Return the part of the first of the `members`."""
     reports = [each.progress or m.Progress(m.Training()) for each in members]
     shortest_s = min((each.step_s for each in reports if each.step_s), default=0.0)
-    paces = [_relative(shortest_s, each.step_s) for each in reports]
+    paces = [_relative_speed(shortest_s, each.step_s) for each in reports]
     batches = [each.training.batch for each in reports]
     if not all(batches):
         batches = [1] * len(members)
@@ -72,6 +72,6 @@ def share_of(members: Sequence[Member]) -> Share:
     return Share(shares[0], factor, rates[0], max(1.0, 1 / noise))
 
 
-def _relative(shortest_s: float, step_s: float) -> float:
+def _relative_speed(shortest_s: float, step_s: float) -> float:
     """Return the speed of a worker, where the fastest has 1; also if it is not known yet."""
     return 1.0 if EQUAL * step_s <= shortest_s else max(1e-6, shortest_s / step_s)

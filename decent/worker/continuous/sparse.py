@@ -52,7 +52,7 @@ def encode(values: Array, share: float, unit: float) -> Encoded | None:
     """Return about this `share` of the finite `values`, the largest ones, in multiples of `unit`.
     Return None if all are smaller than that."""
     magnitudes = np.abs(values)
-    threshold = max(unit, _threshold(magnitudes, share))
+    threshold = max(unit, _magnitude_threshold(magnitudes, share))
     positions = np.flatnonzero(magnitudes >= threshold)
     most = 2 * max(1, round(share * values.size))
     if positions.size > most:  # the sample has misled, or many values are equal
@@ -84,7 +84,9 @@ def encode(values: Array, share: float, unit: float) -> Encoded | None:
         magnitudes = magnitudes[chosen]
     negative = selected < 0
     payload = np.packbits(np.concatenate([*bits, negative.view(np.uint8)]))
-    return Encoded(_assemble(members, layers, negative.view(np.uint8)), tuple(layers), payload)
+    return Encoded(
+        _assemble_vector(members, layers, negative.view(np.uint8)), tuple(layers), payload
+    )
 
 
 def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
@@ -103,10 +105,10 @@ def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
     count = layers[0].count
     if not count <= bits.size < count + 8:
         raise ProtocolError("an update has not one sign for each value")
-    return _assemble(members, layers, bits[:count])
+    return _assemble_vector(members, layers, bits[:count])
 
 
-def _threshold(magnitudes: Array, share: float) -> float:
+def _magnitude_threshold(magnitudes: Array, share: float) -> float:
     """Return the size that about this share of the values reach."""
     wanted = max(SAMPLE, round(30 / share))
     stride = (magnitudes.size // wanted) | 1  # odd, so that it does not stay in one column
@@ -115,7 +117,7 @@ def _threshold(magnitudes: Array, share: float) -> float:
     return float(np.partition(sample, rank)[rank])
 
 
-def _assemble(members: Sequence[Array], layers: Sequence[Layer], negative: Array) -> Sparse:
+def _assemble_vector(members: Sequence[Array], layers: Sequence[Layer], negative: Array) -> Sparse:
     """Return the vector whose layers have these positions, each within the layer before."""
     integers = np.full(layers[0].count, layers[0].magnitude, np.int64)
     within = None

@@ -141,7 +141,7 @@ class Accounts(Checkpointed):
         if system is not self._known_system:
             self._known_system = system
             self.conserved = _unchanged_by_time(system, self.conserved)
-        self._move(chunk, lambda expected: change @ expected)
+        self._add_expected_change(chunk, lambda expected: change @ expected)
 
     def on_mix(
         self, chunk: int, difference: Array, size: float, mix: Array, sign: float = 1.0
@@ -150,7 +150,9 @@ class Accounts(Checkpointed):
         moved = NOTHING.moved
         if chunk in self.kept:
             moved = sign * self._probes(chunk, difference)
-            self._move(chunk, lambda _: np.outer(self._slots.system.basis @ mix, moved))
+            self._add_expected_change(
+                chunk, lambda _: np.outer(self._slots.system.basis @ mix, moved)
+            )
             row = self.kept[chunk]  # a far larger change than the state is rounded more coarsely
             self._now.sizes[row] = max(self._now.sizes[row], size / 2)
         self.latest[chunk] = Mixed(moved, size, mix)
@@ -159,12 +161,14 @@ class Accounts(Checkpointed):
         """Count the change of one slot as a local step; see `Instrument.on_overwrite`."""
         if chunk in self.kept:
             moved = self._probes(chunk, difference)
-            self._move(chunk, lambda _: np.outer(self._slots.system.basis[:, slot], moved))
+            self._add_expected_change(
+                chunk, lambda _: np.outer(self._slots.system.basis[:, slot], moved)
+            )
             row = self.kept[chunk]
             self._now.steps[row, slot] += moved
             self._now.sizes[row] = max(self._now.sizes[row], np.linalg.norm(difference))
 
-    def _move(self, chunk: int, change: Callable[[Sums], Sums]) -> None:
+    def _add_expected_change(self, chunk: int, change: Callable[[Sums], Sums]) -> None:
         """Add `change(expected)` to what is expected of `chunk`."""
         if chunk in self.kept:
             row = self.kept[chunk]
@@ -273,7 +277,7 @@ class Ledger(Instrument):
         """Write a balance if one is due. The state must not be in use meanwhile."""
         if not self._closed and steps >= self.due_step:
             self.due_step = steps + self.every
-            self._context.deferred.run("balance", self._balance, self._context.now_s)
+            self._context.deferred.run("balance", self._write_balance, self._context.now_s)
 
     def before_drift(self, chunk: int, change: Array) -> None:
         self._accounts.before_drift(chunk, change)
@@ -288,7 +292,7 @@ class Ledger(Instrument):
 
     def on_sparse(self, chunk: int, positions: Array, values: Array) -> None:
         if chunk in self._accounts.kept:
-            self._accounts.on_overwrite(chunk, 0, self._dense(chunk, positions, values))
+            self._accounts.on_overwrite(chunk, 0, self._dense_chunk(chunk, positions, values))
 
     def on_update(self, content: Content, positions: Array, values: Array) -> None:
         if self._closed:
@@ -298,17 +302,19 @@ class Ledger(Instrument):
             entry = self._updates[content.origin] = entries.Updates(
                 0.0, content.root, content.origin, content.number, 0, 0, Number(0), np.zeros(PROBES)
             )
-        entry.s = self._s
+        entry.s = self._rounded_time_s
         entry.last = content.number
         entry.check = content.previous
         entry.size += np.linalg.norm(values)
         for chunk, part in self._slots.split(positions):
             if chunk in self._accounts.kept:
-                entry.added += self.probes(chunk, self._dense(chunk, positions[part], values[part]))
+                entry.added += self.probes(
+                    chunk, self._dense_chunk(chunk, positions[part], values[part])
+                )
         if content.number % UPDATES == 0:
             self._write(self._updates.pop(content.origin))
 
-    def _dense(self, chunk: int, positions: Array, values: Array) -> Array:
+    def _dense_chunk(self, chunk: int, positions: Array, values: Array) -> Array:
         """Return a chunk that has `values` at these `positions` of the vector, and else zeros."""
         dense = np.zeros(self._slots.size(chunk), values.dtype)
         dense[positions - self._slots.span(chunk).start] = values
@@ -319,13 +325,13 @@ class Ledger(Instrument):
     ) -> None:
         if self._closed or not chunks:
             return
-        epochs = self._epochs(peer_epoch, initiator)
+        epochs = self._epochs_of_exchange(peer_epoch, initiator)
         entry = self._exchanges.get((peer, initiator))
         if entry is None or (entry.epochs, entry.seq) != (epochs, seq):
             if entry is not None:
                 self._write(entry)
             entry = entries.Exchange(
-                s=self._s,
+                s=self._rounded_time_s,
                 peer=peer,
                 epochs=epochs,
                 seq=seq,
@@ -350,8 +356,8 @@ class Ledger(Instrument):
         self, peer: int, peer_epoch: int, seq: int, chunks: list[int], reason: str
     ) -> None:
         if not self._closed and chunks:
-            epochs = self._epochs(peer_epoch, initiator=True)
-            self._write(entries.InFlight(self._s, peer, epochs, seq, chunks, reason))
+            epochs = self._epochs_of_exchange(peer_epoch, initiator=True)
+            self._write(entries.InFlight(self._rounded_time_s, peer, epochs, seq, chunks, reason))
 
     def on_mean(
         self, number: int, among: tuple[int, ...], weight: float, chunks: Iterable[int]
@@ -366,7 +372,9 @@ class Ledger(Instrument):
             total = total + moved
             squares += np.linalg.norm(self._slots.array[0, self._slots.span(chunk)]) ** 2
         size = Number(squares**0.5)
-        self._write(entries.Mean(self._s, number, weight, list(among), mix, size, moved=total))
+        self._write(
+            entries.Mean(self._rounded_time_s, number, weight, list(among), mix, size, moved=total)
+        )
 
     def sums_of(self, chunk: int, values: Array) -> Array:
         return self.probes(chunk, values)
@@ -381,15 +389,15 @@ class Ledger(Instrument):
     ) -> None:
         if self._closed:
             return
-        self._balance()
+        self._write_balance()
         self._write(
             entries.Merge(
-                s=self._s,
+                s=self._rounded_time_s,
                 weight=weight,
                 among=list(among),
                 size=Number(np.linalg.norm(own)),
-                before=self._products(own),
-                after=self._products(result),
+                before=self._probe_products(own),
+                after=self._probe_products(result),
                 rounded=rounded,
             )
         )
@@ -397,39 +405,41 @@ class Ledger(Instrument):
 
     def close(self) -> None:
         if not self._closed:
-            self._balance()
+            self._write_balance()
             self._write_closed()
 
     # entries
 
     @property
-    def _s(self) -> float:
+    def _rounded_time_s(self) -> float:
         return round(self._context.now_s, 6)
 
-    def _epochs(self, peer_epoch: int, initiator: bool) -> tuple[int, int]:
+    def _epochs_of_exchange(self, peer_epoch: int, initiator: bool) -> tuple[int, int]:
         """Return the epochs of the initiator and of the responder."""
         own = self._context.epoch
         return (own, peer_epoch) if initiator else (peer_epoch, own)
 
-    def _balance(self) -> None:
+    def _write_balance(self) -> None:
         if not self._closed:
             for entry in self._exchanges.values():
                 self._write(entry)
             self._exchanges.clear()
             step = self._context.clock.steps
-            self._write(self._accounts.balance(self._s, step, self._context.keep_alive))
+            self._write(
+                self._accounts.balance(self._rounded_time_s, step, self._context.keep_alive)
+            )
 
     def _write_closed(self) -> None:
         while self._updates:
             self._write(self._updates.popitem()[1])
-        self._write(entries.Closed(self._s))
+        self._write(entries.Closed(self._rounded_time_s))
         self._closed = True
 
     def _write(self, entry: entries.Entry) -> None:
         self._record(entry)
         self._written += 1
 
-    def _products(self, vector: Array) -> Sums:
+    def _probe_products(self, vector: Array) -> Sums:
         """Return the products of the probes with a whole vector."""
         total = np.zeros(PROBES)
         for chunk in range(self._slots.chunks):

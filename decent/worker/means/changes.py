@@ -96,7 +96,7 @@ class Changes:
         """Return the report on a part, and the share of its weight that `clip` leaves it."""
         part = self._parts[number]
         chunks = self._chunks[number]
-        change = self._measure(chunks, part)
+        change = self._measure_change(chunks, part)
         interval = self._context.clock.steps - part.step
         report = Report(
             worker=self._context.me,
@@ -106,16 +106,16 @@ class Changes:
             degree=self._degree_of(change, part),
             written=self._context.take_written(chunks) or part.written,
             delayed=part.interval > 0 and interval > DELAYED * max(FEW_STEPS, part.interval),
-            means=self._means(part),
+            means=self._reported_means(part),
             held_at=part.held_at,
         )
         values = sum(map(self._slots.size, chunks))
-        return report, self._unclipped(change.distance / math.sqrt(values / self._slots.values))
+        return report, self._clip_factor(change.distance / math.sqrt(values / self._slots.values))
 
     def report_on_model(self) -> tuple[Report, float]:
         """Return the same for the final merge. Changes that were accepted count too, if workers
         that had finished have not seen them."""
-        changes = list(map(self._measure, self._chunks, self._parts))
+        changes = list(map(self._measure_change, self._chunks, self._parts))
         steps = self._context.clock.steps
         last = self._parts[-1]
         report = Report(
@@ -124,10 +124,10 @@ class Changes:
             change=min(LARGEST, max(self._unseen, *(each.size for each in changes))),
             usual=max(self._usual, self._replaced),
             degree=max(self._degree, *map(self._degree_of, changes, self._parts)),
-            means=self._means(last),
+            means=self._reported_means(last),
             unshared=max(0, steps - last.step),
         )
-        return report, self._unclipped(math.hypot(*(each.distance for each in changes)))
+        return report, self._clip_factor(math.hypot(*(each.distance for each in changes)))
 
     def on_mean(self, number: int, means: int, mean: Array, own: Report, verdict: Verdict) -> None:
         """Note that part `number` has had so many `means`, of which the last was `mean`."""
@@ -164,12 +164,12 @@ class Changes:
         """Return a copy of `chunk` for a worker that joins: the present parameters, or the common
         model if they might not be accepted."""
         number = next(k for k, chunks in enumerate(self._chunks) if chunk in chunks)
-        change = self._measure(range(chunk, chunk + 1), self._parts[number])
+        change = self._measure_change(range(chunk, chunk + 1), self._parts[number])
         if self.refused or self._is_sudden(change) or math.isinf(change.size):
             return self._common_values(chunk).copy()
         return self._slots.array[0, self._slots.span(chunk)].copy()
 
-    def _measure(self, chunks: range, part: PartState) -> Change:
+    def _measure_change(self, chunks: range, part: PartState) -> Change:
         """Return the change of these chunks of `part`. It is infinite if a value is not finite."""
         squared = 0.0
         squared_norm = 0.0
@@ -205,11 +205,11 @@ class Changes:
     def _is_sudden(self, change: Change) -> bool:
         return 0 < FAR * self._usual < change.size
 
-    def _means(self, part: PartState) -> int | None:
+    def _reported_means(self, part: PartState) -> int | None:
         """Return the count of means to report. Exchanges in pairs keep a model up to date too."""
         return None if self._context.stats.values_mixed else part.means
 
-    def _unclipped(self, distance: float) -> float:
+    def _clip_factor(self, distance: float) -> float:
         return self._clip / distance if 0 < self._clip < distance else 1.0
 
     # checkpoints

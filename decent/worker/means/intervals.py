@@ -93,7 +93,7 @@ class Means(Reductions):
 
     def begin_reporting(self) -> None:
         """Report this worker's changes, so that they can be compared with the others'."""
-        parts = [self._chunks(number) for number in range(self.parts)]
+        parts = [self._chunks_of_part(number) for number in range(self.parts)]
         self.changes = Changes(self.context, self.slots, parts, self.codec.clip)
 
     @property
@@ -167,26 +167,26 @@ class Means(Reductions):
     def _is_absent(self, peer: Peer) -> bool:
         return peer.state == "dead" or (peer.state == "silent" and self.context.limits.skips_silent)
 
-    def _chunks(self, number: int) -> range:
+    def _chunks_of_part(self, number: int) -> range:
         """Return the chunks of the model in this part."""
         edges = [self.slots.chunks * (number % self.parts + k) // self.parts for k in (0, 1)]
         return range(*edges)
 
-    def _span(self, number: int) -> slice:
+    def _span_of_part(self, number: int) -> slice:
         """Return where this part is in the model's vector."""
-        chunks = self._chunks(number)
+        chunks = self._chunks_of_part(number)
         return slice(self.slots.span(chunks[0]).start, self.slots.span(chunks[-1]).stop)
 
     def _first_tree(self, number: int) -> int:
         """Return the tree of the first chunk in this part. Over time, all trees are used."""
-        return self._chunks(number)[0] + number // self.parts
+        return self._chunks_of_part(number)[0] + number // self.parts
 
     def _begin_part(self, number: int) -> None:
         """Copy what this worker contributes, and tell the others. The state is not in use
         meanwhile, so no local step is copied in part."""
         if not self._may_begin(number):
             return
-        chunks = self._chunks(number)
+        chunks = self._chunks_of_part(number)
         for chunk in chunks:
             self.context.before_use(chunk, True)
         time = self.context.time
@@ -223,13 +223,13 @@ class Means(Reductions):
 
     def _in_part(self, number: int) -> Iterator[tuple[int, slice]]:
         """Yield each chunk of a part, and where it is in the part's values."""
-        start = self._span(number).start
-        for chunk in self._chunks(number):
+        start = self._span_of_part(number).start
+        for chunk in self._chunks_of_part(number):
             span = self.slots.span(chunk)
             yield chunk, slice(span.start - start, span.stop - start)
 
     def _copy_part(self, number: int, time: float) -> Array:
-        vector = np.empty_like(self.slots.array[0, self._span(number)])
+        vector = np.empty_like(self.slots.array[0, self._span_of_part(number)])
         for chunk, where in self._in_part(number):
             out = vector[where]
             message = self.slots.snapshot(chunk, time, out=out)
@@ -263,7 +263,7 @@ class Means(Reductions):
             return Encoding()
         reference = np.empty_like(self.slots.array[0])
         for number in range(self.parts):
-            out = reference[self._span(number)]
+            out = reference[self._span_of_part(number)]
             copy_in_slices(self._common.pop(number), self.context.keep_alive, out)
         for_differences, _ = self.codec.for_means
         return Encoding(for_differences, reference=reference, max_error=MERGE_ERROR)
@@ -278,10 +278,10 @@ class Means(Reductions):
     def _check_result(self, reduction: Reduction) -> None:
         """Apply a part as soon as it is complete and the state is free."""
         if reduction.round in self._open and reduction.result is not None:
-            action = partial(self._apply, reduction, reduction.vector, reduction.result)
+            action = partial(self._apply_mean, reduction, reduction.vector, reduction.result)
             self.context.deferred.run(("taken up", reduction.round), action, self.context.now_s)
 
-    def _apply(self, reduction: Reduction, ours: Array, mean: Array) -> None:
+    def _apply_mean(self, reduction: Reduction, ours: Array, mean: Array) -> None:
         if reduction.round not in self._open:
             return
         number = reduction.round - FIRST_MEAN
@@ -291,7 +291,7 @@ class Means(Reductions):
             self._begin_next()
             return
         for chunk, where in self._in_part(number):
-            if self._move(chunk, ours[where], mean[where], reduction.verdict) is None:
+            if self._apply_to_chunk(chunk, ours[where], mean[where], reduction.verdict) is None:
                 self.context.fail_diverged()
                 return
         among = reduction.among
@@ -319,10 +319,14 @@ class Means(Reductions):
             self._ended = self.context.time
             stats.means += 1
             self.context.trace("mean", number=number // self.parts, among=list(among))
-        self.context.instrument.on_mean(number, among, reduction.weight, self._chunks(number))
+        self.context.instrument.on_mean(
+            number, among, reduction.weight, self._chunks_of_part(number)
+        )
         self._begin_next()
 
-    def _move(self, chunk: int, ours: Array, mean: Array, verdict: m.Verdict) -> float | None:
+    def _apply_to_chunk(
+        self, chunk: int, ours: Array, mean: Array, verdict: m.Verdict
+    ) -> float | None:
         """Apply the mean of one chunk, as `Slots.add` does."""
         me = self.context.me
         time = self.context.time

@@ -174,26 +174,26 @@ class Reduction:
         return UNSET if self.verdict == m.Verdict() else self.verdict
 
     @property
-    def _expected(self) -> tuple[tuple[int, ...], bool]:
+    def _expected_result(self) -> tuple[tuple[int, ...], bool]:
         """The dead workers of the expected result, and whether a peer has it already."""
         return self._result_dead, self._source is not None
 
-    def _place(self, chunk: int) -> Place:
+    def _place_in_tree(self, chunk: int) -> Place:
         """Return this worker's place in the tree that `chunk` uses."""
-        return self._places[self._tree(chunk)]
+        return self._places[self._tree_of_chunk(chunk)]
 
-    def _tree(self, chunk: int) -> int:
+    def _tree_of_chunk(self, chunk: int) -> int:
         """Return the number of the tree that `chunk` uses."""
         return (self.first_tree + chunk) % len(self._places)
 
     def _receivers(self, chunk: int) -> set[int]:
         """Return the peers that get the mean of `chunk` from this worker."""
-        children = self._place(chunk).children if self._result_dead == self.dead else []
+        children = self._place_in_tree(chunk).children if self._result_dead == self.dead else []
         return {*children, *self._fetching}
 
     def models_sent(self) -> float:
         """Return how many whole vectors this worker sends if no chunk is sent twice."""
-        places = [self._place(chunk) for chunk in range(self.chunks)]
+        places = [self._place_in_tree(chunk) for chunk in range(self.chunks)]
         sent = [len(place.children) + (place.parent is not None) for place in places]
         return sum(sent) / self.chunks
 
@@ -293,9 +293,9 @@ class Reduction:
             sent = screening.most_important(reports) or UNSET
             self._send(self.parent, m.Ready, reference=reference, reports=sent)
         elif self.round == 0:
-            self._begin(reference, screening.judge_merge(reports))
+            self._fix_contribution(reference, screening.judge_merge(reports))
         else:
-            self._begin(reference, screening.judge_mean(reports))
+            self._fix_contribution(reference, screening.judge_mean(reports))
 
     def _send_chunk(self, peer: int, chunk: int) -> None:
         """Send the mean of a chunk to a receiver, or that of this subtree to the parent."""
@@ -306,17 +306,17 @@ class Reduction:
             "verdict": self._sent_verdict,
         }
         if peer in self._receivers(chunk):
-            payload = self._payload(chunk)
+            payload = self._encode_chunk(chunk)
             self._send(peer, m.Result, payload, of=self._result_dead, weight=self.total, **fields)
         else:
-            weight = self._average(chunk)
-            self._send(peer, m.Partial, self._payload(chunk), weight=weight, **fields)
+            weight = self._sum_to_mean(chunk)
+            self._send(peer, m.Partial, self._encode_chunk(chunk), weight=weight, **fields)
 
-    def _payload(self, chunk: int) -> Array:
+    def _encode_chunk(self, chunk: int) -> Array:
         """Return the bytes of a chunk: encoded, or the values themselves."""
         if chunk in self._encoded:
             return self._encoded[chunk]
-        return self._values[self._span(chunk)].copy().view(np.uint8)
+        return self._values[self._chunk_span(chunk)].copy().view(np.uint8)
 
     # receiving
 
@@ -337,11 +337,11 @@ class Reduction:
             case m.Ready() | m.Done():
                 return self.children
             case m.Partial():
-                return self._place(message.chunk).children
+                return self._place_in_tree(message.chunk).children
             case m.Result():
                 return [
                     each
-                    for each in (self._place(message.chunk).parent, self._source)
+                    for each in (self._place_in_tree(message.chunk).parent, self._source)
                     if each is not None
                 ]
             case m.Taken():
@@ -358,13 +358,13 @@ class Reduction:
                     self._send(message.src, m.Begin, reference=self._agreed, verdict=verdict)
                 return not self._begun
             case m.Begin() if message.src == self.parent and not self._begun:
-                self._begin(message.reference, message.verdict or m.Verdict())
+                self._fix_contribution(message.reference, message.verdict or m.Verdict())
                 return self.result is not None
             case m.Partial() | m.Result():
                 return self._on_chunk(message, payload)
             case m.Taken():
                 self._streams[message.src].on_reply(message.chunk, message.asked_s)
-            case m.Held() if self.result is None and self._expected != (message.of, True):
+            case m.Held() if self.result is None and self._expected_result != (message.of, True):
                 self._expect_result(message.of, message.src)
             case m.Fetch() if self._from_earlier_tree and message.src not in self._fetching:
                 self._fetching.add(message.src)
@@ -377,7 +377,7 @@ class Reduction:
     def _on_chunk(self, message: m.Partial | m.Result, payload: Array | None) -> bool:
         """Acknowledge and use a chunk. Return whether the result is complete."""
         chunk = message.chunk
-        span = self._span(chunk)
+        span = self._chunk_span(chunk)
         if payload is None or chunk >= self.chunks:
             return False
         size = self._values[span].size
@@ -387,11 +387,11 @@ class Reduction:
         self._send(message.src, m.Taken, chunk=chunk, asked_s=message.asked_s)
         if isinstance(message, m.Partial):
             if not self._begun:  # the sender has heard of it before this worker
-                self._begin(message.reference, message.verdict or m.Verdict())
+                self._fix_contribution(message.reference, message.verdict or m.Verdict())
             missing = self._start_sum(chunk)
             if message.src in missing:
                 missing.discard(message.src)
-                self._weights[self._tree(chunk)][message.src] = message.weight
+                self._weights[self._tree_of_chunk(chunk)][message.src] = message.weight
                 if message.weight != 1:
                     values = values * values.dtype.type(message.weight)
                 self._values[span] += values
@@ -404,7 +404,7 @@ class Reduction:
                 self._encoded[chunk] = payload
             self.total = message.weight
             self.verdict = message.verdict or m.Verdict()
-            parent = self._place(chunk).parent
+            parent = self._place_in_tree(chunk).parent
             if parent in self._streams:  # it has our sum, even if its `Taken` was lost
                 self._streams[parent].in_flight.pop(chunk, None)
             self._on_mean(chunk)
@@ -412,7 +412,7 @@ class Reduction:
 
     # sums and means
 
-    def _begin(self, reference: int, verdict: m.Verdict) -> None:
+    def _fix_contribution(self, reference: int, verdict: m.Verdict) -> None:
         """Fix this worker's contribution, because all workers have finished training. `reference`
         is the checksum of the mean that all of them have, or 0."""
         if not self.started:
@@ -431,7 +431,7 @@ class Reduction:
             self._on_complete()
             return
         for chunk in range(self.chunks):
-            if not self._place(chunk).children:
+            if not self._place_in_tree(chunk).children:
                 self._on_sum(chunk)
 
     def _start_sum(self, chunk: int) -> set[int]:
@@ -439,29 +439,29 @@ class Reduction:
         Return the children that are missing in it."""
         if chunk not in self._missing:
             weight = self.vector.dtype.type(self.weight)
-            span = self._span(chunk)
+            span = self._chunk_span(chunk)
             np.multiply(self.vector[span], weight, out=self._values[span])
-            self._missing[chunk] = {*self._place(chunk).children}
+            self._missing[chunk] = {*self._place_in_tree(chunk).children}
         return self._missing[chunk]
 
     def _on_sum(self, chunk: int) -> None:
         """Send the mean of this subtree up the tree. At the root, it is the mean of all."""
-        parent = self._place(chunk).parent
+        parent = self._place_in_tree(chunk).parent
         if parent is not None:
             self._stream_to(parent).queue.append(chunk)
             return
-        self.total = self._average(chunk)
+        self.total = self._sum_to_mean(chunk)
         self._on_mean(chunk)
 
-    def _average(self, chunk: int) -> float:
+    def _sum_to_mean(self, chunk: int) -> float:
         """Turn the complete sum of a chunk into a mean, which may be rounded. Return its weight."""
-        total = sum(self._weights[self._tree(chunk)].values(), self.weight)
+        total = sum(self._weights[self._tree_of_chunk(chunk)].values(), self.weight)
         if chunk in self._averaged:
             return total
         self._averaged.add(chunk)
-        span = self._span(chunk)
+        span = self._chunk_span(chunk)
         values = self._values[span]
-        if self._place(chunk).children:
+        if self._place_in_tree(chunk).children:
             values /= values.dtype.type(total or 1.0)
         else:
             values[:] = self.vector[span]
@@ -478,9 +478,9 @@ class Reduction:
     def _count_as_own(self, chunk: int, rounded: Array, total: float) -> None:
         """Count what rounding adds to the mean of a subtree as a part of this worker's
         contribution. Then the result is still the mean of all contributions."""
-        span = self._span(chunk)
+        span = self._chunk_span(chunk)
         is_final = self.round == 0
-        if not is_final and not self._place(chunk).children:
+        if not is_final and not self._place_in_tree(chunk).children:
             self.vector[span] = rounded
             return
         change = (rounded - self._values[span]) * rounded.dtype.type(total / self.weight)
@@ -500,7 +500,7 @@ class Reduction:
 
     def _on_complete(self) -> None:
         self.result = self._values
-        dead, existed = self._expected
+        dead, existed = self._expected_result
         self._source = None
         self.among = tuple(worker for worker in range(self.topology.n) if worker not in dead)
         self._from_earlier_tree = existed or dead != self.dead
@@ -516,7 +516,7 @@ class Reduction:
             self._streams[peer] = self.stream(peer)
         return self._streams[peer]
 
-    def _span(self, chunk: int) -> slice:
+    def _chunk_span(self, chunk: int) -> slice:
         return slice(chunk * self.limits.chunk, (chunk + 1) * self.limits.chunk)
 
     def _send(

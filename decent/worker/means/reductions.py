@@ -114,7 +114,7 @@ class Reductions(dict[int, Reduction]):
             self.context.trace("heard again", peer=peer.id)
         reduction = self.get(message.round)
         if reduction is None:
-            self._remember(message, payload)
+            self._store_early_message(message, payload)
             return
         excluded = message.src in reduction.dead
         if excluded and self.context.me in message.dead:
@@ -135,7 +135,7 @@ class Reductions(dict[int, Reduction]):
     def _send_dead(self, to: int, reduction: Reduction) -> None:
         self.context.send(to, m.DeadWorkers, round=reduction.round, dead=reduction.dead)
 
-    def _remember(self, message: m.ReduceMessage, payload: Array | None) -> None:
+    def _store_early_message(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Store a message about a mean that this worker has not begun."""
         if self.returned and self.context.me in message.dead:
             self._fail_excluded()

@@ -44,9 +44,9 @@ def most_important(reports: Iterable[Report]) -> tuple[Report, ...]:
 def judge_mean(reports: Sequence[Report]) -> Verdict:
     """Return the verdict on one part of a mean during the run."""
     refused, suspect = _find_far(reports, strict_from=Degree.ABRUPT)
-    witnesses = [each for each in reports if _level(each) > 0]
+    witnesses = [each for each in reports if _normal_change(each) > 0]
     if len(witnesses) == 1 and any(each.step == 0 for each in reports):
-        refused = _abrupt(witnesses)  # until another worker has made a step
+        refused = _abrupt_reports(witnesses)  # until another worker has made a step
     accepted = [each for each in reports if each not in refused]
     if not accepted:
         return Verdict()
@@ -56,10 +56,10 @@ def judge_mean(reports: Sequence[Report]) -> Verdict:
     accepted = [each for each in accepted if each not in early]
     current = [each for each in accepted if each not in late]
     return Verdict(
-        held=_workers(each for each in (*refused, *early) if each not in dropped),
-        dropped=_workers(dropped),
-        suspect=_workers(each for each in suspect if each not in early),
-        outdated=_workers([*late, *_find_missed_means(current)]),
+        held=_workers_of(each for each in (*refused, *early) if each not in dropped),
+        dropped=_workers_of(dropped),
+        suspect=_workers_of(each for each in suspect if each not in early),
+        outdated=_workers_of([*late, *_find_missed_means(current)]),
         plain=any(each.written or each.delayed for each in accepted),
     )
 
@@ -73,9 +73,9 @@ def judge_merge(reports: Sequence[Report]) -> Verdict:
         return Verdict()
     longest = max(accepted, key=lambda each: each.step)
     return Verdict(
-        dropped=_workers(refused),
-        suspect=_workers(suspect),
-        outdated=_workers(each for each in accepted if _ended_early(each, longest)),
+        dropped=_workers_of(refused),
+        suspect=_workers_of(suspect),
+        outdated=_workers_of(each for each in accepted if _ended_early(each, longest)),
     )
 
 
@@ -83,22 +83,22 @@ def _find_far(reports: Sequence[Report], strict_from: Degree) -> tuple[list[Repo
     """Return the workers whose changes are far larger than the median: those that have to be left
     out, and those that are only suspect. Changes of the degree `strict_from` or higher are also
     compared with the median's present change."""
-    witnesses = sorted((each for each in reports if _level(each) > 0), key=_level)
+    witnesses = sorted((each for each in reports if _normal_change(each) > 0), key=_normal_change)
     if not witnesses:
         return [], []
     median = witnesses[(len(witnesses) - 1) // 2]
     far = [each for each in witnesses if _is_far(each, median, each.degree >= strict_from)]
     if 2 * len(far) < len(witnesses):
         return far, []
-    abrupt = _abrupt(far)
+    abrupt = _abrupt_reports(far)
     return abrupt, [each for each in far if each not in abrupt]
 
 
-def _abrupt(reports: Sequence[Report]) -> list[Report]:
+def _abrupt_reports(reports: Sequence[Report]) -> list[Report]:
     return [each for each in reports if each.degree >= Degree.ABRUPT]
 
 
-def _level(report: Report) -> float:
+def _normal_change(report: Report) -> float:
     """Return the size of change that a worker shows to be normal. Earlier changes count too,
     because its learning rate may have decayed before that of a slower worker."""
     return max(report.change, report.usual)
@@ -111,7 +111,7 @@ def _is_far(report: Report, median: Report, strict: bool) -> bool:
         factor = FAR_AGAIN
     elif report.degree == Degree.ABRUPT and median.degree < Degree.ABRUPT:
         factor = FAR_IF_ABRUPT
-    limit = factor * _level(median)
+    limit = factor * _normal_change(median)
     is_behind = report.step < (1 - BEHIND) * median.step
     if strict and not is_behind and median.change > 0:
         # What remains of a ruined model is far larger than the others' changes once their learning
@@ -166,5 +166,5 @@ def _ended_early(report: Report, longest: Report) -> bool:
     return lacks > max(BEHIND * longest.step, 4 * report.unshared)
 
 
-def _workers(reports: Iterable[Report]) -> tuple[int, ...]:
+def _workers_of(reports: Iterable[Report]) -> tuple[int, ...]:
     return tuple(sorted(each.worker for each in reports))

@@ -45,23 +45,23 @@ class Exchanges:
 
     def start(self, peer: Peer) -> None:
         """Start an exchange with `peer`, or count the reason why it is skipped."""
-        reason = self._obstacle(peer)
+        reason = self._reason_to_skip(peer)
         if reason:
-            self._skip(peer, reason)
+            self._skip_contact(peer, reason)
             return
         mix = tuple(map(float, self.slots.system.mix))
         chunks = range(self.slots.chunks)
-        self._open(peer, chunks, seq=peer.seq, mix=mix, started=self.context.time)
+        self._open_exchange(peer, chunks, seq=peer.seq, mix=mix, started=self.context.time)
         peer.seq += 1
         self.context.stats.started += 1
-        self._continue(peer)
+        self._send_more_chunks(peer)
 
-    def _continue(self, peer: Peer) -> None:
+    def _send_more_chunks(self, peer: Peer) -> None:
         """Send further chunks as soon as the state is free."""
         key = "fill", peer.id
         self.context.deferred.run(key, partial(self._send_chunks, peer), self.context.now_s)
 
-    def _open(self, peer: Peer, chunks: Iterable[int], **fields: Any) -> Exchange:
+    def _open_exchange(self, peer: Peer, chunks: Iterable[int], **fields: Any) -> Exchange:
         local = self.context.local_peers.sees(peer.id)  # then there is no link to fill
         exchange = Exchange(
             peer=peer.id,
@@ -75,11 +75,11 @@ class Exchanges:
         self.open[peer.id] = exchange
         return exchange
 
-    def _skip(self, peer: Peer, reason: str) -> None:
+    def _skip_contact(self, peer: Peer, reason: str) -> None:
         self.context.stats.skipped[reason] += 1
         self.context.trace("skip", peer=peer.id, reason=reason)
 
-    def _obstacle(self, peer: Peer) -> str | None:
+    def _reason_to_skip(self, peer: Peer) -> str | None:
         """Return why no exchange with `peer` can start now, or None."""
         limits = self.context.limits
         if peer.state != "alive":
@@ -112,9 +112,9 @@ class Exchanges:
             else:
                 sent = self.mixing.request(peer.id, chunk)
             exchange.on_sent(chunk, sent)
-            self._request(peer, exchange, chunk)
+            self._send_request(peer, exchange, chunk)
 
-    def _request(self, peer: Peer, exchange: Exchange, chunk: int) -> None:
+    def _send_request(self, peer: Peer, exchange: Exchange, chunk: int) -> None:
         sent = exchange.in_flight[chunk].sent
         self.context.send(
             peer.id,
@@ -137,14 +137,14 @@ class Exchanges:
             if isinstance(item, m.Packet):
                 self.context.post(item)
             elif item in self.open:
-                self._continue(self.peers[item])
+                self._send_more_chunks(self.peers[item])
         for exchange in self.open.values():
             for chunk in exchange.overdue():
-                action = partial(self._repeat, self.peers[exchange.peer], exchange, chunk)
+                action = partial(self._resend_request, self.peers[exchange.peer], exchange, chunk)
                 key = "again", exchange.peer, chunk
                 self.context.deferred.run(key, action, self.context.now_s)
 
-    def _repeat(self, peer: Peer, exchange: Exchange, chunk: int) -> None:
+    def _resend_request(self, peer: Peer, exchange: Exchange, chunk: int) -> None:
         if self.open.get(peer.id) is not exchange or chunk not in exchange.in_flight:
             return
         self.context.stats.repeated += 1
@@ -152,7 +152,7 @@ class Exchanges:
         if flight.sent is None:  # perhaps the peer cannot read the shared memory
             exchange.shared = False
             flight.sent = self.mixing.request(peer.id, chunk)
-        self._request(peer, exchange, chunk)
+        self._send_request(peer, exchange, chunk)
 
     def next_s(self) -> float:
         """Return when `poll` has something to do."""
@@ -171,21 +171,23 @@ class Exchanges:
         if request.seq < answers.seq or request.chunk in answers.answered:
             self.context.stats.duplicates += 1
             if request.seq == answers.seq and request.chunk in answers.replies:
-                self._reply(peer, request)  # otherwise the initiator has the reply already
+                self._send_reply(peer, request)  # otherwise the initiator has the reply already
             return
         if packet.payload is None:  # shared memory that this worker cannot read; values will follow
             self.context.stats.refused += 1
             return
         for chunk in [chunk for chunk in answers.replies if chunk < request.settled]:
             del answers.replies[chunk]
-        answers.refusal = answers.refusal or refusal or self._problem(request, len(answers.replies))
+        answers.refusal = (
+            answers.refusal or refusal or self._reason_to_decline(request, len(answers.replies))
+        )
         try:
             if answers.refusal:
                 raise ProtocolError(answers.refusal)
             payload = self.mixing.answer(packet)
         except ProtocolError as error:
             answers.refusal = str(error)
-            self._decline(peer, request, answers.refusal)
+            self._send_decline(peer, request, answers.refusal)
         except Overwritten:
             self.context.stats.refused += 1
         else:
@@ -198,9 +200,9 @@ class Exchanges:
             self.context.trace("reply", peer=peer.id, seq=request.seq, chunk=request.chunk)
             instrument = self.context.instrument
             instrument.on_exchange(peer.id, peer.epoch, False, request.seq, [request.chunk])
-            self._reply(peer, request)
+            self._send_reply(peer, request)
 
-    def _problem(self, request: m.ChunkRequest, unsettled: int) -> str:
+    def _reason_to_decline(self, request: m.ChunkRequest, unsettled: int) -> str:
         """Return why a request cannot be answered, or an empty text."""
         slots = self.slots
         if unsettled >= self.context.limits.window:  # no more replies can be stored
@@ -213,7 +215,7 @@ class Exchanges:
             return f"coefficients {request.mix} do not fit the slots {slots.system.slots}"
         return ""
 
-    def _reply(self, peer: Peer, request: m.ChunkRequest) -> None:
+    def _send_reply(self, peer: Peer, request: m.ChunkRequest) -> None:
         self.context.send(
             peer.id,
             m.Reply,
@@ -224,7 +226,7 @@ class Exchanges:
             asked_s=request.asked_s,
         )
 
-    def _decline(self, peer: Peer, request: m.ChunkRequest, reason: str) -> None:
+    def _send_decline(self, peer: Peer, request: m.ChunkRequest, reason: str) -> None:
         fields: dict[str, Any] = {"seq": request.seq, "reason": reason}
         self.context.send(peer.id, m.Decline, to_epoch=peer.epoch, chunk=request.chunk, **fields)
         self.context.trace("decline", peer=peer.id, **fields)
@@ -263,7 +265,7 @@ class Exchanges:
         instrument = self.context.instrument
         instrument.on_exchange(peer.id, peer.epoch, True, exchange.seq, [reply.chunk])
         self._send_chunks(peer)
-        self._complete(peer, exchange)
+        self._settle_if_complete(peer, exchange)
 
     def on_decline(self, peer: Peer, decline: m.Decline) -> None:
         """Send no further chunks. Those in flight get their own replies."""
@@ -277,9 +279,9 @@ class Exchanges:
             self.mixing.diagnose(decline.chunk, sent)
         exchange.queue.clear()
         exchange.declined = decline.reason or "without a reason"
-        self._complete(peer, exchange)
+        self._settle_if_complete(peer, exchange)
 
-    def _complete(self, peer: Peer, exchange: Exchange) -> None:
+    def _settle_if_complete(self, peer: Peer, exchange: Exchange) -> None:
         """Settle the exchange if no chunk is waiting or in flight."""
         if exchange.queue or exchange.in_flight:
             return
@@ -290,7 +292,7 @@ class Exchanges:
             return
         del self.open[peer.id]
         if exchange.declined:
-            self._skip(peer, STARTED_AT_ONCE)
+            self._skip_contact(peer, STARTED_AT_ONCE)
             return
         if exchange.mixed != self.slots.values:
             mixed = f"{exchange.mixed} of {self.slots.values} values mixed"
@@ -366,7 +368,7 @@ class Exchanges:
         self.mixing.restore(state["mixing"])
         for key, stored in state["open"].items():
             fields = {name: stored[name] for name in EXCHANGE_FIELDS}
-            exchange = self._open(self.peers[key], stored["line"], **fields)
+            exchange = self._open_exchange(self.peers[key], stored["line"], **fields)
             for chunk, sent in stored["said"].items():
                 exchange.on_sent(chunk, EncodedChunk(**sent) if sent else None)
             if not exchange.in_flight:  # it was waiting for bandwidth

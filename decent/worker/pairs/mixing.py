@@ -63,7 +63,7 @@ class Mixing(Checkpointed):
     def request(self, peer: int, chunk: int) -> EncodedChunk:
         """Return our message about `chunk`, as the initiator."""
         self.context.before_use(chunk, False)
-        values = self._message(peer, chunk)
+        values = self._values_to_send(peer, chunk)
         agreed = self._agreed.get(peer, {}).get(chunk)
         encoded = self.codec.encode_request(values, agreed)
         self._measure_error(values, encoded, agreed)
@@ -100,12 +100,12 @@ class Mixing(Checkpointed):
         if self._exact:
             theirs = self.codec.decode_message(payload, size, self._dtype)
             live = EncodedChunk(self.slots.message(chunk, self.context.time))
-            difference = self._buffer(peer, chunk, answer=True)
-            self._mix(packet, difference, partial(_subtract, theirs, live), request.mix, None)
+            difference = self._payload_buffer(peer, chunk, answer=True)
+            self._mix_chunk(packet, difference, partial(_subtract, theirs, live), request.mix, None)
             self.context.stats.models_sent += size / self.slots.values
             return difference.view(np.uint8)
         decoded = self.codec.decode_message(payload, size, self._dtype)
-        values = self._message(peer, chunk)
+        values = self._values_to_send(peer, chunk)
         ours = self.codec.encode_reply(values, decoded)
         self._measure_error(values, ours, None)
         self._mix_encoded(packet, ours, decoded, request.mix)
@@ -123,9 +123,9 @@ class Mixing(Checkpointed):
         if self._exact:  # the payload is the difference that the peer has mixed
             sent = as_values(payload, size, self._dtype)
             if packet.check is not None and not self.codec.clip:  # nothing will change it
-                return self._mix(packet, sent, lambda block, out: None, mix, ours, sign=-1.0)
+                return self._mix_chunk(packet, sent, lambda block, out: None, mix, ours, sign=-1.0)
             difference = self._difference[:size]
-            return self._mix(packet, difference, partial(_copy, sent), mix, ours, sign=-1.0)
+            return self._mix_chunk(packet, difference, partial(_copy, sent), mix, ours, sign=-1.0)
         assert ours is not None
         theirs = self.codec.decode_message(payload, size, self._dtype, ours)
         return self._mix_encoded(packet, ours, theirs, mix)
@@ -146,7 +146,7 @@ class Mixing(Checkpointed):
             with np.errstate(over="ignore", invalid="ignore"):
                 dense[where] = theirs.values - ours.values
             compute = partial(_copy, dense)
-        squared = self._mix(packet, difference, compute, mix, ours)
+        squared = self._mix_chunk(packet, difference, compute, mix, ours)
         if self.codec.mixed_share < 1 and (ours.where is None or chunk in known):
             agreed = known.setdefault(chunk, np.empty_like(difference))
             agreed[where] = (ours.values + theirs.values) / 2
@@ -159,7 +159,7 @@ class Mixing(Checkpointed):
         size = float(np.linalg.norm(difference))
         return most / size if size > ROUNDING * most else 1.0
 
-    def _mix(
+    def _mix_chunk(
         self,
         packet: m.Packet,
         difference: Array,
@@ -212,14 +212,14 @@ class Mixing(Checkpointed):
             self._norm += norm
             self.context.stats.codec_error = math.sqrt(self._lost / self._norm)
 
-    def _message(self, peer: int, chunk: int) -> Array:
+    def _values_to_send(self, peer: int, chunk: int) -> Array:
         """Return what we send of `chunk`: a copy, unless the codec is sure to make one."""
         if not self.codec.sends_unchanged(self._dtype, self.slots.size(chunk)):
             return self.slots.message(chunk, self.context.time)
-        out = self._buffer(peer, chunk, answer=False) if self._exact else None
+        out = self._payload_buffer(peer, chunk, answer=False) if self._exact else None
         return self.slots.snapshot(chunk, self.context.time, out)
 
-    def _buffer(self, peer: int, chunk: int, answer: bool) -> Array:
+    def _payload_buffer(self, peer: int, chunk: int, answer: bool) -> Array:
         nbytes = self.slots.size(chunk) * self._dtype.itemsize
         return self.context.local_peers.memory(peer, answer, chunk, nbytes).view(self._dtype)
 

@@ -105,9 +105,9 @@ def decode(
         found = None if find is None else find(place)
         if found is None:
             raise ProtocolError(f"there is no payload in shared memory at {place}")
-        return m.Packet(message, _payload(message, found[0], dtype, limit), intact=found[1])
+        return m.Packet(message, _typed_payload(message, found[0], dtype, limit), intact=found[1])
     if check is not None:
-        return m.Packet(message, _payload(message, frames[1], dtype, limit), check)
+        return m.Packet(message, _typed_payload(message, frames[1], dtype, limit), check)
     return m.Packet(message)
 
 
@@ -160,7 +160,7 @@ def _check_payload_location(
         raise ProtocolError(f"{message.kind} {with_or_without} a payload")
 
 
-def _payload(
+def _typed_payload(
     message: m.Message, memory: Any, dtype: np.dtype[Any], limit: int
 ) -> np.ndarray[Any, Any]:
     """Return `memory` as an array of the type that `message` has. Raise ProtocolError if the size
