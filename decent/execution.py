@@ -27,15 +27,15 @@ import msgspec
 
 from decent import config as configs
 from decent import launcher, observe, simulation
-from decent.config import Config, averaging, deadline, overrides
-from decent.config.script import IN_WORKER, NONE, Script
+from decent.config import Config, averaging, overrides
 from decent.errors import ConfigError, describe_exception
 from decent.files import digests
 from decent.files.outputs import OutputFolder, check_folder, new_folder
 from decent.files.records import MethodNames, Outcome, Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_stored
-from decent.inputs import toml, trust
+from decent.inputs import deadline, toml, trust
+from decent.inputs.script import IN_WORKER, NONE, Script
 from decent.launcher import resume as resuming
 from decent.topology import Topology
 

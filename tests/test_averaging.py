@@ -18,8 +18,8 @@ from decent import config as configs
 from decent import execution
 from decent.cli import main
 from decent.config import Config, ScheduleTable, TopologyTable
-from decent.config.script import Script
 from decent.errors import ConfigError
+from decent.inputs.script import Script
 from decent.launcher import invitation
 from decent.launcher.agreement import Terms
 from decent.launcher.resume import flatten_settings

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from decent import config as configs
-from decent.config.script import Script
 from decent.errors import ConfigError, InputError
+from decent.inputs.script import Script
 
 LONG = "9" * 400
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from cli.conftest import decent
 
-from decent.config import deadline
 from decent.errors import ConfigError
+from decent.inputs import deadline
 
 NOW = datetime(2027, 1, 30, 22, 0)
 

@@ -22,7 +22,7 @@ from typing import Any
 
 PACKAGE = Path(__file__).resolve().parents[1]
 FILES = {
-    "Config": ("config/script.py", "config/__init__.py"),
+    "Config": ("inputs/script.py", "config/__init__.py"),
     "Settings": ("learning/recipe.py", "experts/model/settings.py"),
 }
 """the class that has all settings → the files that declare it and its tables"""

@@ -15,7 +15,7 @@ from decent.cli import options
 from decent.cli.options import Options, Target
 
 if TYPE_CHECKING:
-    from decent.config.script import Script
+    from decent.inputs.script import Script
     from decent.launcher.invitation import Code
 
 RUN_FOLDERS = "runs/*/run.json", "*/run.json", "run.json"

@@ -16,11 +16,11 @@ import click
 from decent.cli import options
 from decent.cli.invite import launch_with_places
 from decent.cli.options import Options
-from decent.config import deadline
+from decent.inputs import deadline
 
 if TYPE_CHECKING:
-    from decent.config.script import Script
     from decent.execution import Engine, Plan
+    from decent.inputs.script import Script
 
 SCRIPT_ARGUMENTS = "decent.script_arguments"
 COMMAND_LINE = "decent.command_line"
@@ -215,7 +215,7 @@ def config_and_script(
     targets: tuple[str, ...], module: str | None, arguments: tuple[str, ...]
 ) -> tuple[options.Target, Script]:
     """Return the configuration (a name, a file or both) and the script of a command line."""
-    from decent.config.script import NONE, Script
+    from decent.inputs.script import NONE, Script
 
     file = next((each for each in targets if each.endswith(".py")), None)
     target = options.target_of([each for each in targets if each != file])

@@ -17,9 +17,8 @@ from typing import Any, TypeVar
 import click
 
 from decent.cli import declarations
-from decent.config import deadline
 from decent.errors import ConfigError
-from decent.inputs import trust
+from decent.inputs import deadline, trust
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 Target = str | tuple[str, str] | None

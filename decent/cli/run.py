@@ -22,11 +22,11 @@ from rich.console import Console
 
 from decent import execution, observe
 from decent.cli.options import Options, Target, print_result
-from decent.config.script import NONE, Script
 from decent.errors import describe_exception
 from decent.execution import Engine, Plan, Result
 from decent.files.records import Status, Summary
 from decent.files.run_folder import RunFolder
+from decent.inputs.script import NONE, Script
 from decent.launcher import resume as resuming
 from decent.observe.console import DisplayGuard, make_console
 

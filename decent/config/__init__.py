@@ -36,16 +36,16 @@ from decent import schedule as _schedule
 from decent import topology as _topology
 from decent.config import averaging as _averaging
 from decent.config import overrides as _overrides
-from decent.config import script as _script
 from decent.config.averaging import AUTO, Keys
-from decent.config.script import Script
 from decent.errors import ConfigError, TopologyError, closest_match
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
 from decent.formats import configuration
 from decent.inputs import finder, numbers, toml, validation
+from decent.inputs import script as _script
 from decent.inputs.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
+from decent.inputs.script import Script
 
 USUAL_RATE = 0.04
 """models that a worker sends per local step, unless the user or a short run asks for more"""

@@ -176,7 +176,7 @@ MODULES: dict[str, str] = {
     "decent.runtime.usage": "decent.runtime.shared.resource_usage",
     "decent.runtime.warm": "decent.runtime.process.warm",
     "decent.runtime.worker_group": "decent.runtime.training.worker_group",
-    "decent.script": "decent.config.script",
+    "decent.script": "decent.inputs.script",
     "decent.streams": "decent.files.streams",
     "decent.testbed": "decent.dev.testbed",
     "decent.text_files": "decent.files.text_files",

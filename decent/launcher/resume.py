@@ -23,13 +23,13 @@ import msgspec
 from decent import config as configs
 from decent import formats
 from decent.config import NAMED, Config, Strict
-from decent.config.script import NONE, Script
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
 from decent.formats.run import with_script
 from decent.inputs import toml, trust
+from decent.inputs.script import NONE, Script
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.topology import Topology

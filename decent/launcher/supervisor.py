@@ -19,11 +19,11 @@ from pathlib import Path
 import msgspec
 
 from decent.config import Config
-from decent.config.script import Script
 from decent.files import digests
 from decent.files.records import Fault, Outcome, Status, WorkerResult
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import folder_lock, remove_incomplete_files, write_stored
+from decent.inputs.script import Script
 from decent.launcher.capacity import check_capacity, starting_s
 from decent.launcher.resume import Run, check_not_simulated
 from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess

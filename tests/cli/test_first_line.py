@@ -12,8 +12,8 @@ from rich.console import Console
 
 from decent import execution, observe
 from decent.cli.run import Title
-from decent.config.script import Script
 from decent.files.records import MethodNames
+from decent.inputs.script import Script
 
 SCRIPT = """
 import torch

@@ -11,8 +11,8 @@ import pytest
 from cli.conftest import Engine, decent, process
 from decent import config as configs
 from decent.config import Config
-from decent.config.script import Script
 from decent.errors import ConfigError
+from decent.inputs.script import Script
 
 
 def ran(*words: str | Path) -> Config:

@@ -17,7 +17,7 @@ from typing import Any
 
 from decent import config as configs
 from decent.config import Config
-from decent.config.script import Script
+from decent.inputs.script import Script
 from decent.launcher import launch
 
 Statuses = list[dict[str, Any]]

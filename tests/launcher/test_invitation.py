@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent import config as configs
-from decent.config.script import Script
 from decent.errors import ConfigError, DamagedFile, RuntimeFault
+from decent.inputs.script import Script
 from decent.launcher.agreement import Terms
 from decent.launcher.invitation import (
     ALPHABET,

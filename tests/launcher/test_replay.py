@@ -15,9 +15,9 @@ from cli.conftest import decent
 from click.testing import Result
 
 from decent import config as configs
-from decent.config.script import Script
 from decent.files import digests
 from decent.files.run_folder import MERGED, RunFolder
+from decent.inputs.script import Script
 from decent.learning import Trainer
 from decent.model.model_file import load_state
 from decent.runtime.replay import replay as again

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from decent.config.script import Script
 from decent.errors import ConfigError
 from decent.files.run_folder import MERGED, RunFolder
+from decent.inputs.script import Script
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.launcher.share import Share, default_rendezvous
 from decent.launcher.supervisor import combine_results

@@ -10,7 +10,7 @@ import pytest
 
 from decent import __version__
 from decent.config import Config, from_dict
-from decent.config.script import Script
+from decent.inputs.script import Script
 from decent.observe import summarise
 from observe.outcomes import comparison, outcome, result
 

@@ -10,9 +10,9 @@ import pytest
 
 from decent import config as configs
 from decent.config import Config
-from decent.config.script import Script
 from decent.dynamics import Acid, Diloco
 from decent.errors import ConfigError
+from decent.inputs.script import Script
 from decent.runtime.training.method import choose_method
 from decent.schedule import Contact, Everyone, Modulated, Poisson, View
 from decent.topology import family

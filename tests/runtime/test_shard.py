@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, Weighte
 
 import decent
 from decent.config import load
-from decent.config.script import Script
 from decent.errors import ConfigError, TaskError
+from decent.inputs.script import Script
 from decent.runtime import world
 from decent.runtime.process import environment
 from decent.runtime.world import World

@@ -27,8 +27,8 @@ from torch import nn
 
 import decent
 from decent.config import from_dict
-from decent.config.script import Script
 from decent.errors import RuntimeFault
+from decent.inputs.script import Script
 from decent.launcher import launch
 from decent.model.devices import find_devices
 

@@ -19,10 +19,10 @@ from torch import nn
 
 import decent
 from decent.config import from_dict
-from decent.config.script import Script
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
+from decent.inputs.script import Script
 from decent.launcher import launch
 from decent.runtime.shared.resource_usage import children, open_files, proportional_mb, resident_mb
 

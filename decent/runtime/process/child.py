@@ -20,11 +20,11 @@ from pathlib import Path
 import torch
 
 from decent.config import Config
-from decent.config.script import IN_WORKER
 from decent.errors import ConfigError, DecentError, InputError, RuntimeFault, describe_exception
 from decent.files import streams
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
+from decent.inputs.script import IN_WORKER
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
 from decent.runtime import world

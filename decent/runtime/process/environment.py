@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from decent.config.script import IN_WORKER
+from decent.inputs.script import IN_WORKER
 from decent.runtime.world import World
 
 LIBRARIES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")

@@ -18,7 +18,7 @@ from multiprocessing import process
 from pathlib import Path
 from types import ModuleType
 
-from decent.config.script import Script
+from decent.inputs.script import Script
 from decent.runtime.shared.processes import Stop
 
 

@@ -25,10 +25,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from decent.config.script import IN_WORKER
 from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
+from decent.inputs.script import IN_WORKER
 from decent.runtime.shared.contacts import Contacts
 from decent.runtime.world import World, here
 
