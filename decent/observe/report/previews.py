@@ -33,14 +33,15 @@ def render_previews(configuration: str) -> str:
 
 
 def _html_figures(folder: Path) -> Iterator[str]:
-    for title, file in _newest_previews(folder / "previews")[: MOST + 1]:
+    for title, file in newest_previews(folder)[: MOST + 1]:
         data = b64encode(file.read_bytes()).decode()
         caption = markup.html_paragraph(title, "dim")
         yield f'<figure><img alt="" src="data:image/png;base64,{data}">{caption}</figure>\n'
 
 
-def _newest_previews(folder: Path) -> list[tuple[str, Path]]:
+def newest_previews(ensemble: Path) -> list[tuple[str, Path]]:
     """Return a title and the newest picture of the ensemble, and of each of its networks."""
+    folder = ensemble / "previews"
     if not (folder / "ensemble.png").is_file():
         return []
     found = [("the ensemble", folder / "ensemble.png")]
