@@ -44,6 +44,7 @@ def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) ->
         seeds = range(group.get("seeds", settings["seeds"]))
         for workers in group["workers"]:
             start = replace(alone.tuned[steps], problem=name, data=group.get("data", "same"))
+            start = replace(start, steps=group.get("steps", steps))
             if isinstance(workers, str):
                 start = replace(start, workers=len(workers.split(",")), speeds=workers)
             else:
