@@ -356,8 +356,8 @@ def open_run_folder(plan: Plan) -> Iterator[tuple[OutputFolder, OnStatus]]:
         def record(statuses: list[Status]) -> None:
             nonlocal due_s
             folder.keep = folder.keep or any(each.get("step") for each in statuses)
-            if time.monotonic() > due_s:
-                due_s = time.monotonic() + STATUS_EVERY_S
+            if time.perf_counter() > due_s:
+                due_s = time.perf_counter() + STATUS_EVERY_S
                 with suppress(OSError):  # a full disk
                     write_stored(file, {"workers": statuses})
 

@@ -19,7 +19,7 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 LAYERS = [
     {"errors", "version"},
-    {"extras", "formats"},
+    {"extras", "formats", "system"},
     {"files"},
     {"inputs"},
     {"topology"},

@@ -71,7 +71,7 @@ def planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Co
         raise Planned(make_plan(*arguments, **options).config)
 
     monkeypatch.setattr(execution, "make_plan", stop)
-    monkeypatch.setattr("decent.runtime.shared.processes.prepare_early", lambda: None)
+    monkeypatch.setattr("decent.system.fork_server.prepare_early", lambda: None)
 
     def start(way: str | dict[str, Any], words: Sequence[str]) -> Config:
         def run() -> None:

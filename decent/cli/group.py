@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import signal
 import sys
 import threading
@@ -38,12 +37,10 @@ class Decent(click.Group):
 
     def main(self, *args: Any, **extra: Any) -> Any:
         """Prepare the standard streams and Ctrl-C, then run the command."""
-        for stream in (sys.stdout, sys.stderr):  # a terminal with only ASCII shows "?" for "χ"
-            if isinstance(stream, io.TextIOWrapper) and stream.errors == "strict":
-                stream.reconfigure(errors="replace")
-        sys.stderr = streams.without_write_errors(
-            sys.stderr
-        )  # progress that cannot be shown must not end a run
+        streams.replace_unknown_characters(sys.stdout)
+        streams.replace_unknown_characters(sys.stderr)
+        # progress that cannot be shown must not end a run
+        sys.stderr = streams.without_write_errors(sys.stderr)
         streams.open_missing_streams()
         in_main_thread = threading.current_thread() is threading.main_thread()
         # A shell starts background jobs with SIGINT ignored; runs must end on it all the same.

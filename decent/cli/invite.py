@@ -42,7 +42,7 @@ def invite(folder: Path | None) -> None:
     for each in running:
         code = RunFolder(each).invitation
         if code.exists():
-            click.echo(f"decent join {code.read_text().strip()}")
+            click.echo(f"decent join {code.read_text('utf-8').strip()}")
             return
     example = "decent launch --invite 3 train.py"
     if running:
@@ -114,7 +114,7 @@ def _own_code(own: Options) -> Code:
     token = secrets.token_urlsafe(12)
     port = None
     if own.out and RunFolder(own.out).invitation.is_file():
-        before = Code.parse(RunFolder(own.out).invitation.read_text())
+        before = Code.parse(RunFolder(own.out).invitation.read_text("utf-8"))
         token = before.token
         port = int(before.addresses[-1].rpartition(":")[2])
     hosts = outer_addresses()

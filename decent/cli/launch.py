@@ -113,10 +113,10 @@ def launch(
       decent launch --hosts berlin:2,me@10.0.0.7:4 train.py
       decent launch --engine slurm -n 8 train.py
     """
-    from decent.runtime.shared import processes
+    from decent.system import fork_server
 
     if not (hosts or engine or dry_run):
-        processes.prepare_early()
+        fork_server.prepare_early()
 
     from decent import execution
     from decent.cli import run

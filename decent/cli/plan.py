@@ -82,7 +82,6 @@ def plan(
     from rich.console import Group
     from rich.text import Text
 
-    from decent.dev.testbed.links import DEFAULT_LINK, update_link, with_links
     from decent.observe import show_busy
     from decent.observe.console import make_console
     from decent.observe.schedule import render_models_sent
@@ -91,6 +90,7 @@ def plan(
     from decent.plan.script import measure_script
     from decent.schedule.preview import preview
     from decent.topology import Link
+    from decent.topology.links import DEFAULT_LINK, update_link, with_links
     from decent.transport.configured import on_one_machine
 
     planned = run.make_plan(target, Options(**given), script, real=False, scripts=True)
@@ -124,11 +124,11 @@ def check_machine(
 
     Returns the exit code: 1 if the run would fail.
     """
-    from decent.dev.testbed.links import with_links
     from decent.observe import show_busy
     from decent.observe.console import make_console
     from decent.observe.formatting import make_label_table
     from decent.plan import machine
+    from decent.topology.links import with_links
 
     with show_busy(make_console(stderr=True), "checking this machine"):
         topology = with_links(config.make_topology())

@@ -54,5 +54,6 @@ def relay(port: int) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
     click.echo(f"listening on port {port}. Workers find it with --rendezvous HOST:{port}")
-    stop.wait()
+    while not stop.wait(0.5):  # on Windows, a signal does not end a wait
+        pass
     server.close()

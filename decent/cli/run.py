@@ -145,7 +145,7 @@ class Title:
         self._view = view
         self._console = console
         self._printed = ""
-        self._due_s = time.monotonic() + (TITLE_WAIT_S if plan.config.script.is_set else 0.0)
+        self._due_s = time.perf_counter() + (TITLE_WAIT_S if plan.config.script.is_set else 0.0)
 
     def update(self, statuses: Sequence[Status], may_wait: bool) -> bool:
         """Take the method from the workers' `statuses`; return whether the line has been shown."""
@@ -154,7 +154,7 @@ class Title:
             self._view.title = self._plan.title_with(method)
         if self._console.is_terminal:
             return True
-        if method is None and may_wait and time.monotonic() < self._due_s:
+        if method is None and may_wait and time.perf_counter() < self._due_s:
             return bool(self._printed)
         if self._view.title != self._printed:
             self._printed = self._view.title

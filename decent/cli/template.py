@@ -64,7 +64,7 @@ def template(
         "words": shlex.join(words),
         "command": COMMANDS.get(cluster, shlex.join)(command),
     }
-    for line in files[cluster].read_text().splitlines():
+    for line in files[cluster].read_text("utf-8").splitlines():
         copies = workers if "{{worker}}" in line else 1
         for worker in range(copies):
             click.echo(_fill_placeholders(line, {**values, "worker": worker}))

@@ -58,9 +58,11 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
     names = [topology.name(i) for i in range(topology.n)]
     with observe.View(make_console(stderr=True), folder.name, names) as view:
         end_s = 0.0
-        while (runs := is_locked(folder)) or (files.status.exists() and time.monotonic() < end_s):
+        while (runs := is_locked(folder)) or (
+            files.status.exists() and time.perf_counter() < end_s
+        ):
             if runs:
-                end_s = time.monotonic() + SUMMARY_WITHIN_S
+                end_s = time.perf_counter() + SUMMARY_WITHIN_S
             with suppress(OSError):  # the file is not there yet, or no more
                 view(read_stored(files.status, "status")["workers"])
             time.sleep(STATUS_EVERY_S / 2)

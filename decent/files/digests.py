@@ -19,6 +19,7 @@ import xxhash
 
 from decent.errors import DamagedFile
 from decent.files.writing import is_disk_full, write_atomic
+from decent.system.files import replace
 
 SUFFIX = ".xxh3"
 PIECE = 1 << 20
@@ -76,7 +77,7 @@ def move_with_digest(path: Path, folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for each in (path, digest_path(path)):
         if each.exists():
-            each.rename(folder / each.name)
+            replace(each, folder / each.name)
 
 
 def read_digest(path: Path) -> str | None:

@@ -30,6 +30,7 @@ from typing import Any
 from decent import formats
 from decent.errors import DamagedFile
 from decent.files import digests
+from decent.system.files import BINARY, NO_LINKS, replace
 
 PENDING = 1 << 16
 """bytes that are buffered before they are written"""
@@ -62,11 +63,11 @@ class Journal:
             path.parent.mkdir(parents=True, exist_ok=True)
             digests.digest_path(path).unlink(missing_ok=True)
             self._open()
-            self._before = _bytes_before(os.pread(self._fd, 200, 0))
+            self._before = _bytes_before(os.read(self._fd, 200))
             self._truncate(min(max(0, keep - self._before), self._size))
 
     def _open(self) -> None:
-        flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
+        flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | NO_LINKS | BINARY
         self._fd = os.open(self._path, flags, 0o666)
         self._size = os.fstat(self._fd).st_size
         self._numbered = False
@@ -126,8 +127,12 @@ class Journal:
         self._size = size
 
     def _rotate(self) -> None:
-        os.replace(self._path, self._path.with_suffix(f".1{self._path.suffix}"))
         os.close(self._fd)
+        try:
+            replace(self._path, self._path.with_suffix(f".1{self._path.suffix}"))
+        except PermissionError:  # on Windows, a reader has it open: try again later
+            self._open()
+            return
         self._before += self._size
         self._open()
         self._lines = [self._encode({"event": "rotated", "before": self._before}) + b"\n"]

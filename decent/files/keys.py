@@ -17,6 +17,7 @@ from pathlib import Path
 from decent import formats
 from decent.errors import ConfigError
 from decent.files import text_files
+from decent.system.files import others_can_read
 
 LENGTH = 40
 Z85 = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
@@ -63,7 +64,7 @@ def _create_with_mode(path: Path, mode: int, text: str) -> None:
     """Create a file that has this `mode` from the start."""
     with ConfigError.about(path, remedy="choose another name with -o"):
         handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        with os.fdopen(handle, "w") as file:
+        with os.fdopen(handle, "w", encoding="utf-8") as file:
             file.write(text)
 
 
@@ -75,7 +76,7 @@ def read_keys(path: Path) -> Keys:
     with ConfigError.about(path, remedy=f"give {A_KEY_FILE}"), path.open("rb") as file:
         mode = os.fstat(file.fileno()).st_mode & 0o777
         data = file.read(4096)
-    if mode & 0o077:
+    if others_can_read(mode):
         raise ConfigError(
             f"{path}: other users can read this secret key (mode {mode:o})",
             remedy=f"run chmod 600 {path}, and create new keys if someone may have read it",

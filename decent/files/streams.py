@@ -8,6 +8,8 @@ import io
 import os
 from typing import Any, TextIO
 
+from decent.system import WINDOWS
+
 
 class _LossyFile(io.FileIO):
     """A file whose write errors are ignored."""
@@ -28,13 +30,24 @@ def open_text(fd: int, encoding: str = "utf-8", errors: str = "backslashreplace"
 def without_write_errors(stream: Any) -> Any:
     """Return a stream to the same file that never raises; `stream` itself if it is not a file."""
     try:
+        if WINDOWS and stream.isatty():  # only Python's own stream writes Unicode to a console
+            return stream
         return open_text(stream.fileno(), stream.encoding, stream.errors)
     except (AttributeError, OSError, ValueError):
         return stream
 
 
+def replace_unknown_characters(stream: Any) -> None:
+    """Let a stream whose encoding lacks a character, such as a legacy code page, write "?"."""
+    if not isinstance(stream, io.TextIOWrapper):
+        return
+    is_unicode = stream.encoding.lower().startswith("utf")  # then it passes on any file's name
+    if stream.errors == "strict" or (stream.errors == "surrogateescape" and not is_unicode):
+        stream.reconfigure(errors="replace")
+
+
 def open_missing_streams() -> None:
-    """Open the standard streams that this process was started without, on /dev/null.
+    """Open the standard streams that this process was started without, on the null device.
 
     Otherwise the next file it opens would become one of them, and its children would write to it.
     """

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 import re
 import secrets
 import stat
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from decent import formats
 from decent.errors import ConfigError, DamagedFile
+from decent.system.files import flush_to_disk, replace
+from decent.system.locks import PathLock
 
 TEMPORARY = re.compile(r"\..+\.[0-9a-f]{8}", re.DOTALL)
 """the names of files while they are being written"""
@@ -54,13 +55,13 @@ def replacing(path: Path, durable: bool = False, mode: int = 0o666) -> Iterator[
         yield temporary
         temporary.chmod(mode)  # the block may have created the file again
         if durable:
-            _flush_to_disk(temporary)
-        os.replace(temporary, path)
+            flush_to_disk(temporary)
+        replace(temporary, path)
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise
     if durable:
-        _flush_to_disk(path.parent)
+        flush_to_disk(path.parent)
 
 
 def is_disk_full(error: OSError) -> bool:
@@ -76,15 +77,6 @@ def remove_incomplete_files(folder: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def _flush_to_disk(path: Path) -> None:
-    """Make a file, or the names in a folder, survive a loss of power."""
-    handle = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
-
-
 _held: dict[tuple[int, int], int] = {}
 """how often this process has locked each folder"""
 
@@ -95,19 +87,16 @@ def folder_lock(folder: Path, wait: bool = False) -> Iterator[None]:
 
     If another process holds the lock, wait for it, or raise ConfigError without `wait`.
     """
-    handle = os.open(folder, os.O_RDONLY)
-    found = os.fstat(handle)
+    found = folder.stat()
     key = found.st_dev, found.st_ino
-    try:
-        if not _held.get(key):
-            _lock(handle, folder, 0 if wait else fcntl.LOCK_NB)
+    with closing(PathLock(folder)) as lock:
+        if not _held.get(key) and not lock.acquire(wait):
+            raise ConfigError(f"{folder}: this run is still running", remedy="stop it first")
         _held[key] = _held.get(key, 0) + 1
         try:
             yield
         finally:
             _held[key] -= 1
-    finally:
-        os.close(handle)
 
 
 def is_locked(folder: Path) -> bool:
@@ -117,13 +106,6 @@ def is_locked(folder: Path) -> bool:
             return False
     except ConfigError:
         return True
-
-
-def _lock(handle: int, folder: Path, how: int) -> None:
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | how)
-    except BlockingIOError:
-        raise ConfigError(f"{folder}: this run is still running", remedy="stop it first") from None
 
 
 def write_json(path: Path, value: Any) -> None:

@@ -229,7 +229,7 @@ class Agreement:
         self._files = RunFolder(out)
         self._here = here
         self._warned = False
-        self._tell_at_s = time.monotonic() + PATIENCE_S
+        self._tell_at_s = time.perf_counter() + PATIENCE_S
 
     def publish(self) -> None:
         """Write the terms of this machine, which the rendezvous copies to the others."""
@@ -256,7 +256,7 @@ class Agreement:
 
     def tell_missing(self) -> None:
         """Print once which workers are missing, if too few are there after PATIENCE_S."""
-        if time.monotonic() < self._tell_at_s:
+        if time.perf_counter() < self._tell_at_s:
             return
         self._tell_at_s = math.inf
         found = {*self._here}

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import os
-import resource
-import sys
-
 from decent.errors import ConfigError
-from decent.runtime.shared import resource_usage
+from decent.system import resources
 
 TRAINING_MB = 50
 COMMUNICATOR_MB = 25
@@ -35,23 +31,20 @@ def open_files(workers: int, neighbours: int) -> int:
 def starting_s(workers: int) -> float:
     """Return how long after the first of so many workers the last one may be ready. The others have
     to wait for it in addition to `runtime.start_s`."""
-    processors = os.cpu_count() or 1
-    if sys.platform == "linux":
-        processors = len(os.sched_getaffinity(0))
-    return START_EACH_S * (workers - 1) / processors
+    return START_EACH_S * (workers - 1) / resources.cores()
 
 
 def check_capacity(workers: int, neighbours: int, apart: bool = False) -> None:
     """Raise ConfigError if this machine cannot run so many workers, of any kind."""
     needed_mb = memory_mb(workers, apart)
-    free_mb = resource_usage.free_mb()
-    if 0 < free_mb < needed_mb:  # 0: unknown, as on other systems than Linux
+    free_mb = resources.free_mb()
+    if 0 < free_mb < needed_mb:  # 0: unknown
         raise ConfigError(
             f"{workers} workers need at least {needed_mb / 1000:.1f} GB of memory, but "
             f"{free_mb / 1000:.1f} GB are free on this machine",
             remedy="start fewer workers here, or try more of them with decent simulate",
         )
-    allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    allowed, _ = resources.open_file_limits()
     needed = open_files(workers, neighbours)
     if 0 <= allowed < needed:  # -1: no limit
         raise ConfigError(

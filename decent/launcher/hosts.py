@@ -13,7 +13,6 @@ import queue
 import re
 import secrets
 import shlex
-import signal
 import subprocess
 import sys
 import threading
@@ -27,6 +26,8 @@ from decent.errors import ConfigError, RuntimeFault
 from decent.files import text_files
 from decent.files.run_folder import RunFolder
 from decent.runtime.shared.processes import MISUSED
+from decent.system import WINDOWS
+from decent.system.signals import interrupt_self, kill_self
 
 GRACE_S = 60.0
 """how long hosts may be silent after Ctrl-C before they are asked to stop again"""
@@ -86,6 +87,11 @@ def launch(
 ) -> int:
     """Run `decent worker` with `arguments` on each host, and return the highest exit code. The
     summary is written to a file, or to our standard output."""
+    if WINDOWS:
+        raise ConfigError(
+            "--hosts runs this machine's Python on the hosts, so it does not work on Windows",
+            remedy="use --invite, or run decent worker on each machine",
+        )
     token = secrets.token_urlsafe(24)
     running: dict[str, subprocess.Popen[str]] = {}
     readers = []
@@ -192,9 +198,9 @@ def read_token(die_with_parent: bool) -> str:
 
     def listen() -> None:
         for _ in sys.stdin:
-            os.kill(os.getpid(), signal.SIGINT)
+            interrupt_self()
         if die_with_parent:
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_self()
 
     token = sys.stdin.readline().strip()
     threading.Thread(target=listen, daemon=True).start()

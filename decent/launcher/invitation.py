@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path, PurePosixPath
+from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any
 
 import msgspec
@@ -27,7 +27,8 @@ from decent.files.writing import write_atomic, write_secret, write_stored
 from decent.inputs import trust
 from decent.launcher.agreement import INHERITED, must_agree
 from decent.launcher.project import find_modules, find_references
-from decent.launcher.rendezvous import outer_address, own_address
+from decent.launcher.rendezvous import outer_address
+from decent.system import sockets
 
 PORT = 29_400
 """the first port that is tried for the rendezvous server"""
@@ -37,6 +38,8 @@ ALPHABET = string.digits + string.ascii_letters
 """characters of a code: neither a shell nor a chat changes them, and one click selects them all"""
 VERSION = 1
 """of the codes that this version writes"""
+UNREACHABLE = "127.", "169.254."
+"""the beginnings of loopback addresses, and of those that an unplugged interface gives itself"""
 BRIDGES = "docker", "br-", "veth", "virbr", "lxc"
 """how the interfaces are called that only lead to containers on this machine"""
 MAX_ADDRESSES = 4
@@ -161,7 +164,10 @@ class Offer(msgspec.Struct, frozen=True):
             raise DamagedFile("this run names source files that it does not send")
         for name, data in self.files.items():
             path = PurePosixPath(name)
-            if path.is_absolute() or ".." in path.parts or not path.name:
+            leads_out = any(
+                each.anchor or ".." in each.parts for each in (path, PureWindowsPath(name))
+            )
+            if leads_out or not path.name:
                 raise DamagedFile(f"this run sends a file with an invalid path, {name!r}")
             with DamagedFile.about(f"the file {name!r} of this run"):
                 write_atomic(folder / path, data)
@@ -290,9 +296,8 @@ def free_port() -> int:
 def outer_addresses() -> list[str]:
     """Return the addresses of this machine that others may reach, the most likely one first."""
     found = [outer_address()]
-    for _, interface in socket.if_nameindex():
-        if interface != "lo" and not interface.startswith(BRIDGES):
-            with suppress(ConfigError):  # it has no address
-                found.append(own_address(interface))
+    for interface, address in sockets.interfaces().items():
+        if not (address.startswith(UNREACHABLE) or interface.startswith(BRIDGES)):
+            found.append(address)
     unique = [address for address in dict.fromkeys(found) if address]
     return unique[:MAX_ADDRESSES]

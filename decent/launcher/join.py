@@ -109,7 +109,7 @@ def _published_files(address: RendezvousAddress, token: str) -> dict[int, dict[s
         client = RendezvousClient(address.host, address.port)
     except OSError:  # an unknown host
         return None
-    end_s = time.monotonic() + STARTING_S
+    end_s = time.perf_counter() + STARTING_S
     try:
         while True:
             response = client.ask(Request(address.name, (), location=""))
@@ -119,7 +119,7 @@ def _published_files(address: RendezvousAddress, token: str) -> dict[int, dict[s
             for text in response.texts:  # a later one replaces an earlier one
                 for worker, found in (read_message(text, token, address.name) or {}).items():
                     files[worker] = files.get(worker, {}) | found
-            if files.get(0) or time.monotonic() > end_s:
+            if files.get(0) or time.perf_counter() > end_s:
                 return files
             time.sleep(0.2)
     finally:

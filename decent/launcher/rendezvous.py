@@ -17,11 +17,9 @@ token, and other texts are ignored.
 from __future__ import annotations
 
 import base64
-import fcntl
 import hashlib
 import re
 import socket
-import struct
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -36,6 +34,8 @@ from decent.errors import ConfigError, RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic, write_secret
 from decent.runtime.shared.contacts import Relays
+from decent.system import sockets
+from decent.system.resources import machine_tag
 from decent.transport.rendezvous_server import (
     ALIVE_S,
     RendezvousClient,
@@ -60,11 +60,8 @@ ALL_KNOWN = 1 << 62
 """the count of a client that wants no texts"""
 REJOIN_S = 0.5
 """how long a restarted server waits for clients that know the run's id"""
-ROUTES = Path("/proc/net/route")
-BOOT = Path("/proc/sys/kernel/random/boot_id")
-"""a random number that Linux chooses when it starts"""
-SIOCGIFADDR = 0x8915
-"""asks Linux for the address of a network interface"""
+OTHER_MACHINE = "198.51.100.1"
+"""an address that no machine has (RFC 5737). The route to it is the one to other machines."""
 Leaving = Literal["", "free", "ended"]
 
 
@@ -177,11 +174,11 @@ class Rendezvous:
         """Register the workers of this machine."""
         if self._server is not None:  # if it was restarted, others know the run's id
             time.sleep(REJOIN_S)
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         occupied_until_s = start_s + 2 * ALIVE_S  # a process that has just died still counts
         while True:
             response = self.sync()
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             if response is None:
                 if now_s > start_s + patience_s:
                     raise self._no_answer(patience_s)
@@ -310,7 +307,7 @@ class Rendezvous:
         for worker, files in found.items():
             for path in self._folder.worker(worker).published:
                 with suppress(OSError):
-                    files[path.name] = path.read_text()
+                    files[path.name] = path.read_text("utf-8")
         return msgspec.json.encode(found).decode()
 
     def _write_peer_files(self, message: str) -> None:
@@ -339,7 +336,7 @@ def location_of(folder: Path) -> str:
 
     Host names need not be unique, so there is more of the machine after a `#`.
     """
-    return f"{socket.gethostname()}:{folder.resolve()}#{BOOT.read_text()[:8]}"
+    return f"{socket.gethostname()}:{folder.resolve()}#{machine_tag()}"
 
 
 def seal(text: str, token: str, name: str) -> str:
@@ -391,26 +388,19 @@ def route(host: str) -> str:
 
 def outer_address() -> str | None:
     """Return the address of the interface to the default gateway; None if there is none."""
-    routes = [line.split() for line in ROUTES.read_text().splitlines()[1:]]
-    for interface, destination, *_ in routes:
-        if destination == "00000000":
-            return _interface_address(interface)
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect((OTHER_MACHINE, 1))  # sends nothing
+        return str(probe.getsockname()[0])
     return None
-
-
-def _interface_address(interface: str) -> str:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        request = struct.pack("256s", interface.encode())
-        return socket.inet_ntoa(fcntl.ioctl(probe, SIOCGIFADDR, request)[20:24])
 
 
 def own_address(host: str) -> str:
     """Return `host` if it is an address of this machine, or the address of the network interface
     with this name. Raises ConfigError if it is neither."""
-    interfaces = {name for _, name in socket.if_nameindex()}
+    interfaces = sockets.interfaces()
+    if interfaces.get(host):
+        return interfaces[host]
     try:
-        if host in interfaces:
-            return _interface_address(host)
         with socket.create_server((host.strip("[]"), 0), family=_address_family(host)):
             return host
     except OSError:

@@ -12,7 +12,6 @@ from anyone, so the code that it would run has to be named (see `trust`).
 from __future__ import annotations
 
 import hashlib
-import os
 import secrets
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -32,6 +31,7 @@ from decent.inputs import toml, trust
 from decent.inputs.script import NONE, Script
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints
+from decent.system.files import belongs_to_user
 from decent.topology import Topology
 from decent.worker import Span
 
@@ -387,7 +387,7 @@ def check_trusted(out: Path, config: Config) -> None:
     """Raise UntrustedCode if `config` names code that the user has not named, unless this user owns
     the folder `out` and the run began there."""
     began_at = read_run_file(out).location if RunFolder(out).identity.is_file() else None
-    if out.stat().st_uid == os.geteuid() and began_at == folder_identity(out):
+    if belongs_to_user(out) and began_at == folder_identity(out):
         return
     script = config.script.file or config.script.module
     if script is not None and not trust.is_trusted(script):

@@ -178,9 +178,9 @@ class Share:
 
         If there are none, return None if the run may start over.
         """
-        end_s = time.monotonic() + config.runtime.start_s
+        end_s = time.perf_counter() + config.runtime.start_s
         lists = [RunFolder(out).worker(worker).checkpoint_list for worker in range(workers)]
-        while time.monotonic() < end_s and not all(file.exists() for file in lists):
+        while time.perf_counter() < end_s and not all(file.exists() for file in lists):
             time.sleep(0.1)
         if not self.may_start_over:
             return prepare_resume(out, config.runtime.restarts, told=True)
@@ -211,10 +211,10 @@ class Share:
         files = {me: RunFolder(out).worker(me).result for me in range(workers)}
         merged = set(outcome["merged_among"])
         phase = max((each.get("phase", 1) for each in outcome["results"]), default=1)
-        end_s = time.monotonic()
+        end_s = time.perf_counter()
         if not outcome["interrupted"]:
             end_s += RESULTS_S
-        while time.monotonic() < end_s and not rendezvous.unreachable:
+        while time.perf_counter() < end_s and not rendezvous.unreachable:
             if all(_is_complete(files[worker], phase) for worker in merged):
                 break
             time.sleep(0.1)

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 from decent.errors import ConfigError
+from decent.system import require_linux
 
 
 def srun_command(
@@ -39,6 +40,7 @@ def srun_command(
 def launch(workers: int, threads: int, gpus: int, arguments: Sequence[str]) -> NoReturn:
     """Replace this process by `srun`. Inside a job it runs a step of that job, otherwise it submits
     a new one."""
+    require_linux("--engine slurm")
     os.environ.setdefault("DECENT_TOKEN", secrets.token_urlsafe(24))
     srun = srun_command(workers, threads, gpus, arguments, in_job="SLURM_JOB_ID" in os.environ)
     try:

@@ -1,8 +1,8 @@
 """`launch`: runs workers as processes of this machine, and supervises them.
 
-One fork server imports torch once. Each worker is a fork of it, and has a communicator process of
-its own. If a worker dies, the others continue. The supervisor restarts the dead worker up to
-`runtime.restarts` times; after that it records a fault, and the others merge without that worker.
+Each worker has a communicator process of its own. If a worker dies, the others continue. The
+supervisor restarts the dead worker up to `runtime.restarts` times; after that it records a fault,
+and the others merge without that worker.
 """
 
 from __future__ import annotations
@@ -10,10 +10,8 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import signal
 import time
 from collections.abc import Callable, Sequence
-from multiprocessing.connection import wait
 from pathlib import Path
 
 import msgspec
@@ -31,7 +29,10 @@ from decent.merge import sets
 from decent.runtime.process import entry
 from decent.runtime.shared.assignment import Assignment
 from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.shared.processes import THREADS, UNKNOWN, Child, as_interrupts, prepare
+from decent.runtime.shared.processes import as_interrupts
+from decent.system.channel import wait
+from decent.system.children import Child
+from decent.system.fork_server import THREADS, UNKNOWN, prepare
 from decent.transport.configured import find_key_file
 from decent.worker import Span
 from decent.worker.peers.departure import LEFT
@@ -87,7 +88,7 @@ def launch(
     run = resume or Run.new(config, out)
     config = run.with_chunk_size(config)
     interrupted = False
-    origin_s = time.monotonic()
+    origin_s = time.perf_counter()
     with folder_lock(out), as_interrupts() as signals:
         origin_s -= run.prepare_folder(out, config, workers)
         supervisor = Supervisor(config, out, run, origin_s, here)
@@ -103,7 +104,7 @@ def launch(
             raise
         remove_incomplete_files(out)
     return supervisor.outcome() | {
-        "wall_s": time.monotonic() - origin_s,
+        "wall_s": time.perf_counter() - origin_s,
         "interrupted": interrupted,
         "signal": signals[0] if interrupted and signals else None,
     }
@@ -171,7 +172,7 @@ class Supervisor:
             "returns": process.restarts_left > 0,
         }
         process.child = Child(entry.main, assignment, self._environment)
-        process.reported_s = time.monotonic()
+        process.reported_s = time.perf_counter()
         process.status |= {"state": "starting", "pid": process.child.pid}
 
     @property
@@ -236,7 +237,7 @@ class Supervisor:
 
     def _others_are_ready(self) -> bool:
         """Return whether enough workers of other machines are ready, or `start_s` has passed."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         if self._ready_s == math.inf:
             self._ready_s = now_s
             self._publish_ready()
@@ -273,7 +274,7 @@ class Supervisor:
             frozen = process.child.stopped or (missed and not saving)
             if process.rejoining and process.state in STARTING and process.phase == 1:
                 process.end("restarted too late: the others have already been merged")
-            elif frozen and time.monotonic() > process.reported_s + patience_s:
+            elif frozen and time.perf_counter() > process.reported_s + patience_s:
                 process.end(f"reported nothing for {patience_s:.0f} s after {event}")
 
     def _is_behind(self, process: WorkerProcess) -> bool:
@@ -290,7 +291,7 @@ class Supervisor:
             if process.state == "done" and process.phase < latest:
                 process.status["state"] = "dead"
                 what = f"its script ended after training {process.phase}, but others train again"
-                at_s = round(time.monotonic() - self._origin_s, 3)
+                at_s = round(time.perf_counter() - self._origin_s, 3)
                 self.faults.append({"worker": process.worker, "at_s": at_s, "what": what})
                 Contacts(self.out).publish(process.worker, Contact(gone=what))
 
@@ -300,13 +301,13 @@ class Supervisor:
         It waits until all workers have saved theirs. If the signal was meant for the whole run, the
         supervisor receives it too, within KEEP_S.
         """
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         for process in self.running:
             if process.state == "kept":
                 process.kept_s = process.kept_s or now_s
                 if now_s > process.kept_s + KEEP_S:
                     process.kept_s = math.inf
-                    process.child.signal(signal.SIGINT)
+                    process.child.interrupt()
 
     # how workers end
 
@@ -331,12 +332,12 @@ class Supervisor:
 
     def _ask_to_stop(self) -> None:
         for process in self.running:
-            process.child.signal(signal.SIGINT)
+            process.child.interrupt()
 
     def _wait_while(self, states: set[str] | None, at_most_s: float, on_status: OnStatus) -> None:
         """Wait while a living worker is in one of these states; `None` means any state."""
-        end_s = time.monotonic() + at_most_s
-        while time.monotonic() < end_s and any(
+        end_s = time.perf_counter() + at_most_s
+        while time.perf_counter() < end_s and any(
             states is None or process.state in states for process in self._living_workers()
         ):
             self._receive_reports(self._living_workers())
@@ -345,8 +346,7 @@ class Supervisor:
     def kill(self) -> None:
         """Kill every worker now, with all processes that it has started."""
         for process in self.running:
-            process.child.signal(signal.SIGKILL, group=True)
-            process.child.signal(signal.SIGKILL)  # if it has no process group of its own yet
+            process.child.kill()
         for process in self.running:
             process.child.join()
 
@@ -367,7 +367,7 @@ class Supervisor:
         process.status["state"] = "dead"
         if reason.input_error is not None and not started:
             raise reason.input_error(reason.text)
-        at_s = round(time.monotonic() - self._origin_s, 3)
+        at_s = round(time.perf_counter() - self._origin_s, 3)
         event: Fault = {"worker": process.worker, "at_s": at_s, "what": reason.text}
         if not reason.final and self._restart_worker(process):
             self.restarts.append(event)

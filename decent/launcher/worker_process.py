@@ -12,7 +12,9 @@ from decent import errors
 from decent.errors import ConfigError, InputError
 from decent.files.records import Status
 from decent.files.run_folder import WorkerFolder
-from decent.runtime.shared.processes import INTERRUPTED, UNKNOWN, Child
+from decent.runtime.shared.processes import INTERRUPTED
+from decent.system.children import Child
+from decent.system.fork_server import UNKNOWN
 
 STARTING = ("starting", "ready")
 """states of a worker that does not train yet"""
@@ -72,7 +74,7 @@ class WorkerProcess:
                 if known.get("phase", 1) > self.phase:
                     self.status.pop("result", None)
                 self.status |= cast(Status, known)
-                self.reported_s = time.monotonic()
+                self.reported_s = time.perf_counter()
         except (EOFError, OSError):
             pipe.close()
 
@@ -102,7 +104,7 @@ class WorkerProcess:
     def end(self, why: str) -> None:
         """Kill the worker's process and all processes that it has started."""
         self.ended_because = self.ended_because or why
-        self.child.signal(signal.SIGKILL, group=True)
+        self.child.kill()
 
 
 def last_line(file: Path) -> str:

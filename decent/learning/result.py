@@ -34,6 +34,7 @@ from decent.model.frozen import FrozenParameters
 from decent.model.model_file import load_metadata, parameter_order, save_run_model
 from decent.model.run_adapters import NEGLIGIBLE
 from decent.model.vector import check_finite, learnable
+from decent.system import files
 
 AMONG = "decent.among"
 """metadata of a merged model: the ids of its workers"""
@@ -307,4 +308,5 @@ def _rename_with_digest(path: Path, new_path: Path) -> Path:
     """Rename a file, and write its digest under the new name."""
     digests.digest_path(path).unlink(missing_ok=True)
     with digests.updating_digest(new_path):
-        return path.rename(new_path)
+        files.replace(path, new_path)
+    return new_path

@@ -160,7 +160,7 @@ class Trainer:
 
         Raises RuntimeFault if the loss or the gradient is not finite.
         """
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         total = 0.0
         with self._own_randomness():
             self.optimizer.zero_grad()
@@ -179,7 +179,7 @@ class Trainer:
             self.loss = total
         else:
             self.loss = SMOOTHING * self.loss + (1 - SMOOTHING) * total
-        self.seconds += time.monotonic() - start_s
+        self.seconds += time.perf_counter() - start_s
         return total
 
     @property

@@ -6,11 +6,11 @@ different last bits on another kind of processor, or with another version of a l
 
 from __future__ import annotations
 
-import platform
 from importlib import metadata
-from pathlib import Path
 
 import torch
+
+from decent.system.resources import processor_model
 
 
 def arithmetic_environment() -> dict[str, str]:
@@ -19,19 +19,8 @@ def arithmetic_environment() -> dict[str, str]:
     Results are equal to the bit if all of these are equal.
     """
     return {
-        "processor": _processor_model(),
+        "processor": processor_model(),
         "instructions": str(torch.backends.cpu.get_cpu_capability()),
         "torch": torch.__version__,
         "numpy": metadata.version("numpy"),
     }
-
-
-def _processor_model() -> str:
-    """Return the model of the processor; Linux names it only in a file."""
-    cpuinfo = Path("/proc/cpuinfo")
-    if cpuinfo.exists():
-        for line in cpuinfo.read_text().splitlines():
-            key, _, value = line.partition(":")
-            if key.strip() == "model name":
-                return value.strip()
-    return platform.processor() or platform.machine()

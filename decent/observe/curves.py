@@ -75,7 +75,7 @@ def write_csv(runs: Sequence[Path], file: Path) -> None:
     """
     for run in runs:
         check_run_folder(run)
-    with replacing(file) as temporary, temporary.open("w", newline="") as text:
+    with replacing(file) as temporary, temporary.open("w", encoding="utf-8", newline="") as text:
         table = csv.writer(text, lineterminator="\n")
         table.writerow(COLUMNS)
         for run in runs:

@@ -76,7 +76,7 @@ def show_busy(console: Console, text: str) -> AbstractContextManager[object]:
 
 @contextmanager
 def progress_line(
-    console: Console, clock: Callable[[], float] = time.monotonic
+    console: Console, clock: Callable[[], float] = time.perf_counter
 ) -> Iterator[Callable[..., None]]:
     """Yield a function that shows what is going on now.
 
@@ -116,7 +116,7 @@ class View:
         console: Console,
         title: str,
         names: Sequence[str] = (),
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         self.note = ""
         self._console = console
@@ -315,7 +315,7 @@ def _abbreviate_number(number: float) -> str:
 class Speed:
     """Measures how fast the workers train, from the statuses it is called with."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock = clock
         self._seen: dict[Any, deque[tuple[float, int]]] = {}
         """for each worker, when its step has changed, and to which"""

@@ -21,9 +21,9 @@ from decent.dynamics import system_on
 from decent.inputs import numbers
 from decent.learning.trainer import Trainer
 from decent.model.vector import Layout
-from decent.runtime.shared.resource_usage import peak_mb
 from decent.schedule import Continuous, Everyone
 from decent.schedule.preview import preview
+from decent.system.resources import peak_mb
 from decent.topology import Link, Topology, recommended_rate
 from decent.topology.capacity import VALUE_BITS, exchange_times, merge_s
 from decent.topology.edges import Edge
@@ -193,11 +193,11 @@ def _measure_step_s(trainer: Trainer) -> float:
     """Return the median time of a local step. The first one takes longer, and is not counted."""
     trainer.step()
     times_s: list[float] = []
-    end_s = time.monotonic() + MEASURING_S
-    while len(times_s) < MAX_STEPS and (not times_s or time.monotonic() < end_s):
-        start_s = time.monotonic()
+    end_s = time.perf_counter() + MEASURING_S
+    while len(times_s) < MAX_STEPS and (not times_s or time.perf_counter() < end_s):
+        start_s = time.perf_counter()
         trainer.step()
-        times_s.append(time.monotonic() - start_s)
+        times_s.append(time.perf_counter() - start_s)
     return statistics.median(times_s)
 
 

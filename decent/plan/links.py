@@ -55,7 +55,7 @@ def measure(
     if len({*names}) < sum(host.workers for host in machines):
         raise ConfigError("a host is given more than once", remedy="give each host once")
     arguments = ["--json", "--set", "topology.name=complete", "-m", __name__, str(seconds)]
-    with tempfile.TemporaryFile("w+") as output:
+    with tempfile.TemporaryFile("w+", encoding="utf-8") as output:
         code = hosts.launch(machines, arguments, print_line, output)
         output.seek(0)
         text = output.read()
@@ -114,10 +114,10 @@ def exchange_in_turn(seconds: float) -> None:
     optimizer = torch.optim.SGD(model.parameters())
     with decent.Gossip(model, optimizer, schedule=schedule, dynamics="gossip") as gossip:
         pairs = gossip.world.n * (gossip.world.n - 1) // 2
-        start_s = time.monotonic()
-        while time.monotonic() < start_s + seconds * (pairs + 1):
+        start_s = time.perf_counter()
+        while time.perf_counter() < start_s + seconds * (pairs + 1):
             gossip.step()
-            time.sleep(max(0.0, start_s + gossip.steps * STEP_S - time.monotonic()))
+            time.sleep(max(0.0, start_s + gossip.steps * STEP_S - time.perf_counter()))
         time.sleep(TRACE_S)
         assert gossip.world.folder is not None
         trace = [*read_events(gossip.world.folder, gossip.world.me)]

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import platform
-import resource
 import shutil
 import subprocess
 import sys
@@ -22,23 +20,21 @@ from decent.config import Config
 from decent.errors import ConfigError, InputError, TaskError
 from decent.files.outputs import check_folder
 from decent.launcher import capacity
-from decent.launcher.rendezvous import own_address, route
+from decent.launcher.rendezvous import OTHER_MACHINE, own_address, route
 from decent.model.devices import find_devices
 from decent.observe.formatting import format_count
 from decent.plan.forecast import forecast
-from decent.runtime.shared import resource_usage
+from decent.system import FAST_PATHS, resources
 from decent.topology import Topology
 from decent.transport import configured, curve
 from decent.transport.shared import Arena
 from decent.transport.zeromq import ZeroMQ
 
-OTHER_MACHINE = "198.51.100.1"
-"""an address that no machine has (RFC 5737). The route to it is the one to other machines."""
 CHECKPOINTS = 3
 """checkpoints of a worker that exist at the same time, with the one being written"""
 READ_MEMORY = """
 import sys
-from decent.transport.shared import machine_id, map_memory
+from decent.system.memory import machine_id, map_memory
 map_memory(machine_id(), *map(int, sys.argv[1:]))
 """
 
@@ -109,7 +105,7 @@ def _check_software(encrypts: bool) -> MachineFinding:
 
 
 def _check_processor(config: Config, workers: int) -> MachineFinding:
-    cores = len(os.sched_getaffinity(0))
+    cores = resources.cores()
     threads = config.runtime.threads * workers
     remedy = ""
     if threads > cores:
@@ -129,7 +125,7 @@ def _check_devices(config: Config) -> MachineFinding:
     except ConfigError as error:
         return MachineFinding("GPUs", found, str(error), True)
     remedy = ""
-    if Path("/dev/nvidia0").exists() and not names:
+    if resources.has_nvidia_device() and not names:
         remedy = "torch cannot use the GPU: install torch for CUDA, or the driver of the GPU"
     elif names and config.runtime.device == "cpu" and not config.script.is_set:
         remedy = "to train on the GPU, add --set runtime.device=cuda"
@@ -137,7 +133,7 @@ def _check_devices(config: Config) -> MachineFinding:
 
 
 def _check_memory(needed: int, is_script: bool) -> MachineFinding:
-    free = resource_usage.free_mb() * 2**20
+    free = resources.free_mb() * 2**20
     found = f"{_format_bytes(free)} free, {_format_bytes(needed)} needed"
     if is_script:
         found += " in addition to the script's model and data"
@@ -164,19 +160,21 @@ def _check_disk(needed: int) -> MachineFinding:
 
 
 def _check_open_files(neighbours: int, workers: int) -> MachineFinding:
-    allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    allowed, most = resources.open_file_limits()
     needed = capacity.open_files(workers, neighbours)
     found = f"{allowed} allowed, {needed} needed"
     if allowed < 0 or allowed >= needed:  # -1: no limit
         return MachineFinding("open files", found)
     remedy = f"run `ulimit -n {needed}`"
-    if needed > most:
+    if 0 <= most < needed:
         remedy += " as root"
     return MachineFinding("open files", found, remedy, True)
 
 
 def _check_shared_memory() -> MachineFinding:
     """Check that another process can read memory of this one, as workers do on one machine."""
+    if not FAST_PATHS:
+        return MachineFinding("shared memory", "not used: workers on this machine use TCP")
     try:
         location = Arena(1, 1).location
     except OSError as error:

@@ -38,7 +38,7 @@ def measure_script(config: Config) -> tuple[Measured, int | None]:
             model.update(status)
             step = status.get("step") or 0
             if step and (not seen or step > seen[-1][1]):
-                seen.append((time.monotonic(), step))
+                seen.append((time.perf_counter(), step))
         if seen and seen[-1][1] >= seen[0][1] + STEPS and seen[-1][0] > seen[0][0] + MEASURING_S:
             raise _Enough
 

@@ -22,6 +22,7 @@ from decent.merge import Merge, are_workers_independent
 from decent.runtime.data.readers import Readers
 from decent.runtime.shared.processes import Stop
 from decent.schedule import Schedule
+from decent.system.locks import FamilyLock
 from decent.topology import Topology
 from decent.worker import Span
 
@@ -53,7 +54,7 @@ class World:
     """sends a status to the launcher (see `Gossip`)"""
     wait_for_start: Callable[[], None] = lambda: None
     """waits until all workers can begin"""
-    origin_s: float = field(default_factory=time.monotonic)
+    origin_s: float = field(default_factory=time.perf_counter)
     """the monotonic time that is 0 in traces"""
     span: Span | None = None
     """the checkpoint from which this worker resumes"""
@@ -70,8 +71,8 @@ class World:
     """an entry for each Gossip that was created"""
     readers: Readers = field(default_factory=Readers)
     """where the script is in its data"""
-    lock: int | None = None
-    """the descriptor of the lock on this worker's files, which its communicator has to hold too"""
+    lock: FamilyLock | None = None
+    """the lock on this worker's files, which its communicator has to hold too"""
     rank: int = 0
     """the number of this process among those that train the worker (see `worker_group`)"""
 

@@ -170,8 +170,8 @@ class NetworkRun:
 
         def finished(cluster: Cluster) -> bool:
             nonlocal shown_s
-            if time.monotonic() > shown_s + REFRESH_S:
-                shown_s = time.monotonic()
+            if time.perf_counter() > shown_s + REFRESH_S:
+                shown_s = time.perf_counter()
                 watch(self.status())
             return cluster.finished()
 

@@ -46,7 +46,7 @@ def simulate(
         )
     if config.work.until is not None:
         raise ConfigError("a simulation cannot have a deadline", remedy="remove work.until")
-    started_s = time.monotonic()
+    started_s = time.perf_counter()
     interrupted = False
     workers = config.make_topology().n
     config = complete_config(config, workers, out)
@@ -69,7 +69,7 @@ def simulate(
         "merged_among": merged_among,
         "buffers": run.buffers,
         "faults": [],
-        "wall_s": time.monotonic() - started_s,
+        "wall_s": time.perf_counter() - started_s,
         "interrupted": interrupted,
         **run.details(),
     }

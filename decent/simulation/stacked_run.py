@@ -89,7 +89,7 @@ class StackedRun(ABC):
         self.buffers: dict[str, Any] = {}
         self.factors_off: float | None = None
         """how far the mean factors of adapters were off in the latest merge"""
-        self._started_s = time.monotonic()
+        self._started_s = time.perf_counter()
         self._recording_s = 0.0
         self._events_before = 0.0  # of the run that this one resumes
         torch.manual_seed(torch_seed(config.seed, "ideal"))
@@ -129,7 +129,7 @@ class StackedRun(ABC):
     def run(self, watch: Watch) -> None:
         """Simulate from the present state to the end, and write the curve."""
         self._journal = Journal(RunFolder(self.out).curve if self.out else None)
-        self._started_s = time.monotonic()
+        self._started_s = time.perf_counter()
         self._events_before = self.costs().events
         try:
             for point in self.curve:
@@ -143,7 +143,7 @@ class StackedRun(ABC):
 
         With several replicas, it has the mean of each measure over them, and the standard error.
         """
-        started_s = time.monotonic()
+        started_s = time.perf_counter()
         costs = self.costs()
         points = self.points()
         by_replica = [
@@ -173,7 +173,7 @@ class StackedRun(ABC):
         }
         self.curve.append(point)
         self._journal(point)
-        self._recording_s += time.monotonic() - started_s
+        self._recording_s += time.perf_counter() - started_s
 
     def _measure_local_models(self, points: Tensor) -> dict[str, float]:
         """Return the task's measures of some local models, and the divergence of the models."""
@@ -220,7 +220,7 @@ class StackedRun(ABC):
 
     def _events_per_s(self) -> float:
         """Return the events per second, without the time that recording took."""
-        took_s = time.monotonic() - self._started_s - self._recording_s
+        took_s = time.perf_counter() - self._started_s - self._recording_s
         return (self.costs().events - self._events_before) / max(took_s, 1e-9)
 
     def results(self) -> list[WorkerResult]:

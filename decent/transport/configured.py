@@ -19,6 +19,7 @@ from decent.config import Config
 from decent.errors import ConfigError
 from decent.files import keys
 from decent.inputs import numbers
+from decent.system import WINDOWS
 from decent.topology import Topology
 from decent.topology.capacity import CHUNK
 from decent.worker import Limits, RunSettings, codecs
@@ -98,6 +99,10 @@ def address_of(config: Config, topology: Topology, worker: int, announced: str =
     if own:
         return own
     if runtime.transport == "ipc":
+        if WINDOWS:
+            raise ConfigError(
+                'runtime.transport = "ipc" does not work on Windows', remedy='use "tcp"'
+            )
         return "ipc://*"
     port = str(runtime.port + worker) if runtime.port else announced_port(announced)
     return f"tcp://{runtime.host}:{port or '*'}"

@@ -112,7 +112,7 @@ class Curve:
         A worker whose key may become known later is told to try again, but ZeroMQ does so only
         after a whole handshake's time. So its request is kept for HANDSHAKE_S first.
         """
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         while self._zap.poll(0):
             self._requests.append((now_s, self._zap.recv_multipart()))
         requests = self._requests

@@ -32,16 +32,17 @@ import asyncio
 import hashlib
 import hmac
 import re
-import resource
 import secrets
 import socket
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
+from decent.system.resources import allow_many_open_files
+from decent.system.sockets import LocalAddress
+from decent.system.splice import join, readable
 from decent.transport import tcp
 from decent.transport.loop_thread import LoopThread
-from decent.transport.splice import join, readable
 
 GREETING = b"relay"
 REQUEST = re.compile(r"(wait|to) ([\w.+/-]{1,128}) ([0-9a-f]{64})")
@@ -133,10 +134,12 @@ class Limited:
 
 
 class Relay:
-    """Serves at `listener` until it is closed. `behind` is the Unix socket of the rendezvous server
-    on the same port, if there is one."""
+    """Serves at `listener` until it is closed. `behind` is the address of the rendezvous server
+    that shares this port, if there is one."""
 
-    def __init__(self, listener: socket.socket, token: str, behind: str | None = None) -> None:
+    def __init__(
+        self, listener: socket.socket, token: str, behind: LocalAddress | None = None
+    ) -> None:
         self.port: int = listener.getsockname()[1]
         self._listener = listener
         self._token = token
@@ -145,7 +148,7 @@ class Relay:
         self._arrived = asyncio.Condition()
         self._strangers = Limited(STRANGERS, ALL_STRANGERS)  # have not shown what they want
         self._clients = Limited(CLIENTS, ALL_CLIENTS)  # of the rendezvous server
-        _allow_many_connections()
+        allow_many_open_files()
         listener.setblocking(False)
         self._thread = LoopThread("relay")
         self._thread.start(self._accept_connections())
@@ -205,10 +208,10 @@ class Relay:
         """Connect a client with the rendezvous server."""
         if self._behind is None:
             raise ConnectionError("there is no rendezvous server")
-        server = socket.socket(socket.AF_UNIX)
+        server = socket.socket(self._behind.family)
         server.setblocking(False)
         try:
-            await self._thread.loop.sock_connect(server, self._behind)
+            await self._thread.loop.sock_connect(server, self._behind.address)
         except OSError:
             server.close()
             raise
@@ -246,11 +249,3 @@ class Relay:
             except (OSError, TimeoutError):
                 pass
             connection.close()
-
-
-def _allow_many_connections() -> None:
-    """Allow this process as many open files as the system lets it have. By default these are 1024,
-    because of an old function that decent does not use."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

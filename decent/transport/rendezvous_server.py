@@ -23,6 +23,7 @@ from typing import Literal
 import msgspec
 import zmq
 
+from decent.system.sockets import LocalAddress, unused_local_address
 from decent.transport import tcp
 from decent.transport.relay import Relay
 
@@ -74,7 +75,7 @@ class _Run:
         self._locations: dict[int, tuple[str, float]] = {}  # of workers, and until when it is valid
 
     def answer(self, request: Request) -> Response:
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         for worker in request.workers:
             location, until_s = self._locations.get(worker, (request.location, 0.0))
             if location != request.location and now_s < until_s:
@@ -94,7 +95,7 @@ class _Run:
     @property
     def active(self) -> bool:
         """Whether a machine of this run may still send requests."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         return any(now_s < until_s < math.inf for _, until_s in self._locations.values())
 
     def is_over_for(self, request: Request) -> bool:
@@ -112,12 +113,12 @@ class RendezvousServer:
 
     def __init__(self, host: str, port: int, token: str = "") -> None:
         listener = _listen(host, port)
-        name = f"decent-{token_hex(16)}"  # in Linux's abstract namespace, so there is no file
         self._context = zmq.Context()
         self._runs: dict[str, _Run] = {}
         self._socket = _new_socket(self._context, zmq.REP)
-        self._socket.bind(f"ipc://@{name}")
-        self._relay = Relay(listener, token, behind=f"\0{name}")
+        self._socket.bind(unused_local_address())
+        behind = LocalAddress.parse(self._socket.getsockopt_string(zmq.LAST_ENDPOINT))
+        self._relay = Relay(listener, token, behind)
         self.port = self._relay.port
         self._closing = False
         self._thread = threading.Thread(target=self._serve, name="rendezvous server", daemon=True)
@@ -125,8 +126,8 @@ class RendezvousServer:
 
     def close(self, patience_s: float = 0.0) -> None:
         """Stop when all machines have left, and after `patience_s` at the latest."""
-        end_s = time.monotonic() + patience_s
-        while time.monotonic() < end_s and any(run.active for run in [*self._runs.values()]):
+        end_s = time.perf_counter() + patience_s
+        while time.perf_counter() < end_s and any(run.active for run in [*self._runs.values()]):
             time.sleep(0.05)
         self._closing = True
         self._thread.join()

@@ -19,12 +19,12 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 import numpy as np
 
+from decent.system.memory import create, machine_id, map_memory, map_own
 from decent.worker import LocalPeers
 
 DOUBTS = 8.0
@@ -33,7 +33,6 @@ SEEN, WIRED = 1 / 8, 1 / 4096
 """by how much each new message reduces the doubts: through memory, and over the wire"""
 HEADER = 64
 """bytes before a slot's payload: its generation, in a cache line of its own"""
-BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**40)]
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
@@ -64,21 +63,6 @@ class ArenaLocation:
     values: ValuesLocation | None = None
 
 
-def machine_id() -> str:
-    """Return an id of this machine since it was started, and of the processes that we can see on
-    it; empty if it is unknown."""
-    try:
-        return f"{BOOT.read_text().strip()}/{os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return ""
-
-
-def _open_without_waiting(path: str, flags: int) -> int:
-    """Open a file that may be a pipe of another process by now, without waiting for its other
-    end."""
-    return os.open(path, flags | os.O_NONBLOCK)
-
-
 def _slot_views(memory: mmap.mmap, slots: int, size: int) -> tuple[Bytes, Bytes]:
     """Return views of mapped memory: generations [slots] uint64 and payloads [slots, size]."""
     fields = {"names": ["generation", "payload"], "offsets": [0, HEADER], "itemsize": HEADER + size}
@@ -95,10 +79,9 @@ class Arena:
         size = -(-size // HEADER) * HEADER
         if not slots or not machine_id():
             return
-        self._fd = os.memfd_create("decent-arena")
         length = slots * (HEADER + size)
-        os.ftruncate(self._fd, length)
-        self._generations, self._payloads = _slot_views(mmap.mmap(self._fd, length), slots, size)
+        self._fd = create(length)
+        self._generations, self._payloads = _slot_views(map_own(self._fd, length), slots, size)
         self.location = ArenaLocation(machine_id(), os.getpid(), self._fd, slots, size, values)
 
     def open(self, slot: int, size: int) -> Bytes:
@@ -151,17 +134,6 @@ class PeerArena:
         if self._values is None or not 0 <= start < stop <= self._values.size:
             return None
         return self._values[start:stop]
-
-
-def map_memory(machine: str, pid: int, fd: int, length: int) -> mmap.mmap:
-    """Map `length` bytes behind the descriptor `fd` of the process `pid` for reading. `machine` is
-    the id of that process's machine. Raises OSError if that is not possible."""
-    if machine != machine_id() or not machine:
-        raise OSError(f"the memory of process {pid} is on another machine")
-    with open(f"/proc/{pid}/fd/{fd}", "rb", opener=_open_without_waiting) as file:
-        if os.fstat(file.fileno()).st_size < length:
-            raise OSError(f"descriptor {fd} of process {pid} is not memory shared by a worker")
-        return mmap.mmap(file.fileno(), length, prot=mmap.PROT_READ)
 
 
 class SharedPayloads(LocalPeers):

@@ -16,6 +16,8 @@ from ipaddress import ip_address
 
 import zmq
 
+from decent.system import LINUX, sockets
+
 SEGMENT_BYTES = 1220
 """payload of a packet of 1280 bytes"""
 IDLE_S, AGAIN_S, TIMES = 20, 5, 4
@@ -25,32 +27,26 @@ KEEP_ALIVE = (
     (zmq.TCP_KEEPALIVE_IDLE, IDLE_S),
     (zmq.TCP_KEEPALIVE_INTVL, AGAIN_S),
     (zmq.TCP_KEEPALIVE_CNT, TIMES),
-    (zmq.TCP_MAXRT, 1000 * IDLE_S),
+    (zmq.TCP_MAXRT, 1000 * IDLE_S if LINUX else 0),  # where it fails, ZeroMQ hangs up
 )
 """the options of a ZeroMQ socket that do this"""
 
 
 def keep_alive(connection: socket.socket) -> None:
     """Do the same for an ordinary socket, and send small messages at once."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        (socket.TCP_KEEPIDLE, IDLE_S),
-        (socket.TCP_KEEPINTVL, AGAIN_S),
-        (socket.TCP_KEEPCNT, TIMES),
-        (socket.TCP_USER_TIMEOUT, 1000 * IDLE_S),
-        (socket.TCP_NODELAY, 1),
-    ):
-        connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    sockets.set_keep_alive(connection, IDLE_S, AGAIN_S, TIMES)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def limit_packets(listener: socket.socket) -> None:
-    """Limit the packets of all later connections to `listener`."""
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
+    """Limit the size of packets on all later connections to `listener`."""
+    sockets.limit_segments(listener, SEGMENT_BYTES)
 
 
 def bind(address: str) -> int | None:
     """Return the descriptor of a socket that is bound to a ZeroMQ address, for connections with
-    small packets. None if they stay on this machine, or if the address names no single host.
+    small packets. None if they stay on this machine, if the address names no single host, or if
+    the system cannot limit packets.
 
     Raises OSError if the address cannot be used.
     """
@@ -59,7 +55,7 @@ def bind(address: str) -> int | None:
         ip = ip_address(host.strip("[]"))
     except ValueError:
         return None
-    if ip.is_loopback:
+    if ip.is_loopback or not LINUX:
         return None
     bound = socket.socket(socket.AF_INET if ip.version == 4 else socket.AF_INET6)
     try:

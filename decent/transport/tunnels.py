@@ -1,7 +1,7 @@
 """One worker's connections through a relay (see `relay`).
 
 ZeroMQ connects only to addresses. So for each peer that is reached through the relay there is a
-Unix socket here: what connects to it is connected with the peer. In the other direction some
+local socket here: what connects to it is connected with the peer. In the other direction some
 connections wait at the relay. When a peer wants one, it is connected with this worker's own ZeroMQ
 socket, and another one begins to wait.
 """
@@ -9,11 +9,12 @@ socket, and another one begins to wait.
 from __future__ import annotations
 
 import asyncio
-import secrets
 import socket
 import time
 from typing import Literal
 
+from decent.system.sockets import listen_locally
+from decent.system.splice import join
 from decent.transport import tcp
 from decent.transport.loop_thread import LoopThread
 from decent.transport.relay import (
@@ -23,7 +24,6 @@ from decent.transport.relay import (
     read_line,
     send_line,
 )
-from decent.transport.splice import join
 
 WAITING = 2
 """connections that wait at the relay: a peer needs two, for payloads and for signs of life"""
@@ -60,12 +60,9 @@ class Tunnels:
     def address_of(self, peer: int) -> str:
         """Return the ZeroMQ address at which `peer` is reached through the relay."""
         if peer not in self._doors:
-            name = f"decent-{secrets.token_hex(16)}"
-            listener = socket.socket(socket.AF_UNIX)
-            listener.bind(f"\0{name}")  # in Linux's abstract namespace, so there is no file
-            listener.listen()
+            listener, address = listen_locally()
             listener.setblocking(False)
-            self._doors[peer] = f"ipc://@{name}", listener
+            self._doors[peer] = address, listener
             self._thread.start(self._serve(listener, self._relay_name(peer)))
         return self._doors[peer][0]
 
@@ -116,7 +113,7 @@ class Tunnels:
         try:
             connection = await _connect(*self.relay)
         except (OSError, TimeoutError):
-            self.gone_s = self.gone_s or time.monotonic()
+            self.gone_s = self.gone_s or time.perf_counter()
             raise
         try:
             await send_line(connection, GREETING.decode())

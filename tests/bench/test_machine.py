@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from cli.conftest import decent
 
-from decent.runtime.shared import resource_usage
+from decent.system import resources
 
 SCRIPT = "train.py"
 
@@ -43,7 +43,7 @@ def test_a_small_run_passes() -> None:
         ("open files", ("resource.getrlimit", lambda _: (70, 4096)), "ulimit -n ", True),
         (
             "memory",
-            ("decent.runtime.shared.resource_usage.free_mb", lambda: 100.0),
+            ("decent.system.resources.free_mb", lambda: 100.0),
             "fewer workers",
             True,
         ),
@@ -86,10 +86,10 @@ def test_an_unwritable_folder_and_an_unknown_device_fail() -> None:
 def test_the_free_memory_of_a_container_includes_its_page_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resource_usage, "CGROUP", tmp_path)
+    monkeypatch.setattr(resources, "CGROUP", tmp_path)
     (tmp_path / "memory.max").write_text("max\n")
-    assert resource_usage.free_mb() > 30
+    assert resources.free_mb() > 30
     for name, text in {"max": 64 << 20, "current": 50 << 20}.items():
         (tmp_path / f"memory.{name}").write_text(f"{text}\n")
     (tmp_path / "memory.stat").write_text(f"anon 1\ninactive_file {16 << 20}\nunevictable 0\n")
-    assert resource_usage.free_mb() == 30
+    assert resources.free_mb() == 30

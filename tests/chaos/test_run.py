@@ -38,20 +38,20 @@ class Watcher:
 
     def __init__(self) -> None:
         self.pids: set[int] = set()
-        self.end_s = time.monotonic() + PATIENCE_S
+        self.end_s = time.perf_counter() + PATIENCE_S
 
     def __call__(self, statuses: list[dict[str, Any]], faults: int) -> None:
         known = [each.get(name) for each in statuses for name in ("pid", "communicator")]
         self.pids |= {pid for pid in known if pid is not None}
-        assert time.monotonic() < self.end_s, statuses
+        assert time.perf_counter() < self.end_s, statuses
 
 
 @pytest.fixture
 def watcher() -> Iterator[Watcher]:
     made = Watcher()
     yield made
-    end_s = time.monotonic() + 5.0
-    while any(map(alive, made.pids)) and time.monotonic() < end_s:
+    end_s = time.perf_counter() + 5.0
+    while any(map(alive, made.pids)) and time.perf_counter() < end_s:
         time.sleep(0.05)
     assert [pid for pid in made.pids if alive(pid)] == []
 

@@ -73,7 +73,7 @@ def frames(address: str, run: str, random: Random, end_s: float) -> int:
     # an assertion, at that end: those that come and go send single ones.
     single = [message for message in ready if len(message) == 1]
     stay, go = [dealer() for _ in range(4)], [dealer() for _ in range(2)]
-    while time.monotonic() < end_s:
+    while time.perf_counter() < end_s:
         at = random.randrange(len(stay) + len(go))
         leaves = at >= len(stay)
         source, one = (single, go[at - len(stay)]) if leaves else (ready, stay[at])
@@ -108,7 +108,7 @@ def chatter(random: Random) -> list[bytes]:
 
 def tcp(address: str, run: str, random: Random, end_s: float) -> int:
     port, made, open_ = int(address.rpartition(":")[2]), 0, list[socket.socket]()
-    while time.monotonic() < end_s:
+    while time.perf_counter() < end_s:
         with suppress(OSError):
             one = socket.create_connection(("127.0.0.1", port), timeout=5)
             for piece in chatter(random):
@@ -123,7 +123,7 @@ def tcp(address: str, run: str, random: Random, end_s: float) -> int:
 def curve(address: str, run: str, random: Random, end_s: float) -> int:
     """Connect with the right key of the worker, but with own keys that are not in the run."""
     context, made, server = zmq.Context(), 0, run.encode()
-    while time.monotonic() < end_s:
+    while time.perf_counter() < end_s:
         dealers = []
         for _ in range(20):
             one = context.socket(zmq.DEALER)
@@ -146,7 +146,8 @@ def curve(address: str, run: str, random: Random, end_s: float) -> int:
 def main() -> None:
     kind, address, run, seed, seconds = sys.argv[1:]
     attack = {"frames": frames, "tcp": tcp, "curve": curve}[kind]
-    print(json.dumps({kind: attack(address, run, Random(seed), time.monotonic() + float(seconds))}))
+    end_s = time.perf_counter() + float(seconds)
+    print(json.dumps({kind: attack(address, run, Random(seed), end_s)}))
 
 
 if __name__ == "__main__":

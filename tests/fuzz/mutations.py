@@ -225,7 +225,7 @@ class Tally:
 
     def __init__(self, what: str) -> None:
         self.what, self.counts = what, Counter[str]()
-        self._start_s = time.monotonic()
+        self._start_s = time.perf_counter()
 
     def count(self, outcome: str) -> None:
         self.counts[outcome] += 1
@@ -238,7 +238,7 @@ class Tally:
         return sum(self.counts.values())
 
     def show(self) -> None:
-        took_s = time.monotonic() - self._start_s
+        took_s = time.perf_counter() - self._start_s
         print(f"\n{self.what}: {self.total:,} in {took_s:.1f} s")
         for outcome, count in self.counts.most_common(30):
             print(f"  {count:>12,}  {outcome}")

@@ -85,8 +85,8 @@ def exchanges(nodes: list[Node]) -> float:
 
 def work(nodes: list[Node], seconds: float) -> float:
     """Let the workers train for some time, and return the exchanges per second."""
-    before, start_s = exchanges(nodes), time.monotonic()
-    while time.monotonic() < start_s + seconds:
+    before, start_s = exchanges(nodes), time.perf_counter()
+    while time.perf_counter() < start_s + seconds:
         for node in nodes:
             node.tick()
             assert node.process.poll() is None, "a communicator has ended"

@@ -77,11 +77,11 @@ def hears(folder: Path, me: int, peer: int) -> bool:
 
 def until(condition: Callable[[], object], what: str, *processes: subprocess.Popen[Any]) -> None:
     """Wait for a condition. Fail if it takes too long, or if one of the processes ends."""
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.perf_counter() + PATIENCE_S
     while not condition():
         for process in processes:
             assert process.poll() is None, f"{process.args} has ended before: {what}"
-        assert time.monotonic() < end_s, f"not in {PATIENCE_S:.0f} s: {what}"
+        assert time.perf_counter() < end_s, f"not in {PATIENCE_S:.0f} s: {what}"
         time.sleep(0.1)
 
 

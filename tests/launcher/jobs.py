@@ -59,7 +59,7 @@ class Job:
         arguments: list[str] | None = None,
         act: Callable[[Statuses], None] | None = None,
     ) -> dict[str, Any]:
-        end_s = time.monotonic() + PATIENCE_S
+        end_s = time.perf_counter() + PATIENCE_S
         self.config = config
         if script is not None:
             path = self.folder / "script.py"
@@ -71,7 +71,7 @@ class Job:
             self.seen = statuses
             if act is not None:
                 act(statuses)
-            assert time.monotonic() < end_s, f"the run does not end: {statuses}"
+            assert time.perf_counter() < end_s, f"the run does not end: {statuses}"
 
         return launch(self.config, self.folder / "run", on_status=on_status)
 

@@ -86,9 +86,9 @@ class Copies(async_model_sync.NoCopies):
     '''As of a device whose memory is this one's.'''
     def to_host(self, values, memory):
         memory.copy_(values)
-        end_s = time.monotonic() + 0.002
+        end_s = time.perf_counter() + 0.002
         return async_model_sync.Copy(
-            memory, lambda: time.monotonic() > end_s, lambda: time.sleep(0.002))
+            memory, lambda: time.perf_counter() > end_s, lambda: time.sleep(0.002))
 
 me = decent.world().me
 if me == 0:

@@ -10,22 +10,22 @@ import pytest
 from cli.conftest import decent
 
 from decent.config import Config
-from decent.dev.testbed.links import with_links
 from decent.errors import ConfigError
 from decent.launcher.capacity import check_capacity, memory_mb, open_files, starting_s
 from decent.runtime.process.child import send_status
-from decent.runtime.shared import resource_usage
+from decent.system import resources
 from decent.topology import family
+from decent.topology.links import with_links
 from decent.transport import configured
 
 
 def test_memory_and_open_files_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resource_usage, "free_mb", lambda: float(memory_mb(10)))
+    monkeypatch.setattr(resources, "free_mb", lambda: float(memory_mb(10)))
     check_capacity(10, neighbours=2)
     with pytest.raises(ConfigError, match="GB of memory"):
         check_capacity(11, neighbours=2)
     check_capacity(11, neighbours=0, apart=True)
-    monkeypatch.setattr(resource_usage, "free_mb", lambda: 0.0)  # unknown
+    monkeypatch.setattr(resources, "free_mb", lambda: 0.0)  # unknown
     check_capacity(11, neighbours=2)
     allowed = open_files(10, neighbours=2)
     monkeypatch.setattr("resource.getrlimit", lambda _: (allowed, allowed))
@@ -39,7 +39,7 @@ def test_launch_and_plan_refuse_thousands_of_workers(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("train.py").touch()
-    monkeypatch.setattr(resource_usage, "free_mb", lambda: 16_000.0)
+    monkeypatch.setattr(resources, "free_mb", lambda: 16_000.0)
     for command in (["launch"], ["plan", "--check"]):
         assert decent(*command, "-n", "5000", "train.py").exit_code in (1, 2)
     assert {path.name for path in tmp_path.iterdir()} == {"train.py"}

@@ -119,7 +119,7 @@ class Silent:
     def __init__(self) -> None:
         self.killed = False
 
-    def signal(self, number: signal.Signals, group: bool = False) -> None:
+    def kill(self) -> None:
         self.killed = True
 
 

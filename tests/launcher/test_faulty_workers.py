@@ -31,8 +31,8 @@ with decent.Gossip(model, optimizer) as gossip:
         gossip.step()
         time.sleep(0.01)
         # steps take no time here, so wait for the means that are due, unless the others have ended
-        end_s = time.monotonic() + 1
-        while step % 10 == 2 and time.monotonic() < end_s:
+        end_s = time.perf_counter() + 1
+        while step % 10 == 2 and time.perf_counter() < end_s:
             if gossip._session.status()["means"] >= step // 10:
                 break
             time.sleep(0.01)

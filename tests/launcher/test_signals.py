@@ -48,9 +48,9 @@ class Run:
         )  # fmt: skip
 
     def wait_for(self, condition: Callable[[], bool], what: str) -> None:
-        end_s = time.monotonic() + PATIENCE_S
+        end_s = time.perf_counter() + PATIENCE_S
         while not condition():
-            assert time.monotonic() < end_s, f"not in {PATIENCE_S:.0f} s: {what}"
+            assert time.perf_counter() < end_s, f"not in {PATIENCE_S:.0f} s: {what}"
             self.pids |= below(self.process.pid)
             time.sleep(0.1)
         self.pids |= below(self.process.pid)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +13,7 @@ import pytest
 from decent.files.writing import folder_lock, read_json
 from decent.launcher.resume import Run
 from decent.launcher.supervisor import KEEP_S, Supervisor
-from decent.runtime.shared.processes import UNKNOWN
+from decent.system.fork_server import UNKNOWN
 from launcher.jobs import SCRIPT, Job, config, locked_elsewhere
 
 
@@ -23,8 +22,11 @@ class Process(SimpleNamespace):
 
     stopped = False
 
-    def signal(self, number: signal.Signals, group: bool = False) -> None:
-        self.sent = number, group
+    def kill(self) -> None:
+        self.killed = True
+
+    def interrupt(self) -> None:
+        self.interrupted = True
 
 
 def supervisor(folder: Path, workers: int = 2, **settings: Any) -> Supervisor:
@@ -57,13 +59,13 @@ def test_a_silent_worker_is_ended_after_the_merge(
     other, one = made.processes
     made._merged = {0, 1} if merged else {0}
     one.child.stopped = suspended  # type: ignore[misc]
-    one.reported_s = time.monotonic() - silent_s
+    one.reported_s = time.perf_counter() - silent_s
     made._end_workers_that_missed_the_merge()
     assert not one.ended_because  # all others still run
     other.status["state"] = others
     made._end_workers_that_missed_the_merge()
     ended = ended and (suspended or others == "done")
-    assert hasattr(one.child, "sent") == ended
+    assert hasattr(one.child, "killed") == ended
     assert bool(one.ended_because) == ended
 
 
@@ -72,12 +74,12 @@ def test_a_worker_that_alone_was_asked_to_stop_is_released(
 ) -> None:
     """It has saved its state; the supervisor waits in case the signal was meant for the run."""
     made, now_s = supervisor(tmp_path), 100.0
-    monkeypatch.setattr(time, "monotonic", lambda: now_s)
+    monkeypatch.setattr(time, "perf_counter", lambda: now_s)
     made.processes[1].status["state"] = "kept"
     for later_s, sent in ((0, False), (KEEP_S / 2, False), (KEEP_S, False), (KEEP_S + 1, True)):
         now_s = 100.0 + later_s
         made._release_stopped_workers()
-        assert [hasattr(each.child, "sent") for each in made.processes] == [False, sent]
+        assert [hasattr(each.child, "interrupted") for each in made.processes] == [False, sent]
     assert "only this worker" in made.processes[1].exit_reason(130).text
 
 

@@ -53,7 +53,7 @@ class Node:
         self.me, self.folder, self.steps, self.round = me, folder, 0, 0
         dynamics = dynamics or Gossip()
         initial = dynamics.initial(vector)
-        self.origin_s = time.monotonic()
+        self.origin_s = time.perf_counter()
         shared = {each.name for each in fields(RunSettings)} & more.keys()
         settings = RunSettings(run, digest, limits=limits, **{key: more.pop(key) for key in shared})
         self.spec = Spec(
@@ -81,7 +81,7 @@ class Node:
 
     def tick(self) -> None:
         self.steps += 1
-        if self.board.count_step(time.monotonic() - self.origin_s):
+        if self.board.count_step(time.perf_counter() - self.origin_s):
             self.say(do="wake")
 
     def say(self, **words: Any) -> None:
@@ -130,9 +130,9 @@ class Node:
 
 def until(condition: Callable[[], Any], what: str, patience_s: float = PATIENCE_S) -> None:
     """Wait until `condition` is true; fail after `patience_s`."""
-    end_s = time.monotonic() + patience_s
+    end_s = time.perf_counter() + patience_s
     while not condition():
-        assert time.monotonic() < end_s, f"not in {patience_s:.0f} s: {what}"
+        assert time.perf_counter() < end_s, f"not in {patience_s:.0f} s: {what}"
         time.sleep(0.02)
 
 

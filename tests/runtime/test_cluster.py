@@ -84,8 +84,8 @@ def test_the_mean_is_conserved_to_rounding(
     def exchanges() -> float:
         return sum(node.board.counters()["completed"] for node in nodes)
 
-    end_s = time.monotonic() + PATIENCE_S
-    while exchanges() < 1000 and time.monotonic() < end_s:
+    end_s = time.perf_counter() + PATIENCE_S
+    while exchanges() < 1000 and time.perf_counter() < end_s:
         train(nodes, 10, step_s=0.02)
     settle(nodes)
     after = conserved(nodes)
@@ -417,8 +417,8 @@ def test_means_over_real_sockets(start: Start) -> None:
     vectors = normal(3, 1000)
     nodes = start(topology, vectors, schedule=Everyone(5.0), limits=replace(QUICK, chunk=64))
     ready(nodes)
-    end_s = time.monotonic() + PATIENCE_S
-    while min(node.board.counters()["means"] for node in nodes) < 5 and time.monotonic() < end_s:
+    end_s = time.perf_counter() + PATIENCE_S
+    while min(node.board.counters()["means"] for node in nodes) < 5 and time.perf_counter() < end_s:
         train(nodes, 5, step_s=0.02)
     settle(nodes)
     found = np.array([node.x for node in nodes], np.float64)

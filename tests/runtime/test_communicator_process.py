@@ -11,6 +11,7 @@ import pytest
 
 from decent.errors import CommunicatorError
 from decent.runtime.shared import communicator_process
+from decent.system.channel import has_room
 from decent.worker import Limits
 
 SPEC = Mock(settings=Mock(limits=Limits(dead_s=5.0)))
@@ -24,10 +25,10 @@ def test_training_never_waits_to_wake_a_communicator(monkeypatch: pytest.MonkeyP
     communicator = communicator_process.CommunicatorProcess(SPEC, Mock(), lambda: None)
     for _ in range(10_000):
         communicator.wake()
-    assert not communicator_process.has_room(line)
+    assert not has_room(line)
     heard = len(theirs.recv(1 << 22))
     assert heard > 100
-    assert communicator_process.has_room(line)
+    assert has_room(line)
     line.close()
     theirs.close()
 
@@ -37,8 +38,10 @@ def test_a_suspended_communicator_is_killed(
 ) -> None:
     """Its peers count it as dead by then. If this process was suspended too, it is not killed."""
     process, board, now_s = Mock(poll=lambda: None), Mock(pulse=0), [0.0]
-    monkeypatch.setattr(communicator_process, "start", lambda *spec: (process, None))
-    monkeypatch.setattr(time, "monotonic", lambda: now_s[0])
+    monkeypatch.setattr(
+        communicator_process, "start", lambda *spec: (process, Mock(poll=lambda *_: False))
+    )
+    monkeypatch.setattr(time, "perf_counter", lambda: now_s[0])
     communicator = communicator_process.CommunicatorProcess(SPEC, board, lambda: None)
     for step in range(200):  # it starts, and then it comes round
         board.pulse = max(0, step - 100)

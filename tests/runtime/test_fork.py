@@ -15,8 +15,8 @@ import pytest
 
 from decent.files import streams
 from decent.runtime.process import communicator_main
-from decent.runtime.shared import communicator_process
-from decent.runtime.shared.fork import Fork
+from decent.system import helper
+from decent.system.fork import Fork
 from decent.topology import family
 from tests.runtime.nodes import Node, ready, settle, train, until
 
@@ -72,7 +72,7 @@ def test_a_fork_can_be_killed() -> None:
 def test_communicators_in_forks_exchange_like_others(tmp_path: Path) -> None:
     """One of them is a fork, and the other one a new interpreter."""
     topology = family("line", 2)
-    communicator_process.fork_early(communicator_main.main)
+    helper.fork_early(communicator_main.main)
     nodes = []
     try:
         for me in range(2):
@@ -91,10 +91,11 @@ def test_communicators_in_forks_exchange_like_others(tmp_path: Path) -> None:
 
 TRAINING = """
 import os, subprocess, sys, time
-from decent.runtime import communicator_main, communicator_process
-communicator_process.fork_early(communicator_main.main)
+from decent.runtime.process import communicator_main
+from decent.system import helper
+helper.fork_early(communicator_main.main)
 subprocess.Popen(["sleep", "60"], close_fds=False)  # may hold the channel open
-print(communicator_process._forks[os.getpid()][0].pid, flush=True)
+print(helper._forks[os.getpid()][0].pid, flush=True)
 time.sleep(60)
 """
 

@@ -94,8 +94,8 @@ def test_models_reach_consensus(pair: Pair) -> None:
     gossips = pair.join(dynamics="gossip")
 
     def train(me: int) -> list[int]:
-        end_s = time.monotonic() + 60
-        while abs(value(gossips[me])[0] - 0.5) > 0.01 and time.monotonic() < end_s:
+        end_s = time.perf_counter() + 60
+        while abs(value(gossips[me])[0] - 0.5) > 0.01 and time.perf_counter() < end_s:
             step(gossips[me])
             time.sleep(0.01)
         gossips[me].log(accuracy=float(me))
@@ -140,9 +140,9 @@ def test_the_model_that_all_workers_share_can_be_evaluated(pair: Pair) -> None:
 
     def learn(me: int) -> tuple[Any, Any, Any]:
         gossip = gossips[me]
-        end_s = time.monotonic() + 30
+        end_s = time.perf_counter() + 30
         shared = np.zeros(0)
-        while not shared.any() and time.monotonic() < end_s:
+        while not shared.any() and time.perf_counter() < end_s:
             with torch.no_grad():
                 gossip._inventory.model.weight += 1 + me
             step(gossip)

@@ -176,7 +176,7 @@ def test_synchronising_takes_a_small_share_of_the_time(
 ) -> None:
     """If it takes 0.1 s and each of 200 steps 0.5 s, the steps that go without keep it at 2 %."""
     clock = {"s": 0.0, "work": 0.0}
-    monkeypatch.setattr(model_sync.time, "monotonic", lambda: clock["s"])
+    monkeypatch.setattr(model_sync.time, "perf_counter", lambda: clock["s"])
     monkeypatch.setattr(model_sync.time, "thread_time", lambda: clock["work"])
     shared = SharedState(1, VALUES, "float32")
     sync = ModelSync(inspect_model(net()), shared)

@@ -23,7 +23,7 @@ class Clock:
         self._now_s = 0.0
         self._act = act
 
-    def monotonic(self) -> float:
+    def perf_counter(self) -> float:
         return self._now_s
 
     def sleep(self, seconds: float) -> None:
@@ -68,7 +68,7 @@ def test_how_long_a_worker_waits(
     monkeypatch.setattr(phases, "time", clock)
     config = load(None, ["workers=2", "runtime.start_s=60"])
     phases.begin(World(me=0, n=2, folder=tmp_path, here=here, config=config), 2, 2)
-    assert clock.monotonic() == pytest.approx(expected_s, abs=phases.ALIVE_S)
+    assert clock.perf_counter() == pytest.approx(expected_s, abs=phases.ALIVE_S)
 
 
 def test_a_worker_shows_that_it_is_alive_until_it_trains_again(

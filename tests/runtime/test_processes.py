@@ -11,8 +11,8 @@ from tests.runtime.nodes import until
 
 PROGRAM = """
 from multiprocessing import forkserver
-from decent.runtime import processes
-processes.prepare_early()
+from decent.system import fork_server
+fork_server.prepare_early()
 print(forkserver._forkserver._forkserver_pid)
 """
 

@@ -215,8 +215,8 @@ while count[1] == 0:
         while shared.state[0, 0] < 10:
             time.sleep(0.001)
         lock, passed = TrainingLock(shared.fd), []
-        deadline = time.monotonic() + PATIENCE_S
-        while len(passed) < 100 or (shared.state[0, 0] <= 100 and time.monotonic() < deadline):
+        deadline = time.perf_counter() + PATIENCE_S
+        while len(passed) < 100 or (shared.state[0, 0] <= 100 and time.perf_counter() < deadline):
             before = shared.state[0, 0]
             with lock:
                 passed.append(shared.state[0, 0] - before)

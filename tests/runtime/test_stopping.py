@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from decent.runtime.shared.processes import SAME_S, SIGNALS, Stop, as_interrupts
+from decent.runtime.shared.processes import SAME_S, Stop, as_interrupts
+from decent.system.signals import SIGNALS
 
 
 @pytest.fixture
@@ -17,7 +18,7 @@ def stop(monkeypatch: pytest.MonkeyPatch) -> Iterator[Stop]:
     """Return a `Stop` that handles the signals of this process."""
     before = {each: signal.getsignal(each) for each in SIGNALS}
     now_s = [100.0]
-    monkeypatch.setattr(time, "monotonic", lambda: now_s[0])
+    monkeypatch.setattr(time, "perf_counter", lambda: now_s[0])
     monkeypatch.setattr(time, "sleep", lambda s: now_s.__setitem__(0, now_s[0] + s))
     made = Stop()
     made.listen()

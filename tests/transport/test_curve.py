@@ -57,8 +57,8 @@ class Seen:
         self.refusals: dict[ZeroMQ, list[Refusal]] = {each: [] for each in workers}
 
     def until(self, condition: Callable[[], object], patience_s: float = PATIENCE_S) -> bool:
-        end_s = time.monotonic() + patience_s
-        while not condition() and time.monotonic() < end_s:
+        end_s = time.perf_counter() + patience_s
+        while not condition() and time.perf_counter() < end_s:
             for each in self.workers:
                 each.poller.poll(10)
                 self.arrivals[each] += each.receive(8)

@@ -33,9 +33,9 @@ def test_a_peer_written_from_the_documentation_works() -> None:
     peer = scope["Peer"](sockets.address, "r", theirs, worker.identity)
     thread = Thread(target=peer.take_part, daemon=True)
     thread.start()
-    end_s, merge = time.monotonic() + PATIENCE_S, None
-    worker.start(time.monotonic())
-    while thread.is_alive() and (now_s := time.monotonic()) < end_s:
+    end_s, merge = time.perf_counter() + PATIENCE_S, None
+    worker.start(time.perf_counter())
+    while thread.is_alive() and (now_s := time.perf_counter()) < end_s:
         if worker.ready and not worker.context.stats.started:
             worker.exchanges.start(worker.peers[1])
         if worker.context.stats.completed and merge is None:
@@ -48,7 +48,9 @@ def test_a_peer_written_from_the_documentation_works() -> None:
         sockets.poller.poll(10)
         for arrival in sockets.receive(8):
             sockets.learn(1, arrival.route)
-            worker.receive(frames.decode(arrival.frames, "r", ours.dtype, CHUNK), time.monotonic())
+            worker.receive(
+                frames.decode(arrival.frames, "r", ours.dtype, CHUNK), time.perf_counter()
+            )
     sockets.close(0)
     assert merge is not None
     np.testing.assert_allclose(merge.result, mean, atol=1e-6)

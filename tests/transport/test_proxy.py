@@ -47,16 +47,16 @@ class Three:
         return [way for way, _ in passing]
 
     def arrivals(self, at: int, count: int) -> list[Arrival]:
-        end_s, found = time.monotonic() + PATIENCE_S, list[Arrival]()
-        while len(found) < count and time.monotonic() < end_s:
+        end_s, found = time.perf_counter() + PATIENCE_S, list[Arrival]()
+        while len(found) < count and time.perf_counter() < end_s:
             self.carry()
             found += self.ends[at].receive(count)
         return found
 
     def hello(self, word: bytes) -> Arrival:
         """Worker 1 speaks until it is heard: what was said while nobody listened is lost."""
-        end_s = time.monotonic() + PATIENCE_S
-        while time.monotonic() < end_s:
+        end_s = time.perf_counter() + PATIENCE_S
+        while time.perf_counter() < end_s:
             self.ends[1].send(0, [word])
             for _ in range(5):
                 self.carry()

@@ -58,17 +58,17 @@ def ends(served: Relay) -> Iterator[tuple[End, End]]:
 
 
 def heard(at: ZeroMQ, count: int) -> list[Arrival]:
-    end_s, found = time.monotonic() + PATIENCE_S, list[Arrival]()
-    while len(found) < count and time.monotonic() < end_s:
+    end_s, found = time.perf_counter() + PATIENCE_S, list[Arrival]()
+    while len(found) < count and time.perf_counter() < end_s:
         at.poller.poll(100)
         found += at.receive(count)
     return found
 
 
 def until(condition: Callable[[], object]) -> None:
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.perf_counter() + PATIENCE_S
     while not condition():
-        assert time.monotonic() < end_s
+        assert time.perf_counter() < end_s
         time.sleep(0.02)
 
 
@@ -89,8 +89,8 @@ def test_a_slow_receiver_slows_the_sender_down(ends: tuple[End, End]) -> None:
     """What nobody reads must not fill the relay's memory."""
     (_, _), (high, _) = ends
     body = bytes(FRAME)
-    end_s, sent = time.monotonic() + 2.0, 0
-    while time.monotonic() < end_s:
+    end_s, sent = time.perf_counter() + 2.0, 0
+    while time.perf_counter() < end_s:
         sent += high.send(0, [body])
     assert sent < 1000
 

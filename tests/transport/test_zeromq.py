@@ -35,8 +35,8 @@ def make() -> Iterator[Make]:
 
 def arrivals(at: ZeroMQ, count: int, patience_s: float = PATIENCE_S) -> list[Arrival]:
     """Return the next `count` messages, or as many as arrive in time."""
-    end_s, found = time.monotonic() + patience_s, list[Arrival]()
-    while len(found) < count and time.monotonic() < end_s:
+    end_s, found = time.perf_counter() + patience_s, list[Arrival]()
+    while len(found) < count and time.perf_counter() < end_s:
         at.poller.poll(100)
         found += at.receive(count)
     return found
@@ -105,10 +105,10 @@ def test_messages_to_a_missing_peer_are_dropped(make: Make) -> None:
 def test_messages_to_a_peer_that_has_left_are_dropped(make: Make) -> None:
     low, high = pair(make)
     high.close(0)
-    end_s = time.monotonic() + PATIENCE_S
-    while low.send(1, [b"x"]) and time.monotonic() < end_s:
+    end_s = time.perf_counter() + PATIENCE_S
+    while low.send(1, [b"x"]) and time.perf_counter() < end_s:
         time.sleep(0.01)
-    assert time.monotonic() < end_s
+    assert time.perf_counter() < end_s
 
 
 def test_messages_to_a_peer_that_does_not_read_are_dropped(make: Make) -> None:
@@ -183,8 +183,8 @@ def test_signs_of_life_have_a_connection_of_their_own(make: Make) -> None:
 
 def _first_beat(low: ZeroMQ, high: ZeroMQ) -> Arrival:
     """Send signs of life until one arrives, as they are dropped if they have to wait."""
-    end_s = time.monotonic() + PATIENCE_S
-    while time.monotonic() < end_s:
+    end_s = time.perf_counter() + PATIENCE_S
+    while time.perf_counter() < end_s:
         high.send(0, [b"beat"], control=True)
         for arrival in arrivals(low, 1, 0.05):
             return arrival

@@ -16,6 +16,7 @@ import click
 
 from decent.cli.group import Decent
 from decent.cli.options import COUNT
+from decent.system import require_linux
 
 
 @click.group(cls=Decent, short_help="Measure how fast decent is on this machine.")
@@ -28,6 +29,7 @@ def measurement(name: str, text: str, *options: click.Option, progress: bool = F
     """Add a command. With `progress`, the function's last argument prints what it is doing."""
 
     def measure(as_json: bool, **given: Any) -> None:
+        require_linux("decent dev bench")
         module = "decent.experts.benchmark" if name == "experts" else f"decent.dev.bench.{name}"
         function = getattr(importlib.import_module(module), f"bench_{name}")
         arguments = [given[str(option.name)] for option in options]

@@ -9,6 +9,7 @@ import click
 
 from decent.cli import options
 from decent.files.records import Status
+from decent.system import require_linux
 
 
 @click.command(short_help="Train under injected faults, then audit the run.")
@@ -69,6 +70,8 @@ def chaos(
       decent dev chaos digits -n 6 --faults partition,pause --json
     """
     from decent import execution
+
+    require_linux("decent dev chaos")
     from decent.cli import run
     from decent.cli.group import INTERRUPTED
     from decent.dev.chaos import FaultSettings, prepare, run_chaos

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from decent.cli import options
+from decent.system import require_linux
 
 if TYPE_CHECKING:
     from decent.dev.testbed import Testbed
@@ -42,6 +43,7 @@ def testbed(
       decent dev testbed wan8 -- ping -c 3 {first}
       decent dev testbed ring -n 4 --link latency=40ms --link bandwidth=100Mbit
     """
+    require_linux("decent dev testbed")
     from decent.cli.group import INTERRUPTED
     from decent.cli.topology import find_topology
     from decent.dev.testbed import DEFAULT_LINK, Testbed, update_link

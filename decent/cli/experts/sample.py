@@ -225,14 +225,14 @@ def _write_images(drawing: Drawing, out: Path, count: int, batch: int | None) ->
     images = ImageFolder(out, pipeline.latent.data_shape, settings)
     missing = images.missing(count)
     size = batch or batch_size(pipeline.latent.shape)
-    begun_s = time.monotonic()
+    begun_s = time.perf_counter()
     with observe.progress_line(make_console(stderr=True)) as tell:
         for start in range(0, len(missing), size):
             numbers = missing[start : start + size]
 
             def report(step: int, steps: int, start: int = start, size: int = len(numbers)) -> None:
                 done = start + size * step / steps
-                left_s = (time.monotonic() - begun_s) * (len(missing) / done - 1)
+                left_s = (time.perf_counter() - begun_s) * (len(missing) / done - 1)
                 there = count - len(missing) + int(done)
                 tell(f"drawing: {there:,} of {count:,} images, {format_duration(left_s)} left")
 
@@ -260,7 +260,7 @@ def _write_file(
     from decent.observe.console import make_console
 
     pipeline = drawing.pipeline
-    start_s = time.monotonic()
+    start_s = time.perf_counter()
     with observe.progress_line(make_console(stderr=True)) as tell:
         usage = None
         if report and isinstance(drawing.model, Ensemble):
@@ -278,7 +278,7 @@ def _write_file(
     description = _describe_samples(out, metadata)
     click.echo(description)
     if usage is not None:
-        figures = metadata | {"seconds": f"{time.monotonic() - start_s:.1f}"}
+        figures = metadata | {"seconds": f"{time.perf_counter() - start_s:.1f}"}
         page = samples_page.render_samples_page(
             out.name, description, figures, usage.leaders.numpy(), usage.drawn(x)
         )

@@ -21,7 +21,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from importlib.util import find_spec
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,9 +33,10 @@ from decent.dynamics import Acid, Dynamics, Gossip
 from decent.errors import MissingExtra, RuntimeFault
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.shared.communicator_process import Spec
-from decent.runtime.shared.resource_usage import cpu_s, peak_mb
-from decent.runtime.shared.tuning import keep_freed_memory, use_one_thread
 from decent.schedule import Never
+from decent.system.channel import Channel
+from decent.system.resources import cpu_s, peak_mb
+from decent.system.tuning import keep_freed_memory, use_one_thread
 from decent.topology import family
 from decent.transport import configured
 from decent.worker import Limits, RunSettings, codecs
@@ -163,7 +163,7 @@ class ExchangeEnd:
             settings=RunSettings(run="bench", limits=limits, codec=codecs.get(codec)),
             values=settings["params"],
             dtype="float32",
-            origin_s=time.monotonic(),
+            origin_s=time.perf_counter(),
             folder=str(folder),
             address="tcp://127.0.0.1:*",
             shared_memory=shared,
@@ -172,7 +172,7 @@ class ExchangeEnd:
         self._rank = rank
         state = spec.shared_state()
         state.state[:] = np.float32(rank)
-        self._communicator = Communicator(spec, state, Connection(theirs.detach()))
+        self._communicator = Communicator(spec, state, Channel(theirs))
         self._worker = self._communicator.worker
         self._worker.start(self._communicator.now())
         self.serve_until(lambda: self._worker.ready)
@@ -195,10 +195,10 @@ class ExchangeEnd:
 
     def serve_until(self, ready: Callable[[], bool]) -> None:
         """Let the communicator work until `ready` returns true."""
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         while not ready():
             self._communicator.serve(0.01)
-            if time.monotonic() > start_s + ANSWER_S:
+            if time.perf_counter() > start_s + ANSWER_S:
                 raise TimeoutError("the other process does not answer")
 
 

@@ -49,9 +49,9 @@ class Averager:
             scheduled_time=self._now() + 3.0,
             timeout=ANSWER_S,
         )
-        end_s = time.monotonic() + ANSWER_S
+        end_s = time.perf_counter() + ANSWER_S
         while self._step.stage.name != "AWAITING_TRIGGER":
-            if time.monotonic() > end_s or self._step.done():
+            if time.perf_counter() > end_s or self._step.done():
                 raise TimeoutError(
                     f"hivemind has not found the other process: {self._step.stage.name}"
                 )

@@ -67,9 +67,9 @@ def bench_files(
 
 
 def _time_s(action: Callable[[], object]) -> float:
-    start_s = time.monotonic()
+    start_s = time.perf_counter()
     action()
-    return time.monotonic() - start_s
+    return time.perf_counter() - start_s
 
 
 def _read_all_and_write_one(paths: list[Path], copy: Path) -> None:

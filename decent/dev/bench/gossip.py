@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import statistics
 import sys
 import tempfile
@@ -31,6 +30,7 @@ from decent.errors import RuntimeFault
 from decent.inputs.script import Script
 from decent.launcher import launch
 from decent.model.devices import find_devices
+from decent.system import resources
 
 LAYERS = 5
 FILE = "bench.json"
@@ -68,7 +68,7 @@ def bench_gossip(
         "batch": batch,
         "averaging": averaging,
         "rate": rate,
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": resources.cores(),
         "device": device,
         "dtype": dtype,
     }

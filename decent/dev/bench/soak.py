@@ -24,7 +24,7 @@ from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import Script
 from decent.launcher import launch
-from decent.runtime.shared.resource_usage import children, open_files, proportional_mb, resident_mb
+from decent.system.resources import children, open_files, proportional_mb, resident_mb
 
 Figures = dict[str, Any]
 EARLY_S = 120.0
@@ -98,7 +98,7 @@ class Sampler:
         """Take a sample if one is due. The launcher calls this with the statuses of the workers."""
         if any(each["state"] != "training" for each in statuses):
             return
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         if self._start_s is None:
             self._start_s = now_s
         at_s = now_s - self._start_s
@@ -166,8 +166,8 @@ def train(parameters: int, seconds: float) -> None:
     optimizer = torch.optim.SGD([x], lr=0.01)
     x.grad = torch.empty(parameters)
     with decent.Gossip(model, optimizer) as gossip:
-        end_s = time.monotonic() + seconds
-        while time.monotonic() < end_s:
+        end_s = time.perf_counter() + seconds
+        while time.perf_counter() < end_s:
             torch.sub(x.detach(), target, out=x.grad)
             optimizer.step()
             gossip.step()

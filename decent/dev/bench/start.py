@@ -34,9 +34,9 @@ def bench_start(workers: int, rounds: int) -> dict[str, Any]:
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     pairs = []
     for _ in range(rounds + 1):
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         subprocess.run([sys.executable, "-c", "import torch"], check=True, env=environment)
-        import_s = time.monotonic() - start_s
+        import_s = time.perf_counter() - start_s
         pairs.append((_first_steps_s(workers, environment), import_s))
     first_step_s, import_s = map(statistics.median, zip(*pairs[1:], strict=True))
     return {
@@ -52,7 +52,7 @@ def _first_steps_s(workers: int, environment: dict[str, str]) -> float:
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "run"
         command = [sys.executable, "-m", "decent", "launch", "-n", str(workers), "-o", str(out)]
-        start_s = time.monotonic()
+        start_s = time.perf_counter()
         done = subprocess.run([*command, __file__], capture_output=True, text=True, env=environment)
         if done.returncode:
             raise RuntimeFault(f"the run has failed: {(done.stderr or done.stdout).strip()[-400:]}")
@@ -76,7 +76,7 @@ def train() -> None:
                 here = decent.world()
                 assert here.folder is not None
                 file = RunFolder(here.folder).worker(here.me).path / FIRST_STEP
-                file.write_text(str(time.monotonic()))
+                file.write_text(str(time.perf_counter()))
 
 
 if __name__ == "__main__":

@@ -73,7 +73,7 @@ class FaultInjector:
         self._restarting: set[int] = set()
         self._damages: dict[int, Fault] = {}  # the latest fault of each worker's values
         self._paused: dict[int, float] = {}  # process → when it resumes
-        self._start_s = time.monotonic()
+        self._start_s = time.perf_counter()
         self._journal = Journal(run / FILE)
         self._contacts = contacts = Contacts(run)
         self._epochs = [0] * topology.n
@@ -134,7 +134,7 @@ class FaultInjector:
 
     def _carry_messages(self) -> None:
         """Wait for messages, and pass them on as the links let them."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         if now_s >= self._next_refresh_s:
             self._next_refresh_s = now_s + REFRESH_S
             self._follow_restarts()
@@ -142,7 +142,7 @@ class FaultInjector:
             due_s = min((link.next_s() for link in self.links.values()), default=math.inf)
         self._proxy.wait(min(due_s - now_s, MAX_WAIT_S))
         with self._lock:
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             for direction, frames in self._proxy.receive(BATCH):
                 self.links[min(direction.edge), max(direction.edge)].put(direction, frames, now_s)
             for link in self.links.values():
@@ -164,7 +164,7 @@ class FaultInjector:
         """Wait for a step. Also begin the faults of the merge, and end the pauses that are over."""
         self._listener.answer(self._on_step, MAX_WAIT_S)
         with self._lock:
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             due = [fault for due_s, fault in self._in_merge if due_s <= now_s]
             self._in_merge = [each for each in self._in_merge if each[0] > now_s]
             for fault in due:
@@ -177,7 +177,7 @@ class FaultInjector:
         """Begin the faults of this step, and return what the worker has to do to its update."""
         worker = step.worker
         with self._lock:
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             if step.pid != self._steps.get(worker, step).pid:
                 self._restarting.discard(worker)
                 self._damages.pop(worker, None)
@@ -256,7 +256,7 @@ class FaultInjector:
         return None
 
     def _record_fault(self, fault: Fault, injected: bool) -> None:
-        entry = {"s": round(time.monotonic() - self._start_s, 4), **fault.as_dict()}
+        entry = {"s": round(time.perf_counter() - self._start_s, 4), **fault.as_dict()}
         if injected:
             self.injected.append(fault)
         else:

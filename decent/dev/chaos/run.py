@@ -108,7 +108,7 @@ def run_chaos(
     latest: list[Status] = []
     outcome: Outcome = {}
     hang = ""
-    start_s = time.monotonic()
+    start_s = time.perf_counter()
 
     with FaultInjector(plan(config, settings), config, out) as injector:
 
@@ -116,7 +116,7 @@ def run_chaos(
             latest[:] = statuses
             injector.watch(statuses)
             on_status(statuses, len(injector.injected))
-            watchdog.check(statuses, time.monotonic())
+            watchdog.check(statuses, time.perf_counter())
 
         try:
             outcome = launch(config, out, on_status=watch)
@@ -135,7 +135,7 @@ def run_chaos(
         **judge(out, topology.n, injector, outcome, hang, losses),
         "notices": find_warnings(outcome) if outcome else [],
         "interrupted": bool(outcome.get("interrupted")),
-        "wall_s": time.monotonic() - start_s,
+        "wall_s": time.perf_counter() - start_s,
     }
     write_stored(out / FILE, result)
     return result

@@ -32,8 +32,8 @@ class PacedTask:
     def loss(self, model: Any, batch: Any) -> Any:
         """Wait until the next step is due, and return the loss of the task."""
         if not self._next_step_s:
-            self._next_step_s = time.monotonic()
-        time.sleep(max(0.0, self._next_step_s - time.monotonic()))
+            self._next_step_s = time.perf_counter()
+        time.sleep(max(0.0, self._next_step_s - time.perf_counter()))
         self._next_step_s += self.step_s
         return self._task.loss(model, batch)
 

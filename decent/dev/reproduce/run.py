@@ -69,12 +69,12 @@ def reproduce(
         name = f"reproduce-{experiment.name}-fast" if fast else f"reproduce-{experiment.name}"
         folder = out or Path("runs") / name
     check_folder(folder, replace=True)
-    start_s = time.monotonic()
+    start_s = time.perf_counter()
     with torch_threads(1):  # otherwise the last digits depend on the number of cores
         figures = without_non_finite(
             measure(settings, progress)
         )  # as JSON has them, also for plots and checks
-    wall_s = time.monotonic() - start_s
+    wall_s = time.perf_counter() - start_s
     for name, data in _draw_plots(plot, figures).items():
         write_atomic(folder / name, data)
     result = {

@@ -22,12 +22,12 @@ from dataclasses import replace
 from typing import Any
 
 from decent.dev.testbed import hosts
-from decent.dev.testbed.links import DEFAULT_LINK, all_links, update_link
 from decent.dev.testbed.netem import Netem
 from decent.dev.testbed.switch import Switch
 from decent.errors import ConfigError, RuntimeFault, did_you_mean
 from decent.launcher.hosts import relay_output
 from decent.topology import Edge, Link, Topology
+from decent.topology.links import DEFAULT_LINK, all_links, update_link
 
 __all__ = ["COMMANDS", "DEFAULT_LINK", "Testbed", "update_link"]
 GRACE_S = 10.0

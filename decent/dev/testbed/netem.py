@@ -10,8 +10,8 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 
 from decent.dev.testbed.hosts import FIRST_ADDRESS, run_tool, set_address
-from decent.dev.testbed.links import MAX_QUEUE_S
 from decent.topology import Edge, Link
+from decent.topology.links import MAX_QUEUE_S
 
 
 class Netem:

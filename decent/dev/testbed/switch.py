@@ -25,10 +25,10 @@ from itertools import count, islice
 from pathlib import Path
 
 from decent.dev.testbed.hosts import CONTAINER, FIRST_ADDRESS, run_tool, set_address
-from decent.dev.testbed.links import OneWayLink
 from decent.errors import ConfigError
 from decent.schedule import stream
 from decent.topology import Edge, Link
+from decent.topology.links import OneWayLink
 
 TUN = Path("/dev/net/tun")
 TUNSETIFF, TUNSETOFFLOAD = 0x400454CA, 0x400454D0
@@ -93,11 +93,11 @@ class Switch(threading.Thread):
         with suppress(OSError):  # it runs before other processes, so that latencies are right
             os.sched_setscheduler(threading.get_native_id(), os.SCHED_RR, os.sched_param(1))
         while not self._stopped:
-            wait_s = self._waiting[0][0] - time.monotonic() if self._waiting else MAX_WAIT_S
+            wait_s = self._waiting[0][0] - time.perf_counter() if self._waiting else MAX_WAIT_S
             wait_s = min(max(wait_s, 0.0), MAX_WAIT_S)
             for device in select.select(self._devices, [], [], wait_s)[0]:
                 self._receive(device)
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             while self._waiting and self._waiting[0][0] <= now_s:
                 _, _, receiver, packet = heapq.heappop(self._waiting)
                 with suppress(OSError):  # the host has turned its device off
@@ -111,6 +111,6 @@ class Switch(threading.Thread):
             link = self._links.get((sender, receiver))
             if link is None:  # IPv6, or an address that no host has
                 continue
-            arrival_s = link.send(len(packet) - HEADER, time.monotonic())
+            arrival_s = link.send(len(packet) - HEADER, time.perf_counter())
             if arrival_s is not None:
                 heapq.heappush(self._waiting, (arrival_s, next(self._order), receiver, packet))

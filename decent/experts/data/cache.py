@@ -89,9 +89,9 @@ def work_through(
     `save` is called now and then with the number of rows that are complete, and `tell` with the
     remaining time if it is long.
     """
-    begun_s = saved_s = time.monotonic()
+    begun_s = saved_s = time.perf_counter()
     for start in range(done, count, size):
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         left_s = (now_s - begun_s) * (count - start) / max(start - done, 1)
         if start > done and left_s > LONG_S:
             share = start / count

@@ -65,7 +65,7 @@ def _join_module_parts(place: str, texts: dict[int, str]) -> str:
 
 def _module_source(module: str) -> str:
     """Return the source of a module."""
-    return Path(str(getattr(find_spec(module), "origin", None))).read_text()
+    return Path(str(getattr(find_spec(module), "origin", None))).read_text("utf-8")
 
 
 @cache

@@ -40,7 +40,7 @@ class TrainingsView(View):
     """The live view of independent trainings. Call it with each new status."""
 
     def __init__(
-        self, console: Console, title: str, clock: Callable[[], float] = time.monotonic
+        self, console: Console, title: str, clock: Callable[[], float] = time.perf_counter
     ) -> None:
         super().__init__(console, title, clock=clock)
         self._speed = Pace(clock)
@@ -103,7 +103,7 @@ def describe_trainings(statuses: Sequence[Status]) -> str:
 class Pace:
     """Measures how fast networks are trained, from the statuses it is called with."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock = clock
         self._seen: dict[Any, deque[tuple[float, int]]] = {}
         """the steps of each network over time, while it is trained"""

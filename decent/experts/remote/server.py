@@ -154,7 +154,7 @@ class Server:
         self,
         experts: Mapping[int, Served],
         transport: ZeroMQ,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         self.experts = dict(experts)
         self.counts = Counts()

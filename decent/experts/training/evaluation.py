@@ -204,9 +204,9 @@ def _seconds_to_call(model: Model, x: Tensor, condition: Tensor | None) -> float
     rows = torch.arange(DRAWN) % len(x)
     own = None if condition is None else condition[rows]
     inputs = inputs_on_device(device_of(model), x[rows], torch.full((DRAWN,), 0.5), own)
-    begun_s = time.monotonic()
+    begun_s = time.perf_counter()
     model(*inputs).sum().item()  # waits for a GPU
-    return time.monotonic() - begun_s
+    return time.perf_counter() - begun_s
 
 
 def _has_loss(name: str) -> bool:

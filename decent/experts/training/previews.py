@@ -31,8 +31,8 @@ from decent.experts.model.settings import SamplingTable, Settings
 from decent.experts.output import picture_grid
 from decent.learning import Trainer
 from decent.model.modules import evaluation_mode
-from decent.runtime.shared import resource_usage
 from decent.schedule import stream
+from decent.system import resources
 
 SHARE = 0.03
 """the largest part of the training time that previews may take"""
@@ -78,7 +78,7 @@ class Previews:
         """
         if not self._works:
             return
-        begun_s = time.monotonic()
+        begun_s = time.perf_counter()
         try:
             with _restoring_model(model):
                 velocity = as_velocity(model, self._prediction)
@@ -89,7 +89,7 @@ class Previews:
         except Exception as error:  # the training must continue, also if the GPU's memory is full
             self._works = False
             print(f"no previews of {self._name}: {describe_exception(error)}", flush=True)
-        self._spent_s += time.monotonic() - begun_s
+        self._spent_s += time.perf_counter() - begun_s
 
     def _draw(self, model: nn.Module, free_s: float, last: bool) -> bytes | None:
         """Return a grid of images, or None if drawing would take more than `free_s`."""
@@ -140,7 +140,7 @@ def draw_ensemble(folder: Path, device: str) -> None:
     if not all(store.is_trained(folder, name) for name in names):
         return
     size_mb = sum((folder / name / store.WEIGHTS).stat().st_size for name in names) / 1e6
-    if 0 < resource_usage.free_mb() < ENOUGH_MEMORY * size_mb:  # 0: unknown
+    if 0 < resources.free_mb() < ENOUGH_MEMORY * size_mb:  # 0: unknown
         return
     pipeline = store.open_pipeline(folder, device)
     condition = _preview_conditions(
@@ -169,9 +169,9 @@ def _time_model_call(
     seconds = []
     for call in calls:
         for _ in range(2):  # the first call may have to prepare something
-            begun_s = time.monotonic()
+            begun_s = time.perf_counter()
             call().sum().item()  # waits for a GPU
-        seconds.append(time.monotonic() - begun_s)
+        seconds.append(time.perf_counter() - begun_s)
     return seconds[0], seconds[1]
 
 

@@ -33,7 +33,6 @@ The communicator sends:
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
@@ -51,6 +50,7 @@ from decent.runtime.shared.communicator_process import Spec, decode, encode
 from decent.runtime.shared.contacts import Contacts
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
+from decent.system.children import Parent
 from decent.worker import Driver, Packet, Reduction, Worker
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.slots import copy_in_slices
@@ -119,12 +119,12 @@ class Communicator:
         epoch = self.records.epoch(contacts.find(self.spec.me).epoch)
         network = Network(self.spec, self.shared, contacts, epoch, self.now)
         network.poller.register(self.channel.fileno(), 1)
-        self._parent = os.getppid()
+        self._parent = Parent()
         return network, ChunkLock(self.shared.fd), epoch
 
     def now(self) -> float:
         """Return the seconds since the trace began."""
-        return time.monotonic() - self.spec.origin_s
+        return time.perf_counter() - self.spec.origin_s
 
     def _steps_done(self) -> tuple[int, float]:
         """Return how many steps training has done, and when it has done the last."""
@@ -132,7 +132,7 @@ class Communicator:
 
     def _messages(self) -> Iterator[bytes]:
         """Yield the messages of the training process that have arrived."""
-        if os.getppid() != self._parent:
+        if self._parent.has_ended:
             raise EOFError  # it has ended, but processes that it started may hold the channel open
         while self.channel.poll(0):
             yield self.channel.recv_bytes()

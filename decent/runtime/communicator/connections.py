@@ -185,7 +185,7 @@ class Connections:
         gone_s = [each.gone_s for place, each in self._tunnels.items() if place[0] != self._host]
         if peer not in self._relayed or not gone_s or not all(gone_s):
             return False
-        return time.monotonic() < max(gone_s) + RELAY_S
+        return time.perf_counter() < max(gone_s) + RELAY_S
 
     def note_path(self, worker: Worker, peer: int, arrival: Arrival) -> None:
         """Tell people, if it has changed, whether a peer is connected through a relay. `arrival` is

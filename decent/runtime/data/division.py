@@ -238,8 +238,8 @@ class Division:
         while not self._samples_left(self._last_epoch):
             if self.leases.table != table:
                 table = self.leases.table
-                changed_s = time.monotonic()
-            is_late = time.monotonic() > changed_s + PATIENCE_S + 3 * longest_step_s
+                changed_s = time.perf_counter()
+            is_late = time.perf_counter() > changed_s + PATIENCE_S + 3 * longest_step_s
             if is_late or self._run.is_over or not self.leases.left(self._last_epoch):
                 return False
             reports = [each.progress for each in self._run.wait_for_peers().values()]

@@ -8,11 +8,9 @@ its status to the supervisor over a pipe.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import multiprocessing
 import os
 import sys
-import time
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -34,14 +32,16 @@ from decent.runtime.process.environment import set_environment
 from decent.runtime.process.input_warnings import collecting_warnings
 from decent.runtime.process.program import be_main_process, end_program, run_main, show_error
 from decent.runtime.process.ranks import other_ranks
-from decent.runtime.shared import communicator_process
 from decent.runtime.shared.assignment import Assignment
-from decent.runtime.shared.communicator_process import has_room
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
-from decent.runtime.shared.tuning import set_blas_threads
 from decent.runtime.training import preparing, seeding
 from decent.runtime.training.gossip import Gossip
 from decent.runtime.world import World
+from decent.system import helper
+from decent.system.channel import has_room
+from decent.system.files import BINARY, NO_LINKS
+from decent.system.locks import FamilyLock
+from decent.system.tuning import set_blas_threads
 
 SUPERVISOR_ENDED = "the launcher has ended, so this worker stops too"
 LOG_LOCK_S = 30.0
@@ -197,14 +197,13 @@ def main(assignment: Assignment, pipe: Connection) -> None:
         except (EOFError, OSError):
             raise RuntimeFault(SUPERVISOR_ENDED) from None
 
-    os.setpgrp()  # so that only the supervisor receives Ctrl-C, and passes it on
     multiprocessing.set_start_method(None, force=True)  # the script may choose another
     folder = assignment["folder"]
     os.environ[IN_WORKER] = str(folder)  # so that `decent.run` refuses to start a run in it
     lock = _redirect_output(RunFolder(folder).worker(assignment["me"]).log)
     here = World(**assignment, report=report, wait_for_start=wait_for_start, lock=lock)
     if here.n > 1 and not here.config.apart:
-        communicator_process.fork_early(communicator_main.main)
+        helper.fork_early(communicator_main.main)
     sys.exit(run(here))
 
 
@@ -216,34 +215,24 @@ def send_status(pipe: Connection, status: Status) -> None:
         pipe.send(status)
 
 
-def _redirect_output(log: Path) -> int:
-    """Write all output of this process to `log`; return the descriptor of a lock on it.
+def _redirect_output(log: Path) -> FamilyLock:
+    """Write all output of this process to `log`; return a lock on it.
 
-    The lock is held by this process and by its communicator, to which the descriptor is passed. So
-    both processes that this worker had before have ended when this returns. Processes that the
-    script has started may live on: they write to the log, but do not hold the lock.
+    The lock is held by this process and by its communicator. So both processes that this worker had
+    before have ended when this returns. Processes that the script has started may live on: they
+    write to the log, but do not hold the lock.
     """
     log.parent.mkdir(parents=True, exist_ok=True)
     if log.is_symlink():  # the folder may come from anyone, and the link may lead to any file
         log.unlink()
-    fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o666)
-    lock = os.open(log, os.O_RDONLY | os.O_NOFOLLOW)  # not a duplicate: it has locks of its own
-    end_s = time.monotonic() + LOG_LOCK_S
-    while True:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            break
-        except BlockingIOError:
-            if time.monotonic() > end_s:
-                raise RuntimeFault(
-                    f"an earlier process of this worker still runs, and writes to {log}"
-                ) from None
-            time.sleep(0.1)
+    fd = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | NO_LINKS | BINARY, 0o666)
+    lock = FamilyLock(log)
+    if not lock.acquire(LOG_LOCK_S):
+        raise RuntimeFault(f"an earlier process of this worker still runs, and writes to {log}")
     os.dup2(fd, 1)
     os.dup2(fd, 2)
     os.close(fd)
     _print_whole_lines()
-    _close_in_forks(lock)
     return lock
 
 
@@ -254,14 +243,3 @@ def _print_whole_lines() -> None:
     """
     sys.stdout = streams.open_text(1)
     sys.stderr = streams.open_text(2)
-
-
-def _close_in_forks(fd: int) -> None:
-    """Close a descriptor in all processes that this one forks. Other programs do not inherit it."""
-    inherited = [fd]
-
-    def close() -> None:
-        while inherited:  # empty in forks of forks, where another file may have this number
-            os.close(inherited.pop())
-
-    os.register_at_fork(after_in_child=close)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from multiprocessing.connection import Connection
 
+from decent.errors import describe_exception
 from decent.runtime.shared.assignment import Assignment
 
 
@@ -18,6 +19,10 @@ def main(assignment: Assignment, environment: dict[str, str], pipe: Connection) 
     The fork server has those of the time when this program started its first run.
     """
     os.environ.update(environment)
-    from decent.runtime.process import child
+    try:
+        from decent.runtime.process import child
+    except Exception as error:  # the worker has no log yet
+        pipe.send({"error": ("", describe_exception(error))})
+        raise
 
     child.main(assignment, pipe)

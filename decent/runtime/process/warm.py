@@ -11,7 +11,7 @@ gc.disable()  # while modules are loaded, nothing can be freed, and looking for 
 
 import torch  # noqa: E402
 
-from decent.runtime.shared.processes import SOCKETS  # noqa: E402
+from decent.system.fork_server import SOCKETS  # noqa: E402
 
 
 def _remove(folder: str, server: int) -> None:

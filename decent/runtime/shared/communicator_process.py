@@ -1,8 +1,5 @@
 """Starts a worker's communicator process, and exchanges messages with it.
 
-The communicator is a new Python interpreter, unless `fork_early` was called when the training
-process began: then it is a fork, which starts much faster.
-
 The worker's `Spec` is sent to it as a pickle (classes of a user's script, such as a schedule, by
 value). That is safe, as the channel connects a process to its own child and carries nothing from
 the network. All further messages are dictionaries; `communicator` lists them.
@@ -12,15 +9,12 @@ from __future__ import annotations
 
 import math
 import os
-import select
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from typing import Any
 
 import cloudpickle
@@ -29,11 +23,13 @@ import msgspec
 from decent import errors
 from decent.dynamics import Dynamics, system_on
 from decent.errors import CommunicatorError, DecentError
-from decent.runtime.shared.fork import Fork
-from decent.runtime.shared.processes import socket_folder
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import describe_wait
 from decent.schedule import Schedule
+from decent.system import helper
+from decent.system.channel import has_room
+from decent.system.fork_server import socket_folder
+from decent.system.locks import FamilyLock
 from decent.topology import Topology
 from decent.worker import RunSettings, Span
 from decent.worker.ledger.probes import Mode, kept_chunks
@@ -49,10 +45,7 @@ STILL_S = 10.0
 """added to `dead_s`: how long a communicator may make no progress while training does"""
 END_S = 60.0
 """how long a communicator may take to write its files and end"""
-PARENT_POLL_S = 1.0
-_forks: dict[int, tuple[Fork, socket.socket]] = {}
-"""by the id of the process that may use it: a fork that waits to be a communicator, and the channel
-to it"""
+MAIN = "decent.runtime.process.communicator_main:main"
 
 
 @dataclass(frozen=True)
@@ -108,15 +101,15 @@ class Spec:
 
 class CommunicatorProcess:
     """The communicator, as the training process sees it. `meanwhile` is called again and again
-    while this process waits for a message; it may itself wait for something else. `lock` is a
-    descriptor that it keeps open until it ends."""
+    while this process waits for a message; it may itself wait for something else. It holds the
+    `lock` too, until it ends."""
 
     def __init__(
         self,
         spec: Spec,
         state: SharedState,
         meanwhile: Callable[[], None],
-        lock: int | None = None,
+        lock: FamilyLock | None = None,
     ) -> None:
         self._me = spec.me
         self._state = state
@@ -125,7 +118,7 @@ class CommunicatorProcess:
         self._patience_s = spec.settings.limits.dead_s + STILL_S
         self._pulse = 0
         self._still_s = 0.0
-        self._checked_s = time.monotonic()
+        self._checked_s = time.perf_counter()
         self._process, self._channel = start(spec, state.fd, lock)
         self.pid = self._process.pid
 
@@ -143,7 +136,7 @@ class CommunicatorProcess:
 
     def send_if_room(self, **message: Any) -> bool:
         """Send a short message, unless that would have to wait. Return whether it was sent."""
-        if not has_room(self._channel):
+        if not self._channel.closed and not has_room(self._channel):
             return False
         self.send(**message)
         return True
@@ -155,7 +148,7 @@ class CommunicatorProcess:
                 if key in message:
                     self._unread.remove(message)
                     return message
-            if not self._channel.poll(wait_s):
+            if not self._channel.closed and not self._channel.poll(wait_s):
                 return None
             message = self._read_message()
             if "error" in message:
@@ -164,12 +157,12 @@ class CommunicatorProcess:
 
     def wait_for(self, key: str, patience_s: float = math.inf) -> dict[str, Any]:
         """Return the next message that has `key`. Raises the communicator's error if it fails."""
-        start_s = logged_s = time.monotonic()
+        start_s = logged_s = time.perf_counter()
         while True:
             message = self.take(key, min(POLL_S, patience_s))
             if message is not None:
                 return message
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             if now_s > start_s + patience_s:
                 raise CommunicatorError(
                     f"the communicator process has not answered ({key}) for {patience_s:.0f} s"
@@ -189,12 +182,13 @@ class CommunicatorProcess:
         """Raise an error if the communicator has ended or makes no progress."""
         if self._process.poll() is not None:
             self.wait_for("error")  # its own, or that it has left none
+        self.take("error")  # a spawned process ends only after that was read
         self._check_pulse()
 
     def _check_pulse(self) -> None:
         """Kill a communicator that was suspended or hangs, as we would wait for it for ever. Time
         in which this process was suspended as well counts as one second."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         self._still_s += min(now_s - self._checked_s, 1.0)
         self._checked_s = now_s
         pulse = self._state.pulse
@@ -228,31 +222,19 @@ class CommunicatorProcess:
         try:
             return dict(decode(self._channel.recv_bytes()))
         except (EOFError, OSError):
+            self._channel.close()
             code = self._process.wait()
             raise CommunicatorError(
                 f"the communicator process ended with code {code}; see log.txt"
             ) from None
 
 
-def fork_early(main: Callable[[socket.socket], None]) -> None:
-    """Fork a process that `start` will use: it calls `main(channel)`, which waits for the `Spec`.
-
-    Call this before any code of a user runs: a fork of a process with threads may hang, and one
-    with a large model takes long.
-    """
-    ours, theirs = socket.socketpair()
-    _forks[os.getpid()] = Fork(partial(main, theirs), theirs.fileno()), ours
-    theirs.close()
-
-
 def start(
-    spec: Spec, state_fd: int, lock: int | None = None
-) -> tuple[Fork | subprocess.Popen[bytes], Connection]:
+    spec: Spec, state_fd: int, lock: FamilyLock | None = None
+) -> tuple[helper.Process, Connection]:
     """Start the communicator of a worker, whose shared state is behind the descriptor `state_fd`.
-    Return the process and the channel to it. It keeps the descriptor `lock` open until it ends."""
-    process, channel = _forks.pop(os.getpid(), None) or _new_interpreter()
-    socket.send_fds(channel, [b" "], [state_fd] if lock is None else [state_fd, lock])
-    connection = Connection(channel.detach())
+    Return the process and the channel to it. It holds the `lock` too, until it ends."""
+    process, connection = helper.start(MAIN, state_fd, lock)
     for name, module in list(sys.modules.items()):
         if name.startswith("decent_plugin_"):  # was loaded from a file, so it cannot be imported
             cloudpickle.register_pickle_by_value(module)
@@ -260,37 +242,6 @@ def start(
     connection.send_bytes(cloudpickle.dumps((environment, sys.path)))
     connection.send_bytes(cloudpickle.dumps(spec))
     return process, connection
-
-
-def _new_interpreter() -> tuple[subprocess.Popen[bytes], socket.socket]:
-    """Start a communicator in a new interpreter; return the process and the channel to it."""
-    ours, theirs = socket.socketpair()
-    with theirs:
-        process = subprocess.Popen(
-            [
-                sys.executable,
-                "-m",
-                "decent.runtime.process.communicator_main",
-                str(theirs.fileno()),
-            ],
-            pass_fds=[theirs.fileno()],
-            stdin=subprocess.DEVNULL,
-            env={**os.environ, "OPENBLAS_NUM_THREADS": "1"},  # so that it starts no threads
-        )
-    return process, ours
-
-
-def accept(channel: socket.socket) -> tuple[Connection, int]:
-    """Wait until `start` uses this communicator. Return the connection to the training process, and
-    the descriptor of the shared state. Raises EOFError if the training process has ended."""
-    parent = os.getppid()
-    while not wait([channel], PARENT_POLL_S):
-        if os.getppid() != parent:
-            raise EOFError  # processes that it has started may hold the channel open
-    message, descriptors, *_ = socket.recv_fds(channel, 1, 2)
-    if not message:
-        raise EOFError
-    return Connection(channel.detach()), descriptors[0]
 
 
 def receive_spec(connection: Connection) -> Spec:
@@ -301,13 +252,6 @@ def receive_spec(connection: Connection) -> Spec:
     os.environ.update(environment)
     spec: Spec = cloudpickle.loads(connection.recv_bytes())
     return spec
-
-
-def has_room(channel: Connection) -> bool:
-    """Return whether a short message can be sent without waiting for the receiver."""
-    poll = select.poll()  # select() cannot handle descriptors above 1023
-    poll.register(channel, select.POLLOUT)
-    return bool(poll.poll(0))
 
 
 def as_error(kind: str, text: str) -> DecentError:

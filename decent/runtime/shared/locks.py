@@ -12,7 +12,6 @@ So training has priority: it waits for at most one chunk of the communicator's.
 
 from __future__ import annotations
 
-import fcntl
 import statistics
 import threading
 import time
@@ -21,6 +20,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from decent.runtime.shared.shared_state import SharedState
+from decent.system.locks import lock_byte, try_lock_byte, unlock_bytes
 from decent.worker.deferred import Busy
 
 TURNSTILE, STATE = 0, 1
@@ -77,8 +77,8 @@ class TrainingLock:
         if self._owner != thread:
             self._between_threads.acquire()
             self._owner = thread
-        fcntl.lockf(self._fd, fcntl.LOCK_EX, 1, TURNSTILE)
-        fcntl.lockf(self._fd, fcntl.LOCK_EX, 1, STATE)
+        lock_byte(self._fd, TURNSTILE)
+        lock_byte(self._fd, STATE)
         self.held = True
         waited_s = time.perf_counter() - start_s
         if thread == self._creator:
@@ -88,7 +88,7 @@ class TrainingLock:
 
     def _release(self) -> None:
         self.held = False
-        fcntl.lockf(self._fd, fcntl.LOCK_UN, 2, TURNSTILE)
+        unlock_bytes(self._fd, TURNSTILE, 2)
         self._owner = None
         self._between_threads.release()
 
@@ -146,15 +146,12 @@ class ChunkLock:
 
     def _taken(self) -> bool:
         """Take the state if it is free and training does not wait for it; return whether it did."""
-        try:
-            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, TURNSTILE)
-            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, TURNSTILE)
-            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, STATE)
-        except (BlockingIOError, PermissionError):
+        if not try_lock_byte(self._fd, TURNSTILE):
             return False
-        return True
+        unlock_bytes(self._fd, TURNSTILE)
+        return try_lock_byte(self._fd, STATE)
 
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if self._depth == 0:
-            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, STATE)
+            unlock_bytes(self._fd, STATE)

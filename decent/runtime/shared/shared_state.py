@@ -1,6 +1,6 @@
 """The memory that a training process shares with its communicator.
 
-It is one piece of anonymous memory, so it disappears with the last process that has it open:
+It is one piece of memory, which disappears with the last process that has it open:
 
     page 0       integers and counters, each written by one of the two processes, without a lock
     then         the time of the last exchange with each neighbour, and the time until its end
@@ -15,16 +15,13 @@ Access to the state and to `base` is synchronised by the locks of `runtime.locks
 from __future__ import annotations
 
 import math
-import mmap
-import os
-import sys
-import tempfile
 from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
 from decent.runtime.shared.earlier_values import EarlierValues
+from decent.system import memory as shared_memory
 from decent.worker.context import Stats
 from decent.worker.ledger.probes import PROBES
 from decent.worker.progress import Progress
@@ -91,8 +88,8 @@ class SharedState:
         self.start = chunks_start + _whole_pages(8 * 5 * chunks)
         base_start = self.start + slots * values * np.dtype(dtype).itemsize
         size = base_start + values * np.dtype(dtype).itemsize
-        self.fd = _anonymous_memory(size) if fd is None else fd
-        memory = mmap.mmap(self.fd, size)
+        self.fd = shared_memory.create(size) if fd is None else fd
+        memory = shared_memory.map_own(self.fd, size)
         self.integers = np.frombuffer(memory, np.int64, 8)
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=64)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
@@ -207,14 +204,3 @@ class SharedState:
 def _whole_pages(size: int) -> int:
     """Return `size`, rounded up to whole pages."""
     return -(-size // PAGE) * PAGE
-
-
-def _anonymous_memory(size: int) -> int:
-    """Create memory of `size` bytes without a name; return its file descriptor."""
-    if sys.platform == "linux":
-        fd = os.memfd_create("decent")
-    else:
-        with tempfile.TemporaryFile() as file:
-            fd = os.dup(file.fileno())
-    os.ftruncate(fd, size)
-    return fd

@@ -160,10 +160,10 @@ def _check_same_model(own: dict[str, str], first: dict[str, str], me: int) -> No
 
 def _wait_for_first(run: Path, world: World, meanwhile: Callable[[], None]) -> FirstModel | None:
     """Return what worker 0 has written about its model in this run; None if it does not start."""
-    end_s = time.monotonic() + world.config.runtime.start_s
+    end_s = time.perf_counter() + world.config.runtime.start_s
     path = RunFolder(run).worker(0).first_model
     contacts = Contacts(run)
-    while time.monotonic() < end_s and not contacts.find(0).gone:
+    while time.perf_counter() < end_s and not contacts.find(0).gone:
         if path.is_file():
             found: FirstModel = read_json(path)
             if found["run"] == world.run:

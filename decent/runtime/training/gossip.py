@@ -281,7 +281,7 @@ class Gossip:
         progress.count_step()
         self.world.readers.step(self.steps)
         self._end_first_batch()
-        reports = time.monotonic() > self._reported_s + REPORT_S
+        reports = time.perf_counter() > self._reported_s + REPORT_S
         self._session.step(thorough=reports)
         written = self._metrics.step(self.steps, metrics)
         self._status["loss"] = written.get("loss", self._status.get("loss"))
@@ -665,7 +665,7 @@ class Gossip:
 
     def _report_status(self, **news: Any) -> None:
         """Report the status of this worker to the launcher."""
-        self._reported_s = time.monotonic()
+        self._reported_s = time.perf_counter()
         self._status |= cast(Status, news) | self._session.status()
         if self._trained:
             self._status |= cast(Status, {"step": self.steps, **self._progress.fields()})

@@ -76,9 +76,9 @@ class Metrics:
         if self._unwritten:
             self._write(self._unwritten)
         self._unwritten = {}
-        if time.monotonic() >= self._flush_at_s:
+        if time.perf_counter() >= self._flush_at_s:
             self._journal.flush()
-            self._flush_at_s = time.monotonic() + FLUSH_S
+            self._flush_at_s = time.perf_counter() + FLUSH_S
 
     def _write(self, line: dict[str, Any]) -> None:
         self._journal(line)

@@ -262,8 +262,8 @@ class ModelSync:
     def _is_correction_due(self) -> bool:
         changed = self._shared.changed
         if (changed == MIXED).any():
-            return time.monotonic() >= self._next_s
-        return bool(changed.any()) and time.monotonic() >= self._next_drift_s
+            return time.perf_counter() >= self._next_s
+        return bool(changed.any()) and time.perf_counter() >= self._next_drift_s
 
     def _step(self) -> None:
         if self._every_step:
@@ -276,7 +276,7 @@ class ModelSync:
         if shared.planned_step <= steps:
             wanted |= shared.copied < shared.planned_step
         if wanted.any():
-            is_due = self._in_turn or time.monotonic() >= self._next_s
+            is_due = self._in_turn or time.perf_counter() >= self._next_s
         else:
             is_due = not self._corrected and self._is_correction_due()
         if is_due:
@@ -320,7 +320,7 @@ class ModelSync:
             shared.copied[wanted] = steps
         took_s = time.thread_time() - start_s
         if took_s > SHORT_S:
-            now_s = time.monotonic()
+            now_s = time.perf_counter()
             self._next_s = max(self._next_s, now_s - SAVED_S) + took_s / MAX_SHARE
             self._next_drift_s = now_s + took_s / DRIFT_SHARE
 

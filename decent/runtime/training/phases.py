@@ -63,7 +63,7 @@ def _keep_showing(world: World, path: Path) -> None:
     phase = world.phases[-1]
     for number in count(1):
         with suppress(OSError):
-            path.write_text(str(number))
+            path.write_text(str(number), "utf-8")
         time.sleep(ALIVE_S)
         if world.phases[-1] is not phase:
             return
@@ -89,10 +89,10 @@ def _wait_for_others(world: World, folder: Path) -> None:
     contacts = Contacts(folder, phase=world.phase)
     contacts.publish(world.me, Contact(phase=world.phase))
     signs = dict[int, str]()
-    logged_s = time.monotonic()
+    logged_s = time.perf_counter()
     heard_s = dict.fromkeys(range(world.n), logged_s)
     while True:
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         missing = list[int]()
         for worker in range(world.n):
             contact = contacts.find(worker)
@@ -119,7 +119,7 @@ def _wait_for_others(world: World, folder: Path) -> None:
 def _sign_of_life(folder: Path, worker: int) -> str:
     """Return what the worker has written last to show that it is alive."""
     try:
-        return RunFolder(folder).worker(worker).alive.read_text()
+        return RunFolder(folder).worker(worker).alive.read_text("utf-8")
     except OSError:
         return ""
 

@@ -11,14 +11,13 @@ they take for a single process, so they are replaced when their modules are impo
 
 from __future__ import annotations
 
-import fcntl
 import importlib.machinery
 import itertools
 import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -31,6 +30,7 @@ from decent.files.writing import read_json, write_stored
 from decent.inputs.script import IN_WORKER
 from decent.runtime.shared.contacts import Contacts
 from decent.runtime.world import World, here
+from decent.system.locks import PathLock
 
 POLL_S = 0.1
 LOG_S = 30.0
@@ -93,13 +93,13 @@ def _in_order(folder: Path, world: World) -> Iterator[None]:
 
 def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str) -> None:
     """Wait until one of these workers has succeeded with this call, or all have failed."""
-    logged_s = time.monotonic()
+    logged_s = time.perf_counter()
     while True:
         outcomes = [_has_succeeded(folder, worker, call) for worker in workers]
         if True in outcomes or None not in outcomes:
             return
-        if time.monotonic() > logged_s + LOG_S:
-            logged_s = time.monotonic()
+        if time.perf_counter() > logged_s + LOG_S:
+            logged_s = time.perf_counter()
             first = workers[outcomes.index(None)]
             print(f"worker {world.me}: waiting for worker {first} in decent.first()", flush=True)
         world.report({})  # raises RuntimeFault if the launcher has ended
@@ -121,13 +121,9 @@ def _has_succeeded(folder: Path, worker: int, call: str) -> bool | None:
 @contextmanager
 def _in_turn(folder: Path) -> Iterator[None]:
     """Let one worker at a time run the block."""
-    lock = os.open(RunFolder(folder).workers, os.O_RDONLY)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with closing(PathLock(RunFolder(folder).workers)) as lock:
+        lock.acquire(wait=True)
         yield
-    finally:
-        fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if the block has forked
-        os.close(lock)
 
 
 @contextmanager

@@ -134,7 +134,7 @@ class RunProgress:
 
     def find_target(self) -> None:
         """Decide at which step a loop that follows the run continues, and whether it is over."""
-        now_s = time.monotonic()
+        now_s = time.perf_counter()
         step_s = now_s - self._last_s if self._first else 0.0
         self._last_s = now_s
         self._first = self._first or (self.step, now_s)
@@ -210,9 +210,9 @@ class RunProgress:
 
     def _wait_for_first_steps(self) -> None:
         """Wait until an older worker has made a step, and so has said how it reads its data."""
-        end_s = time.monotonic() + PATIENCE_S
+        end_s = time.perf_counter() + PATIENCE_S
         self._ask_communicator(wait_s=None)
-        while time.monotonic() < end_s and not self.is_over:
+        while time.perf_counter() < end_s and not self.is_over:
             reports = [each.progress for each in self._neighbours.values() if not each.dead]
             older = [each for each in reports if each and each.since < self._own.since]
             if not older or any(each.training.reading is not None for each in older):

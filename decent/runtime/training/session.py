@@ -515,8 +515,8 @@ class PeerSession(Session):
         assert self._world.folder is not None
         contacts = Contacts(self._world.folder, phase=self._world.phase)
         missing = self._merged - self._averaged
-        end_s = time.monotonic() + PUBLISHED_S
-        while missing and time.monotonic() < end_s:
+        end_s = time.perf_counter() + PUBLISHED_S
+        while missing and time.perf_counter() < end_s:
             missing = {worker for worker in missing if not contacts.find(worker).gone}
             time.sleep(0.1)
         if missing:
@@ -554,7 +554,7 @@ class PeerSession(Session):
 
     def _now_s(self) -> float:
         """Return the time in seconds of the trace."""
-        return time.monotonic() - self._world.origin_s
+        return time.perf_counter() - self._world.origin_s
 
     def close(self) -> dict[str, Any]:
         self._stop_sync()

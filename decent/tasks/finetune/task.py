@@ -222,10 +222,10 @@ class Finetune:
         most = sys.maxsize
         total = 0.0
         count = 0
-        begun_s = time.monotonic()
+        begun_s = time.perf_counter()
         with evaluation_mode(model):
             for start in range(0, len(columns[0]), TOGETHER):
-                if self._most_tested is None and time.monotonic() - begun_s > TEST_S:
+                if self._most_tested is None and time.perf_counter() - begun_s > TEST_S:
                     most = start
                     _show_progress(
                         f"the test would take long, so it uses {start:,} of {len(columns[0]):,} "

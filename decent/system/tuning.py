@@ -7,6 +7,8 @@ import sys
 
 import numpy as np
 
+from decent.system import LINUX
+
 KEPT_BYTES = 1 << 28
 MMAP_THRESHOLD, TRIM_THRESHOLD = -3, -1
 """parameters of glibc's `mallopt`"""
@@ -23,7 +25,7 @@ def keep_freed_memory() -> None:
 
     Otherwise each chunk costs a page fault per 4 KiB. Other C libraries stay as they are.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None) if LINUX else None
     if mallopt is not None:
         mallopt(MMAP_THRESHOLD, KEPT_BYTES)
         mallopt(TRIM_THRESHOLD, KEPT_BYTES)

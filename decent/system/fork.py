@@ -13,7 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
 
-from decent.runtime.shared.processes import FAILED, UNKNOWN
+from decent.system.fork_server import UNKNOWN
+from decent.system.spawn import FAILED
 
 POLL_S = 0.01
 
@@ -45,9 +46,9 @@ class Fork:
 
     def wait(self, timeout: float = math.inf) -> int:
         """Wait for the end of the process, and return its exit code. Raises TimeoutExpired."""
-        end_s = time.monotonic() + timeout
+        end_s = time.perf_counter() + timeout
         while (code := self.poll()) is None:
-            if time.monotonic() > end_s:
+            if time.perf_counter() > end_s:
                 raise subprocess.TimeoutExpired("fork", timeout)
             time.sleep(POLL_S)
         return code

@@ -1,24 +1,25 @@
 """Joins two sockets: what arrives at one is sent by the other, in both directions.
 
-The kernel moves the bytes through a pipe, so they are not copied into this process. A pipe holds
-little, and nothing is read while it is full. So a slow receiver slows its sender down, as on a
-direct connection.
+On the fast path the kernel moves the bytes through a pipe; otherwise they pass through a buffer of
+this process. Either holds little, and nothing is read while it is full. So a slow receiver slows
+its sender down, as on a direct connection.
 """
 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
 
+from decent.system import FAST_PATHS
+
 PIPE_BYTES = 1 << 18
 """the most bytes that wait between the two sockets, in each direction"""
 F_SETPIPE_SZ = 1031
 """Linux: sets the size of a pipe"""
-FLAGS = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
+FLAGS = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE if FAST_PATHS else 0
 
 
 async def join(one: socket.socket, other: socket.socket) -> None:
@@ -39,6 +40,24 @@ async def join(one: socket.socket, other: socket.socket) -> None:
 
 async def copy(source: socket.socket, target: socket.socket) -> None:
     """Send everything that `source` receives through `target`, and then the end of the stream."""
+    if FAST_PATHS:
+        await _copy_in_kernel(source, target)
+    else:
+        await _copy_through_buffer(source, target)
+    with suppress(OSError):  # its other direction has ended, too
+        target.shutdown(socket.SHUT_WR)
+
+
+async def _copy_through_buffer(source: socket.socket, target: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    buffer = memoryview(bytearray(PIPE_BYTES))
+    while count := await loop.sock_recv_into(source, buffer):
+        await loop.sock_sendall(target, buffer[:count])
+
+
+async def _copy_in_kernel(source: socket.socket, target: socket.socket) -> None:
+    import fcntl
+
     exit_end, entry_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         with suppress(OSError):  # beyond the user's limit pipes stay as small as they are
@@ -46,8 +65,6 @@ async def copy(source: socket.socket, target: socket.socket) -> None:
         while held := await _receive(source, entry_end):
             while held:
                 held -= await _send(exit_end, target)
-        with suppress(OSError):  # its other direction has ended, too
-            target.shutdown(socket.SHUT_WR)
     finally:
         os.close(exit_end)
         os.close(entry_end)

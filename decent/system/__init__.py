@@ -1,0 +1,22 @@
+"""All that differs between Linux, macOS and Windows. No other package uses such names.
+
+Linux has *fast paths*: forks, descriptors that are passed on, the memory of other processes, and
+`splice`. The other systems take the portable ones, and so does Linux with DECENT_PORTABLE=1.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from decent.errors import ConfigError
+
+WINDOWS = sys.platform == "win32"
+LINUX = sys.platform == "linux"
+FAST_PATHS = LINUX and os.environ.get("DECENT_PORTABLE") != "1"
+
+
+def require_linux(what: str) -> None:
+    """Raise ConfigError on another system. `what` is a command or an option."""
+    if not LINUX:
+        raise ConfigError(f"{what} needs Linux")

@@ -1,0 +1,38 @@
+"""Messages between two processes of this machine, over a socket."""
+
+from __future__ import annotations
+
+import select
+import socket
+import sys
+from collections.abc import Sequence
+from multiprocessing import connection
+from typing import Any
+
+
+class Channel(connection.Connection):
+    """A connection that takes over a `connected` socket, and can be polled on every system."""
+
+    def __init__(self, connected: socket.socket) -> None:
+        super().__init__(connected.detach())
+
+    if sys.platform == "win32":
+
+        def poll(self, timeout: float | None = 0.0) -> bool:
+            return bool(wait([self], timeout))
+
+
+def wait(sources: Sequence[Any], timeout_s: float | None = None) -> list[Any]:
+    """Wait until one of these channels, sockets or descriptors can be read; return all that can."""
+    if sys.platform == "win32":  # its own function is slow, and made for pipes
+        return select.select(sources, [], [], timeout_s)[0] if sources else []
+    return connection.wait(sources, timeout_s)
+
+
+def has_room(channel: connection.Connection) -> bool:
+    """Return whether a short message can be sent without waiting for the receiver."""
+    if sys.platform == "win32":
+        return bool(select.select([], [channel], [], 0)[1])
+    poll = select.poll()  # select() cannot handle descriptors above 1023
+    poll.register(channel, select.POLLOUT)
+    return bool(poll.poll(0))

@@ -1,0 +1,102 @@
+"""Start, watch and end the processes of workers."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import Any
+
+from decent.system import FAST_PATHS
+from decent.system.fork_server import THREADS, ForkedChild
+from decent.system.spawn import Spawned
+
+
+class SpawnedChild:
+    """A new interpreter, with the attributes of a `ForkedChild`."""
+
+    def __init__(self, main: Callable[..., None], *arguments: Any) -> None:
+        spawned = Spawned(main, arguments, {THREADS: "1"}, own_group=True)
+        self._process = spawned.process
+        self.pid = spawned.process.pid
+        self.pipe: Connection = spawned.channel
+        self.sentinel = spawned.control
+        self.interrupt = spawned.interrupt
+
+    @property
+    def exitcode(self) -> int | None:
+        """The exit code; None while the process lives."""
+        return self._process.poll()
+
+    def join(self) -> None:
+        """Wait until the process has ended."""
+        self._process.wait()
+
+
+class Child:
+    """A process that runs `main(*arguments, pipe)`; `pipe` is its end of `self.pipe`. Raises
+    RuntimeFault if it cannot be started.
+
+    `sentinel` can be read when the process has ended, and `interrupt()` acts as Ctrl-C there.
+    """
+
+    def __init__(self, main: Callable[..., None], *arguments: Any) -> None:
+        kind = ForkedChild if FAST_PATHS else SpawnedChild
+        self._process = kind(main, *arguments)
+        self.pid = self._process.pid
+        self.pipe = self._process.pipe
+        self.sentinel = self._process.sentinel
+        self.interrupt = self._process.interrupt
+        self.join = self._process.join
+
+    @property
+    def exitcode(self) -> int | None:
+        """The exit code; None while the process lives."""
+        return self._process.exitcode
+
+    @property
+    def stopped(self) -> bool:
+        """Whether the process is suspended, by SIGSTOP or a debugger."""
+        import psutil
+
+        try:
+            status = psutil.Process(self.pid).status()
+        except psutil.Error:
+            return False
+        return status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+
+    def kill(self) -> None:
+        """End the process at once, with all processes that it has started."""
+        if self.exitcode is None:
+            _kill_with_descendants(self.pid)
+
+
+def _kill_with_descendants(pid: int) -> None:
+    if sys.platform == "win32":
+        import psutil
+
+        with suppress(psutil.Error):
+            parent = psutil.Process(pid)
+            for process in (parent, *parent.children(recursive=True)):
+                with suppress(psutil.Error):
+                    process.kill()
+    else:
+        for kill in (os.killpg, os.kill):  # it may have no process group of its own yet
+            with suppress(ProcessLookupError, PermissionError):
+                kill(pid, signal.SIGKILL)
+
+
+class Parent:
+    """The process that has started this one."""
+
+    def __init__(self) -> None:
+        self._pid = os.getppid()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has ended, although its forks may hold its sockets open. Windows has no forks,
+        so there a socket shows that."""
+        return sys.platform != "win32" and os.getppid() != self._pid

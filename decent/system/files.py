@@ -1,0 +1,56 @@
+"""Open, replace and flush files in the same way on every system."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+
+from decent.system import WINDOWS
+
+NO_LINKS: int = getattr(os, "O_NOFOLLOW", 0)
+"""a flag of `os.open`: refuse a symbolic link. On Windows only privileged users can create one"""
+BINARY: int = getattr(os, "O_BINARY", 0)
+"""another one: without it, Windows changes the ends of lines"""
+REPLACE_S = 5.0
+"""how long a reader may keep a file from being replaced"""
+
+
+def replace(source: Path, target: Path) -> None:
+    """Rename `source` to `target`, which may exist. Windows refuses that while either is open, also
+    in a virus scanner, so it is tried again for a while."""
+    end_s = time.perf_counter() + REPLACE_S
+    while True:
+        try:
+            os.replace(source, target)
+            return
+        except PermissionError:
+            if not WINDOWS or target.is_dir() or time.perf_counter() > end_s:
+                raise
+        time.sleep(0.01)
+
+
+def flush_to_disk(path: Path) -> None:
+    """Make a file, or the names in a folder, survive a loss of power."""
+    if WINDOWS and path.is_dir():  # it cannot be opened, and NTFS journals the names
+        return
+    descriptor = os.open(path, os.O_RDWR if WINDOWS else os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def others_can_read(mode: int) -> bool:
+    """Return whether a file with this mode is open to other users. Windows has no such modes: a
+    file is as private as its folder."""
+    return not WINDOWS and bool(mode & 0o077)
+
+
+def belongs_to_user(path: Path) -> bool:
+    """Return whether this user owns `path`. On Windows: whether it is in the user's home or in the
+    current folder."""
+    if sys.platform == "win32":
+        return any(path.resolve().is_relative_to(each) for each in (Path.home(), Path.cwd()))
+    return path.stat().st_uid == os.geteuid()

@@ -1,0 +1,96 @@
+"""Locks between processes. The kernel releases them when their process ends, however it ends."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+
+from decent.system import FAST_PATHS
+
+if sys.platform == "win32":
+    from decent.system.windows import PathLock as PathLock
+    from decent.system.windows import lock_byte as lock_byte
+    from decent.system.windows import try_lock_byte as try_lock_byte
+    from decent.system.windows import unlock_bytes as unlock_bytes
+else:
+    import fcntl
+
+    class PathLock:
+        """A lock on a file or folder that exists. Two of them exclude each other also in one
+        process."""
+
+        def __init__(self, path: Path) -> None:
+            self.descriptor = os.open(path, os.O_RDONLY)
+
+        def acquire(self, wait: bool) -> bool:
+            """Take the lock; return False if another one holds it, unless told to `wait`."""
+            try:
+                fcntl.flock(self.descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+            except BlockingIOError:
+                return False
+            return True
+
+        def close(self) -> None:
+            """Release the lock, also if this process has forked since it took it."""
+            fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+            os.close(self.descriptor)
+
+    def lock_byte(descriptor: int, byte: int) -> None:
+        """Wait for the lock on one byte of a file. A process may take it again."""
+        fcntl.lockf(descriptor, fcntl.LOCK_EX, 1, byte)
+
+    def try_lock_byte(descriptor: int, byte: int) -> bool:
+        """Take that lock if it is free, and return whether it was."""
+        try:
+            fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
+
+    def unlock_bytes(descriptor: int, first: int, count: int = 1) -> None:
+        """Release the locks on these bytes."""
+        fcntl.lockf(descriptor, fcntl.LOCK_UN, count, first)
+
+
+class FamilyLock:
+    """A lock on `file` that is free again only when this process and its helper have ended.
+
+    On the fast path the helper gets the same descriptor. Otherwise it locks the file's folder.
+    """
+
+    def __init__(self, file: Path) -> None:
+        self.helper_path = file.parent
+        self.own = PathLock(file)
+
+    def acquire(self, within_s: float) -> bool:
+        """Take the lock, and return whether that was possible in this time."""
+        end_s = time.perf_counter() + within_s
+        while not (self.own.acquire(wait=False) and self._has_helper_ended()):
+            if time.perf_counter() > end_s:
+                return False
+            time.sleep(0.1)
+        if sys.platform != "win32":
+            _close_in_forks(self.own.descriptor)
+        return True
+
+    def _has_helper_ended(self) -> bool:
+        if FAST_PATHS:
+            return True
+        lock = PathLock(self.helper_path)
+        try:
+            return lock.acquire(wait=False)
+        finally:
+            lock.close()
+
+
+def _close_in_forks(descriptor: int) -> None:
+    """Close a descriptor in all processes that this one forks. Other programs do not inherit it."""
+    inherited = [descriptor]
+
+    def close() -> None:
+        while inherited:  # empty in forks of forks, where another file may have this number
+            os.close(inherited.pop())
+
+    os.register_at_fork(after_in_child=close)

@@ -1,0 +1,89 @@
+"""Memory that several processes share, and that disappears with the last of them.
+
+On the fast path it has no name, and any process of the same user can read it. Otherwise it is a
+temporary file that one other process opens. On Windows that file stays empty: it only has the
+locks, and names a part of the paging file.
+"""
+
+from __future__ import annotations
+
+import atexit
+import mmap
+import os
+import secrets
+import sys
+import tempfile
+from pathlib import Path
+
+from decent.system import FAST_PATHS
+
+FLAGS: int = os.O_RDWR | getattr(os, "O_TEMPORARY", 0)
+"""with the second, Windows removes a file when it is closed for the last time"""
+BOOT = Path("/proc/sys/kernel/random/boot_id")
+"""a random number that Linux chooses when it starts"""
+_files: dict[int, Path] = {}
+"""by descriptor"""
+
+
+def create(size: int) -> int:
+    """Create `size` bytes of shared memory, and return its descriptor."""
+    if FAST_PATHS:
+        descriptor = os.memfd_create("decent")
+    else:
+        file = Path(tempfile.gettempdir(), f"decent-{secrets.token_hex(16)}")
+        descriptor = os.open(file, FLAGS | os.O_CREAT | os.O_EXCL, 0o600)
+        _files[descriptor] = file
+        if sys.platform != "win32":  # in case no other process opens it
+            atexit.register(file.unlink, missing_ok=True)
+    if sys.platform != "win32":
+        os.ftruncate(descriptor, size)
+    return descriptor
+
+
+def name_of(descriptor: int) -> str:
+    """Return the name for `open_by_name`. The memory of the fast path has none."""
+    return str(_files[descriptor])
+
+
+def open_by_name(name: str) -> int:
+    """Return a descriptor of the memory that another process has created."""
+    descriptor = os.open(name, FLAGS)
+    _files[descriptor] = Path(name)
+    if sys.platform != "win32":
+        os.unlink(name)
+    return descriptor
+
+
+def map_own(descriptor: int, size: int) -> mmap.mmap:
+    """Map the memory behind a descriptor of this process, for reading and writing."""
+    if sys.platform == "win32":
+        return mmap.mmap(-1, size, tagname=_files[descriptor].name)
+    return mmap.mmap(descriptor, size)
+
+
+def machine_id() -> str:
+    """Return an id of this machine since it was started, and of the processes that can be seen on
+    it. It is empty if processes cannot read each other's memory."""
+    if not FAST_PATHS:
+        return ""
+    try:
+        return f"{BOOT.read_text('ascii').strip()}/{os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        return ""
+
+
+def map_memory(machine: str, pid: int, fd: int, length: int) -> mmap.mmap:
+    """Map `length` bytes behind the descriptor `fd` of the process `pid` for reading. `machine` is
+    the id of that process's machine. Raises OSError if that is not possible."""
+    if machine != machine_id() or not machine:
+        raise OSError(f"the memory of process {pid} is on another machine")
+    with open(f"/proc/{pid}/fd/{fd}", "rb", opener=_open_without_waiting) as file:
+        if os.fstat(file.fileno()).st_size < length:
+            raise OSError(f"descriptor {fd} of process {pid} is not memory shared by a worker")
+        return mmap.mmap(file.fileno(), length, prot=mmap.PROT_READ)
+
+
+def _open_without_waiting(path: str, flags: int) -> int:
+    """Open a file that may be a pipe of another process by now, without waiting for its other
+    end."""
+    return os.open(path, flags | os.O_NONBLOCK)

@@ -1,0 +1,140 @@
+"""The processor, the memory and the open files of this machine and its processes."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import sys
+import time
+import uuid
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from decent.system import LINUX
+from decent.system.memory import BOOT
+
+if sys.platform != "win32":
+    import resource
+
+CGROUP = Path("/sys/fs/cgroup")
+"""where a container finds its limits"""
+MB = 2**20
+
+
+def cores() -> int:
+    """Return how many processor cores this process may use."""
+    return len(os.sched_getaffinity(0)) if LINUX else os.cpu_count() or 1
+
+
+def processor_model() -> str:
+    """Return the model of the processor."""
+    return _linux_value("/proc/cpuinfo", "model name") or platform.processor() or platform.machine()
+
+
+def has_nvidia_device() -> bool:
+    """Return whether Linux shows a GPU of NVIDIA, even if torch cannot use it."""
+    return Path("/dev/nvidia0").exists()
+
+
+def is_wsl() -> bool:
+    """Return whether this Linux runs inside Windows."""
+    return LINUX and "microsoft" in platform.release().lower()
+
+
+def machine_tag() -> str:
+    """Return eight characters that tell this machine from others with the same host name."""
+    if LINUX:
+        return BOOT.read_text("ascii")[:8]
+    return hashlib.sha256(uuid.getnode().to_bytes(6)).hexdigest()[:8]
+
+
+def peak_mb() -> float:
+    """Return the most memory that this process has had since it began to run its program."""
+    if sys.platform == "win32":
+        return psutil.Process().memory_info().peak_wset / MB
+    # On Linux, getrusage would also count the memory of the parent at the time of the fork.
+    if found := _linux_value("/proc/self/status", "VmHWM"):
+        return int(found.split()[0]) / 1024
+    unit = 1024 if LINUX else 1
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / MB
+
+
+def resident_mb(pid: int) -> float:
+    """Return the memory of a process, with all that it shares; 0 if it has ended."""
+    with suppress(psutil.Error):
+        return float(psutil.Process(pid).memory_info().rss / MB)
+    return 0.0
+
+
+def proportional_mb(pid: int) -> float:
+    """Return the memory of a process, on Linux with its part of what it shares."""
+    with suppress(psutil.Error):
+        found = psutil.Process(pid).memory_full_info()
+        return float(getattr(found, "pss", found.uss) / MB)
+    return 0.0
+
+
+def free_mb() -> float:
+    """Return the memory that is still free; in a container, within its limit."""
+    free: float = psutil.virtual_memory().available / MB
+    with suppress(OSError, ValueError):  # there is no limit, or "max"
+        limit, used = (
+            int((CGROUP / name).read_text("ascii")) for name in ("memory.max", "memory.current")
+        )
+        cache = (CGROUP / "memory.stat").read_text("ascii").split("inactive_file ")[1].split()[0]
+        free = min(free, (limit - used + int(cache)) / MB)
+    return free
+
+
+def open_files(pid: int) -> int:
+    """Return the number of open files of a process; 0 if it has ended."""
+    with suppress(psutil.Error):
+        process = psutil.Process(pid)
+        return int(process.num_handles() if sys.platform == "win32" else process.num_fds())
+    return 0
+
+
+def open_file_limits() -> tuple[int, int]:
+    """Return how many files a process may open, and how far a user can raise that; -1: no limit."""
+    if sys.platform == "win32":
+        return -1, -1
+    return resource.getrlimit(resource.RLIMIT_NOFILE)
+
+
+def allow_many_open_files() -> None:
+    """Raise the limit on open files as far as the system lets this process."""
+    if sys.platform != "win32":
+        _, most = open_file_limits()
+        for wanted in (most, 10_240):  # macOS refuses more, although it reports no limit
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+                return
+
+
+def children(pid: int) -> list[int]:
+    """Return the processes that a process has started and that have not ended."""
+    with suppress(psutil.Error):
+        return [child.pid for child in psutil.Process(pid).children()]
+    return []
+
+
+def cpu_s() -> float:
+    """Return the CPU time of this process and its living descendants, in seconds."""
+    total_s = time.process_time()
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            total_s += sum(process.cpu_times()[:2])
+    return total_s
+
+
+def _linux_value(file: str, key: str) -> str:
+    """Return the value in the line "key: value" of a file; empty if there is none."""
+    with suppress(OSError):
+        for line in Path(file).read_text("utf-8", "replace").splitlines():
+            name, _, value = line.partition(":")
+            if name.strip() == key:
+                return value.strip()
+    return ""

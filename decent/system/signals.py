@@ -1,0 +1,59 @@
+"""The signals that ask a process to stop, and what takes their place on Windows."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import AbstractContextManager, nullcontext
+
+if sys.platform == "win32":
+    SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK)
+else:
+    SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def unblock() -> None:
+    """Let these signals arrive, even if the parent process has blocked them."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+
+
+def ignore() -> None:
+    """Ignore these signals from now on."""
+    for number in SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+
+
+def is_ignored_on_purpose(number: int) -> bool:
+    """Return whether `nohup` has told this process to ignore the signal."""
+    is_hangup = number == getattr(signal, "SIGHUP", None)
+    return is_hangup and signal.getsignal(number) == signal.SIG_IGN
+
+
+def stop_watching_children() -> None:
+    """Remove the handler by which torch raises an error when a process of a data loader ends."""
+    if sys.platform != "win32":
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+
+
+def interrupt_self() -> None:
+    """Act as if Ctrl-C was pressed. May be called in any thread."""
+    if sys.platform == "win32":
+        signal.raise_signal(signal.SIGINT)  # `os.kill` would end the process
+    else:
+        os.kill(os.getpid(), signal.SIGINT)
+
+
+def kill_self() -> None:
+    """End this process at once."""
+    os.kill(os.getpid(), getattr(signal, "SIGKILL", signal.SIGTERM))
+
+
+def closing_window_interrupts() -> AbstractContextManager[None]:
+    """Return a context in which closing the console acts as Ctrl-C. Other systems send SIGHUP."""
+    if sys.platform == "win32":
+        from decent.system.windows import before_window_closes
+
+        return before_window_closes(interrupt_self)
+    return nullcontext()

@@ -1,0 +1,77 @@
+"""Options of TCP sockets, sockets within one process, and the network interfaces."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from decent.system import FAST_PATHS, LINUX
+
+LOOPBACK = "127.0.0.1"
+
+
+def set_keep_alive(connection: socket.socket, idle_s: int, again_s: int, times: int) -> None:
+    """Test a connection after `idle_s` of silence, and then so many `times`. Close it if nothing
+    gets through for as long. Options that the system lacks are left out."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    options = {
+        "TCP_KEEPIDLE": idle_s,
+        "TCP_KEEPALIVE": idle_s,  # its name on macOS
+        "TCP_KEEPINTVL": again_s,
+        "TCP_KEEPCNT": times,
+        "TCP_USER_TIMEOUT": 1000 * idle_s,
+    }
+    for name, value in options.items():
+        with suppress(AttributeError, OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def limit_segments(listener: socket.socket, size: int) -> None:
+    """Limit the payload of packets on all later connections to `listener`. Only Linux can."""
+    if LINUX:
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size)
+
+
+class LocalAddress(NamedTuple):
+    """An address that only this machine can reach, for sockets of this `family`, and for ZeroMQ."""
+
+    family: socket.AddressFamily
+    address: Any
+    zeromq: str
+
+    @classmethod
+    def parse(cls, zeromq: str) -> LocalAddress:
+        """Return the address to which ZeroMQ has bound a socket for `unused_local_address`."""
+        if zeromq.startswith("ipc://@"):
+            return cls(socket.AF_UNIX, "\0" + zeromq.removeprefix("ipc://@"), zeromq)
+        port = int(zeromq.rpartition(":")[2])
+        return cls(socket.AF_INET, (LOOPBACK, port), f"tcp://{LOOPBACK}:{port}")
+
+
+def unused_local_address() -> str:
+    """Return a ZeroMQ address to bind to. On the fast path it is in Linux's abstract namespace, so
+    there is no file."""
+    return f"ipc://@decent-{secrets.token_hex(16)}" if FAST_PATHS else f"tcp://{LOOPBACK}:0"
+
+
+def listen_locally() -> tuple[socket.socket, str]:
+    """Return a socket that listens at such an address, and that address for ZeroMQ."""
+    local = LocalAddress.parse(unused_local_address())
+    listener = socket.socket(local.family)
+    listener.bind(local.address)
+    listener.listen()
+    if local.family == socket.AF_INET:
+        return listener, f"tcp://{LOOPBACK}:{listener.getsockname()[1]}"
+    return listener, local.zeromq
+
+
+def interfaces() -> dict[str, str]:
+    """Return the first IPv4 address of each network interface by its name; "" if it has none."""
+    import psutil
+
+    return {
+        name: next((each.address for each in found if each.family == socket.AF_INET), "")
+        for name, found in psutil.net_if_addrs().items()
+    }
