@@ -43,7 +43,7 @@ from decent.tasks.classification import DEBIAN, Digits, find_data_file, read_idx
 
 BUILT_IN = {
     "fashion-mnist": f"{__name__}:_fashion_mnist",
-    "digits": f"{__name__}:_digits",
+    "digits": f"{__name__}:_load_digits",
 }
 Rows: TypeAlias = "slice | Tensor | NDArray[np.integer[Any]]"
 CLASSES = 65_536
@@ -384,7 +384,7 @@ def _map_safetensors(path: Path) -> dict[str, NDArray[Any]]:
     for name in names:
         kind, shape, (start, _) = (header[name][key] for key in ("dtype", "shape", "data_offsets"))
         if not (size := re.fullmatch(r"([FIU])(\d+)", kind)):
-            raise ValueError(f"{name} is of type {kind}")
+            raise ValueError(f"{name} is of type {kind}; expected integers or floats")
         dtype = f"<{size[1].lower()}{int(size[2]) // 8}"
         found[name] = np.memmap(path, dtype, "r", 8 + length + start, tuple(shape))
     return formats.upgrade_tensors("samples", found, metadata, path)
