@@ -13,6 +13,7 @@ from pathlib import Path
 
 import psutil
 
+from decent.errors import ConfigError
 from decent.system import LINUX
 from decent.system.memory import BOOT
 
@@ -22,6 +23,8 @@ if sys.platform != "win32":
 CGROUP = Path("/sys/fs/cgroup")
 """where a container finds its limits"""
 MB = 2**20
+PINNED = "DECENT_PINNED_MB"
+WSL_PINNED_MB = 512
 
 
 def cores() -> int:
@@ -87,6 +90,16 @@ def free_mb() -> float:
         cache = (CGROUP / "memory.stat").read_text("ascii").split("inactive_file ")[1].split()[0]
         free = min(free, (limit - used + int(cache)) / MB)
     return free
+
+
+def pinned_bytes() -> int:
+    """Return how much memory a worker may pin for copies to a GPU. WSL allows some 1 GB in all."""
+    given = os.environ.get(PINNED)
+    if given is None:
+        return int(MB * (WSL_PINNED_MB if is_wsl() else free_mb() / 4))
+    if not given.isdecimal():
+        raise ConfigError(f"{PINNED} is {given!r}", remedy="give a number of megabytes, or 0")
+    return int(given) * MB
 
 
 def open_files(pid: int) -> int:

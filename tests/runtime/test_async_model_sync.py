@@ -68,7 +68,11 @@ class DelayedCopies:
 
 
 def synchronised(
-    model: nn.Module, shared: SharedState, copies: Copies | None = None, thread: bool = False
+    model: nn.Module,
+    shared: SharedState,
+    copies: Copies | None = None,
+    thread: bool = False,
+    every_step: bool = True,
 ) -> AsyncModelSync:
     return AsyncModelSync(
         inspect_model(model),
@@ -76,6 +80,7 @@ def synchronised(
         lambda span: nullcontext(),
         copies or DelayedCopies(),
         thread=thread,
+        every_step=every_step,
     )
 
 
@@ -96,9 +101,10 @@ acts = st.sampled_from(["peer", "sparse", "script", "step", "step", "work"]) | s
     bucket=st.integers(1, 30),
     max_sent=st.integers(0, 30),
     chunk=st.integers(1, 26),
+    every_step=st.booleans(),
 )
 def test_no_change_is_lost_on_the_way(
-    acts: list[str | int], dtypes: Any, bucket: int, max_sent: int, chunk: int
+    acts: list[str | int], dtypes: Any, bucket: int, max_sent: int, chunk: int, every_step: bool
 ) -> None:
     """The changes of peers and of the script add up, with the precision of the vector; and the
     model is equal to the vector, rounded once."""
@@ -109,7 +115,7 @@ def test_no_change_is_lost_on_the_way(
         patch.setattr(async_model_sync, "BUCKET", bucket)
         patch.setattr(async_model_sync, "MAX_SENT", max_sent)
         copies = DelayedCopies()
-        sync = synchronised(model, shared, copies)
+        sync = synchronised(model, shared, copies, every_step=every_step)
         expected = vector.astype(np.float64)
         for act in acts:
             if act == "sparse":
@@ -143,6 +149,45 @@ def test_no_change_is_lost_on_the_way(
             for part, each in zip(sync.layout.parts(vector), model.parameters(), strict=True)
         ])  # fmt: skip
         np.testing.assert_array_equal(to_vector(model), rounded.numpy().astype(vector.dtype))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_copies_follow_the_messages(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing is copied unless the communicator will use the values, or has changed them."""
+    monkeypatch.setattr(async_model_sync, "BUCKET", 5)
+    model, copies = net().to(dtype), DelayedCopies(1)
+    shared = SharedState(1, 26, "float32", chunk=1)
+    shared.begin(0)
+    sync = synchronised(model, shared, copies, every_step=False)
+
+    def copies_in(steps: int) -> int:
+        copies.pending.clear()
+        for _ in range(steps):
+            sync.step()
+            shared.steps += 1
+            while not sync._arrived.empty():
+                sync.synchronise_next()
+        return len(copies.pending)
+
+    assert copies_in(20) == 0
+
+    for each in model.parameters():
+        each.data.fill_(1.0)
+    shared.planned_step = 50
+    assert copies_in(20) == 0
+    assert copies_in(10) > 0
+    assert (shared.state[0] == 1).all()
+    copies_in(5)
+    assert copies_in(20) == 0
+
+    shared.wanted[:] = shared.steps + 1
+    assert copies_in(5) == len(sync._buckets)
+
+    shared.earlier.before_change(0, MIXED)
+    shared.state[0, 0] += 0.3
+    assert copies_in(10) > 0
+    assert to_vector(model)[0] == pytest.approx(1.3, abs=0.01)
+    assert copies_in(20) == 0
 
 
 def test_changes_too_small_for_the_model_count_in_the_end() -> None:

@@ -38,8 +38,9 @@ def test_a_suspended_communicator_is_killed(
 ) -> None:
     """Its peers count it as dead by then. If this process was suspended too, it is not killed."""
     process, board, now_s = Mock(poll=lambda: None), Mock(pulse=0), [0.0]
+    ours, theirs = socket.socketpair()
     monkeypatch.setattr(
-        communicator_process, "start", lambda *spec: (process, Mock(poll=lambda *_: False))
+        communicator_process, "start", lambda *spec: (process, Connection(ours.detach()))
     )
     monkeypatch.setattr(time, "perf_counter", lambda: now_s[0])
     communicator = communicator_process.CommunicatorProcess(SPEC, board, lambda: None)
@@ -56,3 +57,4 @@ def test_a_suspended_communicator_is_killed(
     with pytest.raises(CommunicatorError, match="made no progress for 15 s"):
         communicator.check()
     assert process.kill.called
+    theirs.close()

@@ -209,3 +209,16 @@ def test_a_copy_reads_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
         sync._continue(wait=True)
         sent: Tensor = sync._buckets[0].memory
         np.testing.assert_array_equal(sent.numpy(), before)
+
+
+@pytest.mark.parametrize(("allowed_mb", "pinned"), [("0", 0), ("3", 1), ("4", 2), ("100", 3)])
+def test_pinned_memory_is_bounded(
+    monkeypatch: pytest.MonkeyPatch, allowed_mb: str, pinned: int
+) -> None:
+    """torch takes 2 MiB for 1.2 MB."""
+    monkeypatch.setenv("DECENT_PINNED_MB", allowed_mb)
+    copies = CudaCopies()
+    with FakeCuda() as cuda:
+        for _ in range(3):
+            assert len(copies.host_memory(300_000, torch.float32)) == 300_000
+    assert len(cuda.calls) == pinned

@@ -9,6 +9,8 @@ copy costs training time, so it is made only for a reason:
   training has no time to copy, the older values are used. Both ends of an exchange use the same
   difference, so that is valid.
 - During an exchange that takes many steps, for the chunks that come next.
+
+Values of a GPU arrive some steps later (`copy_delay`). They are asked for earlier by as many.
 """
 
 from __future__ import annotations
@@ -67,13 +69,14 @@ class Demand:
         age = steps - int(shared.copied[chunk])
         if age < 0:  # training copies them at every step
             return
-        if wait and age > MAX_AGE:
-            if shared.wanted[chunk] <= shared.copied[chunk]:
+        delay = shared.copy_delay
+        if wait and age > MAX_AGE + delay:
+            if shared.wanted[chunk] <= shared.copied[chunk] + bool(delay):
                 shared.wanted[:] = steps + 1
-            if steps < shared.wanted[chunk] and not self._is_step_overdue():
+            if steps < shared.wanted[chunk] + delay and not self._is_step_overdue():
                 raise Busy
         self._count_use(steps)
-        ahead = slice(chunk + 1, chunk + 1 + self._used + self._used_before)
+        ahead = slice(chunk + 1, chunk + 1 + (1 + delay) * (self._used + self._used_before))
         will_be_old = shared.copied[ahead] <= steps - MAX_AGE
         shared.wanted[ahead][will_be_old] = steps + 1
 

@@ -11,7 +11,8 @@ none is lost.
 
 If possible, c is added right after the optimizers' steps, and w is read in `gossip.step()`.
 
-So training only queues some copies, and never waits for one.
+So training only queues some copies, and never waits for one. A bucket is sent only if the
+communicator will use its values (see `demand`), or has changed them.
 
 All calls of CUDA are made in the training thread, also those that ask whether a copy is complete.
 A call in another thread would break a CUDA graph that the script records at that moment.
@@ -35,6 +36,7 @@ from decent.runtime.shared.earlier_values import LISTED, MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training.first_batch import is_capturing
 from decent.runtime.training.model_sync import ADD, READ, SET, ModelSync, ParameterAccess, PartLock
+from decent.system.resources import pinned_bytes
 
 BUCKET = 1 << 22
 """the least number of values in a bucket, except the last one"""
@@ -42,6 +44,8 @@ MAX_SENT = 1 << 24
 """values that may be under way at once, as their copies take memory on the GPU; at least a quarter
 of the model is allowed, and one bucket of any size"""
 POLL_S = 0.0005
+LEAST_DELAY = 2
+"""local steps until the values of a bucket are in the vector"""
 
 
 class Copy(NamedTuple):
@@ -72,14 +76,23 @@ class Copies(Protocol):
 class CudaCopies:
     """Copies through pinned memory, on a separate stream for each GPU.
 
-    So the kernels of the script, which are on its current stream, do not wait for a copy.
+    So the kernels of the script, which are on its current stream, do not wait for a copy. Beyond
+    the limit on pinned memory, ordinary memory is used, and training waits for those copies.
     """
 
     def __init__(self) -> None:
+        self._may_pin = pinned_bytes()
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
 
     def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
-        return torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
+        needed = 1 << (size * dtype.itemsize - 1).bit_length()  # torch rounds it up
+        if needed <= self._may_pin:
+            self._may_pin -= needed
+            try:
+                return torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
+            except RuntimeError:  # the system allows less
+                self._may_pin = 0
+        return torch.empty(size, dtype=dtype, device="cpu")
 
     def to_host(self, values: Tensor, memory: Tensor) -> Copy:
         stream = self._stream(values.device)
@@ -155,6 +168,10 @@ class Bucket:
     c, which the model lacks"""
     is_corrected: bool = False
     """whether c is not 0"""
+    has_news: bool = False
+    """whether c has changes of the communicator, and not only what was rounded off"""
+    begun_step: int = 0
+    """the local steps when its latest way to the vector began"""
     step: int = 0
     """the local steps in the values that were sent last"""
     copied_step: int = 0
@@ -170,7 +187,8 @@ class Bucket:
 class AsyncModelSync(ModelSync):
     """Synchronises a model through `copies`. A thread does the work on the host.
 
-    `lock` is held while a part of the vector changes. Without `thread`, a test calls
+    `lock` is held while a part of the vector changes. With `every_step`, the buckets are sent as
+    often as possible, whether they are needed or not. Without `thread`, a test calls
     `synchronise_next` in its place.
     """
 
@@ -182,8 +200,9 @@ class AsyncModelSync(ModelSync):
         copies: Copies,
         access: ParameterAccess | None = None,
         thread: bool = True,
+        every_step: bool = True,
     ) -> None:
-        super().__init__(inventory, shared, lock, access, every_step=True)
+        super().__init__(inventory, shared, lock, access, every_step)
         shared.earlier.keep(LISTED)
         self._copies = copies
         self._wide = getattr(torch, self.layout.dtype)
@@ -207,6 +226,8 @@ class AsyncModelSync(ModelSync):
         """the numbers of those that the script has written since they were sent"""
         self._error: Exception | None = None
         self._throttled = True
+        self._delays = deque([LEAST_DELAY], maxlen=len(self._buckets))
+        """the local steps that the latest buckets took to reach the vector"""
         self._reset_buckets()
         self._threaded = thread
         if thread:
@@ -241,7 +262,16 @@ class AsyncModelSync(ModelSync):
             x = torch.from_numpy(self._vector[bucket.span])
             self._set_correction(bucket, x, x.to(self._dtype(bucket)))
             self._waiting.append(bucket)
-            bucket.copied_step = self._shared.steps
+            bucket.has_news = False
+            self._note_copied(bucket, self._shared.steps)
+
+    def _note_copied(self, bucket: Bucket, steps: int) -> None:
+        bucket.copied_step = steps
+        if not self._every_step:
+            self._shared.copied[self._chunks(bucket)] = steps
+
+    def _chunks(self, bucket: Bucket) -> slice:
+        return self._shared.chunks_of(bucket.span.start, bucket.span.stop)
 
     def _note_written(self, numbers: set[int]) -> None:
         self._written_parameters |= numbers
@@ -257,19 +287,39 @@ class AsyncModelSync(ModelSync):
             self._added.append((bucket, None if dtype == self._wide else values - values.to(dtype)))
 
     def _step(self) -> None:
-        """Begin with buckets, as many as may be under way, and continue with the others."""
+        """Begin with due buckets, as many as may be under way, and continue with the others."""
         self._raise_error()
         if is_capturing():
             return  # the script's graph would repeat what is queued now
         waiting = [*self._waiting]
         sent = sum(each.size for each in self._buckets) - sum(each.size for each in waiting)
+        if not self._every_step:
+            turns = -(-self.layout.numel // max(1, self._max_sent))
+            self._shared.copy_delay = turns * max([*self._delays])
         with self.changing_model():
-            for bucket in waiting:
+            for bucket in filter(self._is_due, waiting):
                 if sent and sent + bucket.size > self._max_sent:
                     break
                 sent += bucket.size
-                self._begin_bucket(self._waiting.popleft())
+                self._waiting.remove(bucket)
+                self._begin_bucket(bucket)
             self._continue()
+
+    def _is_due(self, bucket: Bucket) -> bool:
+        """Return whether the communicator will soon use the values of a bucket, or has changed
+        them."""
+        if self._every_step or bucket.has_news:
+            return True
+        shared = self._shared
+        chunks = self._chunks(bucket)
+        needed = int(shared.wanted[chunks].max()) - 1  # the step that has just ended counts later
+        if shared.planned_step <= shared.steps + 1 + shared.copy_delay:
+            needed = max(needed, shared.planned_step - 1)
+        # Chunks that it shares with other buckets always count as changed.
+        first = chunks.start + (bucket.span.start % shared.chunk > 0)
+        end = chunks.stop - (shared.span(chunks.start, chunks.stop).stop > bucket.span.stop)
+        own = shared.changed[first:end]
+        return bucket.copied_step < needed or not len(own) or bool(own.any())
 
     def _sync(self) -> None:
         """Wait for all buckets, send each once more, and copy the result to the model."""
@@ -300,6 +350,7 @@ class AsyncModelSync(ModelSync):
 
     def _begin_bucket(self, bucket: Bucket) -> None:
         """Begin to copy the bucket's correction to the device, or send its values without one."""
+        bucket.begun_step = self._shared.steps
         if bucket.is_corrected:
             copy = self._copies.to_device(bucket.memory, self._device(bucket))
             self._to_device.append((bucket, copy))
@@ -356,13 +407,15 @@ class AsyncModelSync(ModelSync):
             return False
         values = bucket.memory
         in_model = values.to(self._dtype(bucket), copy=True)
-        chunks = self._shared.chunks_of(bucket.span.start, bucket.span.stop)
+        chunks = self._chunks(bucket)
         with self._lock(bucket.span):
             for chunk in range(chunks.start, chunks.stop):
                 self._synchronise_chunk(chunk, bucket)
             if bucket.is_written:
                 self._shared.written[chunks] = 1
-        bucket.copied_step = bucket.step
+        self._note_copied(bucket, bucket.step)
+        self._delays.append(max(LEAST_DELAY, self._shared.steps - bucket.begun_step))
+        bucket.has_news = not values.to(in_model.dtype).equal(in_model)
         self._set_correction(bucket, values, in_model)
         self._waiting.append(bucket)
         return True

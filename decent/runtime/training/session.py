@@ -306,7 +306,10 @@ class PeerSession(Session):
         copies = async_model_sync.copies_for(inventory, access is not None)
         if copies is None:
             return ModelSync(inventory, self._shared, self._lock_part, access, every_step)
-        return AsyncModelSync(inventory, self._shared, self._lock_part, copies, access)
+        every_step = every_step or access is not None  # other processes do not see the demand
+        return AsyncModelSync(
+            inventory, self._shared, self._lock_part, copies, access, every_step=every_step
+        )
 
     @contextmanager
     def _lock_part(self, span: slice) -> Iterator[None]:
