@@ -286,10 +286,11 @@ def plan_to_resume(folder: Path, settings: Iterable[str] = ()) -> Plan:
 
     Its configuration stays, except for `settings` of where and how the workers run.
     """
-    config = resuming.read_configuration(folder, settings)
+    stored = resuming.read_configuration(folder, settings)
+    config = resuming.with_local_script(folder, stored)
     resuming.check_trusted(folder, config)
     if RunFolder(folder).identity.is_file():
-        resuming.check_unchanged(folder, config)
+        resuming.check_unchanged(folder, stored)
     deadline.check_not_past(config.work.until)
     config.script.check()
     return Plan(folder.name, config, config.make_topology(), folder, resumes=True)

@@ -21,6 +21,12 @@ if TYPE_CHECKING:
 RUN_FOLDERS = "runs/*/run.json", "*/run.json", "run.json"
 """where `decent invite` looks for a run"""
 
+HIDDEN_IN_WSL = (
+    "other machines cannot reach this address, which exists only inside WSL. Set "
+    "networkingMode=mirrored in .wslconfig and restart WSL, run decent in Windows itself, or use a "
+    "relay (--rendezvous)"
+)
+
 
 @click.command(short_help="Show the line with which others join a run.")
 @click.argument("folder", type=options.FILE, required=False, metavar="[DIR]")
@@ -75,6 +81,7 @@ def launch_with_places(
     from decent.launcher.invitation import Invitation, Offer
     from decent.launcher.rendezvous import RendezvousAddress
     from decent.launcher.share import Share
+    from decent.system.sockets import is_hidden_in_wsl
 
     workers = own.workers or 1
     own = replace(
@@ -97,6 +104,8 @@ def launch_with_places(
     if offer.files:
         click.echo(f"They receive {', '.join(offer.files)}.", err=True)
     click.echo(f"They have to reach {' or '.join(code.addresses)}.\n", err=True)
+    if not (rendezvous or own.announce) and is_hidden_in_wsl():
+        click.echo(f"decent: warning: {HIDDEN_IN_WSL}\n", err=True)
 
     def again(folder: Path) -> list[str]:
         return ["decent", "launch", *([] if own.out else ["-o", str(folder)]), *command]

@@ -176,8 +176,8 @@ class Terms(msgspec.Struct, frozen=True):
 
 def must_agree(key: str, value: Any) -> bool:
     """Return whether the setting has to be equal on all machines. Folders of a task need not."""
-    names_folder = key.startswith("task.options.") and isinstance(value, str) and "/" in value
-    if names_folder or key in OWN_FILES:
+    is_path = isinstance(value, str) and ("/" in value or "\\" in value)
+    if (is_path and key.startswith("task.options.")) or key in OWN_FILES:
         return False
     return not {key, key.partition(".")[0]} & {*MAY_DIFFER}
 
@@ -202,8 +202,8 @@ def _remedy_for_setting(key: str, value: Any) -> str:
 
 
 def _source_digest(name: str) -> str:
-    """Return the digest of a script or module, without importing anything; empty if its file is
-    not found."""
+    """Return the digest of a script or module, whatever its line endings, without importing
+    anything; empty if its file is not found."""
     path = Path(name)
     if not name.endswith(".py"):
         places = [str(Path.cwd()), *sys.path]
@@ -215,7 +215,7 @@ def _source_digest(name: str) -> str:
             places = [*(found.submodule_search_locations or ())]
             path = Path(found.origin or "")
     with suppress(OSError):
-        return digests.compute_digest(path)
+        return digests.digest_of([path.read_bytes().replace(b"\r\n", b"\n")]).hex()
     return ""
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 from collections.abc import Iterable, Iterator, Mapping
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Annotated, Any
 
 import msgspec
@@ -221,6 +221,19 @@ def read_configuration(out: Path, overrides: Iterable[str] = ()) -> Config:
     return configs.from_dict(tables)
 
 
+def with_local_script(out: Path, config: Config) -> Config:
+    """If the run in `out` was copied from a machine that has its script in another place, return
+    `config` with the file of that name in the current folder."""
+    stored = config.script.file
+    if stored is None or Path(stored).is_file() or _began_in(out):
+        return config
+    local = Path(PureWindowsPath(stored).name)  # which knows both separators
+    if not local.is_file():
+        return config
+    script = msgspec.structs.replace(config.script, file=str(local.resolve()))
+    return msgspec.structs.replace(config, script=script)
+
+
 def _is_run_finished(out: Path) -> bool:
     """Return whether the workers were merged or, if they train apart, have all finished."""
     files = RunFolder(out)
@@ -247,7 +260,7 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> Run:
     """
     run = read_unfinished_run(out)
     config = read_configuration(out)
-    check_trusted(out, config)
+    check_trusted(out, with_local_script(out, config))
     check_unchanged(out, config)
     topology_workers = config.make_topology().n
     if run.workers != topology_workers:
@@ -383,11 +396,16 @@ def folder_identity(out: Path) -> tuple[str, int]:
     return str(out.resolve()), out.stat().st_ino
 
 
+def _began_in(out: Path) -> bool:
+    """Return whether the run began in this folder, which is not a copy."""
+    began_at = read_run_file(out).location if RunFolder(out).identity.is_file() else None
+    return began_at == folder_identity(out)
+
+
 def check_trusted(out: Path, config: Config) -> None:
     """Raise UntrustedCode if `config` names code that the user has not named, unless this user owns
     the folder `out` and the run began there."""
-    began_at = read_run_file(out).location if RunFolder(out).identity.is_file() else None
-    if belongs_to_user(out) and began_at == folder_identity(out):
+    if belongs_to_user(out) and _began_in(out):
         return
     script = config.script.file or config.script.module
     if script is not None and not trust.is_trusted(script):

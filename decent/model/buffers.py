@@ -7,7 +7,8 @@ these kinds. The kinds follow from names alone, so models in memory and in files
 - the vectors `u` and `v` of spectral norm: computed again for the merged weight, see `norms`;
 - other floating-point and complex buffers, such as EMA codebooks or position tables: the weighted
   mean (`merge.buffers = "average"`), or each worker's own (`"local"`);
-- frozen parameters: treated like buffers;
+- frozen parameters: treated like buffers, but each worker keeps those that it has in a precision
+  of its own;
 - integers and flags: each worker keeps its own; the merged file has those of the lowest worker.
 
 Tensors that are equal at all workers stay unchanged, to the bit, and are not sent: the workers
@@ -17,6 +18,7 @@ first compare a digest of each tensor. Buffers that are not saved (`persistent=F
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -126,6 +128,11 @@ def describe_tensors(model: nn.Module, table: MergeTable) -> dict[str, str]:
     return found | _describe_shapes(model, averaged_tensors(model, table))
 
 
+def without_precision(description: str) -> str:
+    """Return one of these descriptions with the same word for all precisions that may be mixed."""
+    return re.sub(r"^(bfloat16|float16|float32)\b", "float", description)
+
+
 def flatten_tensors(tensors: Tensors) -> Vector:
     """Return the values of `tensors` as one vector that can be averaged.
 
@@ -159,7 +166,7 @@ def restore_tensors(tensors: Tensors, vector: NDArray[np.floating]) -> None:
                 with np.errstate(invalid="ignore"):  # infinities stay infinite
                     values = np.maximum(values - parts[mean] ** 2, 0)
             view = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-            view.copy_(torch.from_numpy(np.ascontiguousarray(values)).view(view.shape))
+            view.copy_(torch.tensor(values, dtype=view.dtype, device="cpu").view(view.shape))
 
 
 def update_spectral_norms(model: nn.Module) -> None:
@@ -173,8 +180,8 @@ def update_spectral_norms(model: nn.Module) -> None:
         if dim is not None and torch.isfinite(weight).all():
             new_u, new_v = leading_vectors(weight, dim, u)
             with torch.no_grad():
-                u.copy_(new_u)
-                v.copy_(new_v)
+                u.copy_(new_u.to(u.dtype))
+                v.copy_(new_v.to(v.dtype))
 
 
 class Replica(NamedTuple):
@@ -211,15 +218,40 @@ def merge_buffers(
     same_shapes = True
     if averaged[0] and workers > 1:
         shapes = [
-            [hashlib.blake2b(repr(_describe_shapes(replica.model, tensors)).encode()).digest()]
+            _digests_of_shapes(replica.model, tensors)
             for replica, tensors in zip(replicas, averaged, strict=True)
         ]
-        same_shapes = bool(_equal_at_all(shapes, mean, workers)[0])
-        if same_shapes:
+        same_shapes, same_precisions = _equal_at_all(shapes, mean, workers).tolist()
+        if same_shapes and not same_precisions:
+            averaged = _without_rounded_bases(replicas, averaged, mean, workers)
+        if same_shapes and averaged[0]:
             _average_different(replicas, averaged, mean, workers)
     for replica in replicas:
         update_spectral_norms(replica.model)
     return policy_report(first.model, table, measured, same_shapes)
+
+
+def _digests_of_shapes(model: nn.Module, tensors: Tensors) -> list[bytes]:
+    """Return a digest of the names and shapes of `tensors`, and one with their precisions."""
+    exact = _describe_shapes(model, tensors)
+    rough = {name: without_precision(each) for name, each in exact.items()}
+    return [hashlib.blake2b(repr(each).encode()).digest() for each in (rough, exact)]
+
+
+def _without_rounded_bases(
+    replicas: Sequence[Replica], averaged: Sequence[Tensors], mean: Mean, workers: int
+) -> list[Tensors]:
+    """Leave out the frozen parameters whose precision differs between the workers."""
+    frozen = tensors_by_kind(replicas[0].model)[FROZEN]
+    dtypes = (
+        [hashlib.blake2b(str(each.dtype).encode()).digest() for each in tensors.values()]
+        for tensors in averaged
+    )
+    equal = dict(zip(averaged[0], _equal_at_all(dtypes, mean, workers), strict=True))
+    return [
+        {name: each for name, each in tensors.items() if equal[name] or name not in frozen}
+        for tensors in averaged
+    ]
 
 
 def _average_different(
@@ -314,5 +346,5 @@ def _tensor_digest(name: str, tensors: Tensors) -> bytes:
 def _flat_float64(tensor: Tensor) -> Vector:
     """Return the values of `tensor` as a flat float64 array, complex ones as pairs."""
     flat = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
-    values: Vector = flat.double().cpu().reshape(-1).numpy()
+    values: Vector = flat.cpu().double().reshape(-1).numpy()
     return values

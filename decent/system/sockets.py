@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import platform
 import secrets
 import socket
+import subprocess
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -75,3 +77,16 @@ def interfaces() -> dict[str, str]:
         name: next((each.address for each in found if each.family == socket.AF_INET), "")
         for name, found in psutil.net_if_addrs().items()
     }
+
+
+def is_hidden_in_wsl() -> bool:
+    """Return whether this is Linux in WSL 2 with a private network behind Windows, its default."""
+    from decent.system.resources import is_wsl
+
+    if not is_wsl():
+        return False
+    try:
+        answer = subprocess.run(["wslinfo", "--networking-mode"], capture_output=True, timeout=5)
+    except (OSError, subprocess.TimeoutExpired):  # versions without it have no other mode
+        return "WSL2" in platform.release()
+    return answer.stdout.strip() == b"nat"

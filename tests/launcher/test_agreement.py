@@ -90,9 +90,9 @@ def test_other_versions(change: dict[str, object], possible: bool) -> None:
             terms.check(other, "the other")
 
 
-def test_scripts_are_compared_by_their_text(tmp_path: Path) -> None:
+def test_scripts_are_compared_by_their_text_whatever_its_line_endings(tmp_path: Path) -> None:
     terms = []
-    for name, text in (("a", "x = 1"), ("b", "x = 1"), ("c", "x = 2")):
+    for name, text in (("a", "x = 1\n"), ("b", "x = 1\r\n"), ("c", "x = 2\n")):
         script = tmp_path / name / "train.py"
         script.parent.mkdir()
         script.write_text(text)

@@ -2,12 +2,13 @@
 
 Worker 0 publishes a description of its initial model, which the other workers compare with theirs:
 
-- Names, shapes and dtypes must be equal.
+- Names and shapes must be equal, and the dtypes of learnable parameters.
 - Learnable parameters that differ are replaced by a neighbour's before anything is exchanged, and
   so by those of worker 0 (unless `init = "own"`).
 - Buffers and frozen parameters never learn, so nothing would make them equal later. Small ones,
   such as random features, are published too, and replace those that differ. If a large one differs,
   such as the frozen base of an adapter, the workers have loaded different files: that is an error.
+  In another precision, such as float16 for bfloat16, a sample of its values has to be nearly equal.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import torch
 from torch import Tensor, nn
@@ -37,6 +38,10 @@ SMALL = 1 << 16
 """bytes of a tensor that is published itself, and not only its digest"""
 PUBLISHED = 1 << 20
 """bytes of all of these together"""
+SAMPLE = 16
+"""values of each tensor that are published for workers that have it in another precision"""
+ROUNDING, LEAST = 2**-7, 2**-20
+"""by how much those may differ: relatively, and where float16 underflows"""
 
 
 class FixedTensor(TypedDict):
@@ -44,6 +49,7 @@ class FixedTensor(TypedDict):
 
     digest: str
     values: str | None
+    sample: NotRequired[list[float]]
 
 
 class FirstModel(TypedDict):
@@ -86,7 +92,8 @@ def must_adopt(
     if first is None:
         return False
     _check_same_model(own_model, first["model"], world.me)
-    _copy_fixed(model, world, first["fixed"])
+    rounded = {name for name, kind in own_model.items() if kind != first["model"][name]}
+    _copy_fixed(model, world, first["fixed"], rounded)
     same = first["parameters"] == own_parameters
     return bool(is_script and world.config.init == "common" and not same and not world.rejoins)
 
@@ -114,12 +121,32 @@ def _describe_fixed_tensors(model: nn.Module, world: World) -> dict[str, FixedTe
             published += tensor.nbytes
             flat = tensor.detach().cpu().contiguous().reshape(-1)
             values = b64encode(flat.view(torch.uint8).numpy().tobytes()).decode()
-        found[name] = {"digest": digest_tensors(tensor).hex(), "values": values}
+        digest = digest_tensors(tensor).hex()
+        found[name] = {"digest": digest, "values": values, "sample": _sample(tensor).tolist()}
     return found
 
 
-def _copy_fixed(model: nn.Module, world: World, first: dict[str, FixedTensor]) -> None:
-    """Replace the tensors that do not learn, and differ, by those of worker 0.
+def _sample(tensor: Tensor) -> Tensor:
+    """Return some values, spread over the tensor, in float32 and finite."""
+    flat = tensor.detach().flatten()
+    return flat[:: max(1, len(flat) // SAMPLE)].cpu().real.float().nan_to_num()
+
+
+def _is_rounded_copy(tensor: Tensor, first: FixedTensor) -> bool:
+    """Return whether `tensor` is that of worker 0 in another precision."""
+    if "sample" not in first:
+        return False
+    largest = torch.finfo(torch.float16).max  # masks hold the lowest value of their type
+    ours = _sample(tensor).clamp(-largest, largest)
+    theirs = torch.tensor(first["sample"], device="cpu").clamp(-largest, largest)
+    return torch.allclose(ours, theirs.to(ours.dtype), ROUNDING, LEAST)
+
+
+def _copy_fixed(
+    model: nn.Module, world: World, first: dict[str, FixedTensor], rounded: set[str]
+) -> None:
+    """Replace the tensors that do not learn, and differ, by those of worker 0. The `rounded` ones
+    have another precision there, and stay.
 
     Raises ModelError if one differs whose values are not published.
     """
@@ -127,7 +154,9 @@ def _copy_fixed(model: nn.Module, world: World, first: dict[str, FixedTensor]) -
     for name, tensor in _fixed_tensors(model, world).items():
         if digest_tensors(tensor).hex() == first[name]["digest"]:
             continue
-        values = first[name]["values"]
+        if name in rounded and _is_rounded_copy(tensor, first[name]):
+            continue
+        values = None if name in rounded else first[name]["values"]
         if values is None:
             raise ModelError(
                 f"{name} does not learn, but differs between worker 0 and worker {world.me}",
@@ -147,7 +176,7 @@ def _check_same_model(own: dict[str, str], first: dict[str, str], me: int) -> No
     for name in {**own, **first}:
         here = own.get(name, "missing")
         there = first.get(name, "missing")
-        if here != there:
+        if buffers.without_precision(here) != buffers.without_precision(there):
             raise ModelError(
                 f"the models of the workers differ: {name} is {here} at worker {me}, and {there} "
                 "at worker 0",

@@ -61,7 +61,7 @@ def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> Non
         names += [world.rank, begun]
     drawn = (
         random.getrandbits(32),
-        int(np.random.randint(2**32)),
+        int(np.random.randint(2**32, dtype=np.int64)),
         int(torch.randint(2**32, (), device="cpu")),
     )
     _set_seeds(*(int(stream(each, *names).integers(2**32)) for each in drawn))
