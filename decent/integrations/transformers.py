@@ -84,7 +84,7 @@ class Progress:
 
 
 class ContinuedState(TrainerState):
-    """The state of a Trainer that begins with epoch 0, although `epochs_before` were trained.
+    """Counts the epochs of a resumed Trainer on from `epochs_before`, and not from 0.
 
     `epochs_before` has a fraction if the last one was not complete.
     """

@@ -112,7 +112,7 @@ def consensus_distance(points: Tensor) -> float:
     """Return mean_i ‖x_i − x̄‖² over the rows of `points`, which are processed in parts."""
     mean = points.mean(0)
     parts = torch.split(points, PART)
-    return sum(float((part - mean).double().square().sum()) for part in parts) / len(points)
+    return sum(float((part - mean).cpu().double().square().sum()) for part in parts) / len(points)
 
 
 # any task as an objective

@@ -74,8 +74,8 @@ def find_permutations(
 ) -> dict[Axis, Order]:
     """Return the permutations, by axis, that align the units of `model` with `reference`."""
     shapes = {name: tuple(tensor.shape) for name, tensor in reference.items()}
-    target = {name: tensor.double().cpu().numpy() for name, tensor in reference.items()}
-    current = {name: tensor.double().cpu().numpy() for name, tensor in model.items()}
+    target = {name: tensor.cpu().double().numpy() for name, tensor in reference.items()}
+    current = {name: tensor.cpu().double().numpy() for name, tensor in model.items()}
     layers = hidden_layers(shapes)
     found = [np.arange(shapes[axes[0].name][0]) for axes in layers]
     for _ in range(ROUNDS):

@@ -1,9 +1,10 @@
-"""The devices that torch can use on this machine, and the number of its CPU threads."""
+"""The devices that torch can use on this machine, whatever their kind, and its CPU threads."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 
@@ -32,6 +33,49 @@ def find_devices(names: str) -> list[str]:
     if names == AUTO:
         return _available()[1:] or ["cpu"]
     return [str(find_device(name.strip())) for name in names.split(",")]
+
+
+def best_device() -> str:
+    """Return the first accelerator, or the CPU if there is none."""
+    return find_devices(AUTO)[0]
+
+
+def describe_accelerators() -> list[str]:
+    """Return the model of each accelerator, such as "Radeon RX 7900"; or its name in torch."""
+    found = []
+    for name in _available()[1:]:
+        module = torch.get_device_module(torch.device(name))
+        found.append(module.get_device_name(name) if hasattr(module, "get_device_name") else name)
+    return found
+
+
+def most_precise(device: torch.device) -> torch.dtype:
+    """Return float64, or float32 if the device lacks that, as mps and some of Intel's do."""
+    try:
+        torch.zeros(1, dtype=torch.float64, device=device).add_(1)
+    except (TypeError, RuntimeError):
+        return torch.float32
+    return torch.float64
+
+
+def generator_states() -> dict[str, list[torch.Tensor]]:
+    """Return the states of the accelerators' random generators by their type, such as "cuda";
+    nothing if this process has not used them."""
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is None:
+        return {}
+    module = torch.get_device_module(accelerator)
+    if hasattr(module, "is_initialized") and not module.is_initialized():
+        return {}
+    return {accelerator.type: [module.get_rng_state(each) for each in _available()[1:]]}
+
+
+def restore_generators(states: Mapping[str, Any]) -> None:
+    """Set those generators again, as far as this machine has the same accelerators."""
+    for device in map(torch.device, _available()[1:]):
+        own = states.get(device.type, ())
+        if device.index < len(own):
+            torch.get_device_module(device).set_rng_state(own[device.index], device)
 
 
 def _available() -> list[str]:

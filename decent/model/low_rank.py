@@ -42,7 +42,7 @@ class Change(NamedTuple):
 
     def double(self) -> Change:
         """Return the same change in double precision."""
-        return Change(self.b.double(), self.a.double())
+        return Change(self.b.cpu().double(), self.a.cpu().double())
 
 
 def factor_pairs(names: Collection[str]) -> dict[str, str]:

@@ -61,8 +61,9 @@ def recalibrate(
     `forward(model, batch)` runs one batch; `task.loss` can be used. Without it, the batch or its
     first part is the model's input. Weights, modes, momenta and torch's random state do not change.
     """
-    devices = {p.device for p in model.parameters() if p.device.type == "cuda"}
-    with torch.random.fork_rng(list(devices)), evaluation_mode(model):
+    devices = [*{p.device for p in model.parameters() if p.device.type != "cpu"}]
+    kind = devices[0].type if devices else "cpu"
+    with torch.random.fork_rng(devices, device_type=kind), evaluation_mode(model):
         some = list(islice(batches, limit))
         if not some:
             raise ModelError(
@@ -142,8 +143,8 @@ def infer_dimension(weight: Tensor, u: Tensor, v: Tensor) -> int | None:
     candidates = [dim for dim, size in enumerate(weight.shape) if matches and size == u.numel()]
     if len(candidates) == 1:
         return candidates[0]
-    left = u.double()
-    right = v.double()
+    left = u.cpu().double()
+    right = v.cpu().double()
 
     def similarity(dim: int) -> float:
         matrix = _as_matrix(weight, dim)
@@ -167,12 +168,12 @@ def dimension_in_model(model: nn.Module, norm: SpectralTensors) -> int | None:
 
 
 def leading_vectors(weight: Tensor, dim: int, u: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the leading singular vectors of `weight`, in double precision.
+    """Return the leading singular vectors of `weight`, on the CPU in float64.
 
     Dimension `dim` of the weight is that of the rows. Power iteration starts from `u`.
     """
     matrix = _as_matrix(weight, dim)
-    left = u.double()
+    left = u.cpu().double()
     right = normalize(matrix.T @ left, dim=0)
     sigma = 0.0
     for _ in range(ITERATIONS):
@@ -186,5 +187,5 @@ def leading_vectors(weight: Tensor, dim: int, u: Tensor) -> tuple[Tensor, Tensor
 
 
 def _as_matrix(weight: Tensor, dim: int) -> Tensor:
-    """Return `weight` as a matrix [size of `dim`, all others] in double precision."""
-    return torch.movedim(weight.detach().double(), dim, 0).flatten(1)
+    """Return `weight` as a float64 matrix [size of `dim`, all others] on the CPU."""
+    return torch.movedim(weight.detach().cpu().double(), dim, 0).flatten(1)

@@ -17,12 +17,13 @@ import torch
 
 from decent import __version__
 from decent.config import Config
-from decent.errors import ConfigError, InputError, TaskError
+from decent.errors import ConfigError, InputError, RuntimeFault, TaskError
 from decent.files.outputs import check_folder
 from decent.launcher import capacity
 from decent.launcher.rendezvous import OTHER_MACHINE, own_address, route
-from decent.model.devices import find_devices
+from decent.model.devices import best_device, describe_accelerators, find_devices
 from decent.observe.formatting import format_count
+from decent.plan.device_trial import try_device
 from decent.plan.forecast import forecast
 from decent.system import FAST_PATHS, resources
 from decent.topology import Topology
@@ -67,6 +68,8 @@ def check_machine(
     yield _check_processor(config, len(workers))
     devices = _check_devices(config)
     yield devices
+    if not devices.fails and best_device() != "cpu":
+        yield _check_averaging(config)
     sizes = {"training_bytes": 0, "gossip_bytes": 0}
     if not config.script.is_set and not devices.fails:
         try:
@@ -118,7 +121,7 @@ def _check_processor(config: Config, workers: int) -> MachineFinding:
 
 
 def _check_devices(config: Config) -> MachineFinding:
-    names = Counter(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
+    names = Counter(describe_accelerators())
     found = ", ".join(f"{number} × {name}" for name, number in names.items()) or "none"
     try:
         find_devices(config.runtime.device)
@@ -128,8 +131,26 @@ def _check_devices(config: Config) -> MachineFinding:
     if resources.has_nvidia_device() and not names:
         remedy = "torch cannot use the GPU: install torch for CUDA, or the driver of the GPU"
     elif names and config.runtime.device == "cpu" and not config.script.is_set:
-        remedy = "to train on the GPU, add --set runtime.device=cuda"
+        remedy = "to train on the GPU, add --set runtime.device=auto"
     return MachineFinding("GPUs", found, remedy)
+
+
+def _check_averaging(config: Config) -> MachineFinding:
+    """Check that two workers find a known mean on the run's accelerator, or on the first one."""
+    device = find_devices(config.runtime.device)[0]
+    device = best_device() if device == "cpu" else device
+    remedy = "please report this, with all that this command has printed"
+    try:
+        trials = try_device(device)
+    except RuntimeFault as error:
+        return MachineFinding("averaging", f"fails on {device}: {error}", remedy, True)
+    for each in trials:
+        if not each.is_right:
+            errors = f"{each.exchanged_error:.2g} in training, {each.merged_error:.2g} at the end"
+            return MachineFinding("averaging", f"wrong on {device}, by {errors}", remedy, True)
+    share = max(each.share for each in trials)
+    found = f"right on {device}, with two workers; gossip.step() took {share:.0%} of the time"
+    return MachineFinding("averaging", found)
 
 
 def _check_memory(needed: int, is_script: bool) -> MachineFinding:

@@ -274,7 +274,7 @@ class StackedRun(ABC):
     def merge_points(self, points: Tensor) -> Tensor:
         """Return the merge of the first replica's rows of `points`, [d]."""
         if isinstance(self.merge_operator, Joint):
-            rows = points[: self.n].double().cpu().numpy()
+            rows = points[: self.n].cpu().double().numpy()
             base = self.initial_points()[0].double().numpy()
             return torch.from_numpy(merge_vectors(self.merge_operator, rows, base=base)).to(points)
         merged = (self.weights / self.weights.sum()).to(points) @ points[: self.n]

@@ -33,7 +33,7 @@ _forks: dict[int, tuple[Fork, socket.socket]] = {}
 
 
 def fork_early(main: Main) -> None:
-    """Fork a process that the next `start` will use, if this system has the fast path.
+    """On Linux, fork the next helper process now, so that it starts fast later.
 
     Call this before any code of a user runs: a fork of a process with threads may hang, and one
     with a large model takes long.

@@ -29,7 +29,7 @@ _locked: set[tuple[int, int]] = set()
 """descriptor and byte of the locks that this process has: it would wait for itself"""
 
 
-class _Position(ctypes.Structure):
+class _Overlapped(ctypes.Structure):
     """The structure OVERLAPPED, of which a lock needs only the offset."""
 
     _fields_ = (
@@ -55,13 +55,13 @@ def unlock_bytes(descriptor: int, first: int, count: int = 1) -> None:
     """Release the locks on these bytes."""
     for byte in reversed(range(first, first + count)):
         _locked.discard((descriptor, byte))
-        _kernel.UnlockFileEx(_handle(descriptor), 0, 1, 0, ctypes.byref(_Position(offset=byte)))
+        _kernel.UnlockFileEx(_handle(descriptor), 0, 1, 0, ctypes.byref(_Overlapped(offset=byte)))
 
 
 def _lock(descriptor: int, byte: int, flags: int) -> bool:
     if (descriptor, byte) in _locked:
         return True
-    position = _Position(offset=byte)
+    position = _Overlapped(offset=byte)
     if not _kernel.LockFileEx(_handle(descriptor), flags, 0, 1, 0, ctypes.byref(position)):
         return False
     _locked.add((descriptor, byte))

@@ -44,9 +44,8 @@ def limit_packets(listener: socket.socket) -> None:
 
 
 def bind(address: str) -> int | None:
-    """Return the descriptor of a socket that is bound to a ZeroMQ address, for connections with
-    small packets. None if they stay on this machine, if the address names no single host, or if
-    the system cannot limit packets.
+    """Listen at a ZeroMQ address with TCP segments of at most `SEGMENT_BYTES`, and return the
+    descriptor. None for a loopback address or a wildcard, and on systems without such a limit.
 
     Raises OSError if the address cannot be used.
     """

@@ -18,6 +18,7 @@ from decent.errors import ConfigError, ModelError
 from decent.experts.encoding.latent import Latent, check_row_shape
 from decent.experts.extras import check_model_path
 from decent.experts.model.diffusers import model_class
+from decent.model.devices import best_device
 
 PRETRAINED = "diffusers:"
 BATCH = 16
@@ -95,4 +96,4 @@ def load_autoencoder(path: str, shape: tuple[int, ...]) -> Autoencoder:
         model = kind.from_pretrained(path)
     made = Autoencoder(shape, config=dict(model.config))
     made.model = model
-    return made.eval().to("cuda" if torch.cuda.is_available() else "cpu")
+    return made.eval().to(best_device())

@@ -75,8 +75,10 @@ class Captions:
     def __init__(self, folder: Path, encoder: str) -> None:
         with TaskError.about(folder / RECORD, remedy=REMEDY):
             record: CaptionsRecord = read_stored(folder / RECORD, "rows", CaptionsRecord)
-            if record.encoder != encoder or not record.complete:
-                raise ValueError(f"the captions are not complete, or not those of {encoder}")
+            if not record.complete:
+                raise ValueError("encoding the captions was interrupted")
+            if record.encoder != encoder:
+                raise ValueError(f"the captions were encoded by {record.encoder}, not {encoder}")
         self.sizes = record.sizes
         with TaskError.about(folder / ROWS, remedy=REMEDY):
             self._rows = np.load(folder / ROWS, "r")

@@ -41,6 +41,7 @@ from decent.errors import ConfigError, ModelError, TaskError
 from decent.experts.data.sources import Data, convert_to_data
 from decent.experts.extras import import_extra
 from decent.inputs import finder, trust
+from decent.model.devices import best_device
 from decent.schedule import stream
 
 EXACT = 1024
@@ -264,7 +265,7 @@ def _load_feature_model(
 def _vision_transformer_features(model: str) -> Callable[[Tensor], Tensor]:
     """Return a function that computes the class token of a vision transformer, normalised to 1."""
     automatic = import_extra("transformers", f"features transformers:{model}").AutoModel
-    device = "cuda" if torch.cuda.is_available() else "cpu"
+    device = best_device()
     with ConfigError.about(f"transformers:{model}", remedy="give a model of transformers"):
         net = automatic.from_pretrained(model).eval().to(device)
 

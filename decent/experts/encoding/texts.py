@@ -36,6 +36,7 @@ from decent.experts.model.captions import Encoded, Sizes
 from decent.experts.model.records import ROUTER, is_trained, read_record
 from decent.files import digests
 from decent.files.writing import write_json
+from decent.model.devices import best_device
 
 PRETRAINED = "transformers:"
 PIPELINE = "diffusers:"
@@ -94,7 +95,7 @@ class TextEncoder(Encoder):
             )
             if found["missing_keys"]:  # they would get random values
                 raise ValueError(f"its weights lack {min(found['missing_keys'])}")
-            self.model.eval().to(_best_device())
+            self.model.eval().to(best_device())
             self.longest = longest_text(self.model, self.tokenizer)
             self.sizes = self.encode(["a text"]).sizes()
 
@@ -156,7 +157,7 @@ class PipelineEncoder(Encoder):
             }
             own = {name: getattr(loaded, name) for name in self.index}
             made = make_text_pipeline(type(loaded), own, self.configs)
-            self.pipeline = made.to(_best_device(), torch.float32)
+            self.pipeline = made.to(best_device(), torch.float32)
             self.sizes = self.encode(["a text"]).sizes()
 
     def encode(self, texts: Sequence[str]) -> Encoded:
@@ -248,7 +249,3 @@ def _import_quietly(package: str, path: str) -> Any:
     library.utils.logging.disable_progress_bar()
     library.utils.logging.set_verbosity_error()
     return library
-
-
-def _best_device() -> str:
-    return "cuda" if torch.cuda.is_available() else "cpu"

@@ -115,12 +115,12 @@ def load(folder: Path, device: str = "cpu", digest: str | None = None) -> tuple[
         if found.base:
             for name, parameter in module.named_parameters():
                 parameter.requires_grad_(name in tensors)
-            tensors = _base_tensors(folder, found.base, module) | tensors
+            tensors = _load_base_model_tensors(folder, found.base, module) | tensors
         module.load_state_dict(tensors)
     return module.to(place).eval(), found
 
 
-def _base_tensors(folder: Path, digest: str, module: nn.Module) -> dict[str, Tensor]:
+def _load_base_model_tensors(folder: Path, digest: str, module: nn.Module) -> dict[str, Tensor]:
     """Return the weights of the pretrained model that the adapters in `folder` belong to."""
     path = folder.parent / PRETRAINED / WEIGHTS
     if not path.is_file() or digests.compute_digest(path) != digest:

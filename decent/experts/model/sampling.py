@@ -42,6 +42,7 @@ from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.experts.model.ensemble import Ensemble, EulerSteps, Guided, find_ensemble
 from decent.experts.model.flow import Model, broadcast_times, device_of
 from decent.experts.model.strategy import Trajectories
+from decent.model.devices import most_precise
 from decent.schedule import stream
 
 Field = Callable[[Tensor, Tensor], Tensor]
@@ -300,7 +301,7 @@ def _integrate_adaptively(
     A step is accepted if its error, the root mean square relative to tolerance·(1 + |x|), is at
     most 1. `steps` determines the first step size and the scale of the progress.
     """
-    t = torch.ones(len(x), dtype=torch.float64, device=x.device)
+    t = torch.ones(len(x), dtype=most_precise(x.device), device=x.device)
     h = torch.full_like(t, 1 / steps)
     slope = field(x, t.to(x.dtype))
     for _ in range(MOST):
@@ -311,7 +312,7 @@ def _integrate_adaptively(
         slope = torch.where(broadcast_times(accepted, x) > 0, there, slope)
         t = torch.where(accepted, t - h, t)
         on_step(min(int((1 - t.max().item()) * steps), steps - 1), steps)
-        if not (t > END + 1e-9).any():
+        if not (t > END + max(1e-9, torch.finfo(t.dtype).eps)).any():
             return x - END * field(x, t.to(x.dtype))
         h = h * (0.9 * error.clamp(min=1e-9) ** (-1 / 3)).clamp(0.2, 5)
     raise RuntimeFault(
@@ -329,7 +330,7 @@ def _bogacki_shampine(
     new = x + step * (2 / 9 * first + 1 / 3 * second + 4 / 9 * third)
     last = field(new, (t - h).to(x.dtype))
     error = step * (-5 / 72 * first + 1 / 12 * second + 1 / 9 * third - 1 / 8 * last)
-    error = (error / (tolerance * (1 + x.abs()))).flatten(1).double().square().mean(1).sqrt()
+    error = (error / (tolerance * (1 + x.abs()))).flatten(1).to(t.dtype).square().mean(1).sqrt()
     if not error.isfinite().all():
         raise RuntimeFault(
             "the method adaptive cannot go on, because the model's velocities blow up"

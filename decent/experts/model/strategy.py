@@ -139,9 +139,9 @@ def _mask_of_indices(index: Tensor, like: Tensor) -> Tensor:
 
 def _drawn_from(p: Tensor, uniform: Tensor) -> Tensor:
     """Return indices [N, n] drawn from p [N, K], given `uniform` numbers [N, n] in [0, 1)."""
-    sums = p.double().cumsum(-1)
-    drawn = torch.searchsorted(sums, uniform.to(p.device) * sums[:, -1:], right=True)
-    return drawn.clamp(max=p.shape[-1] - 1)
+    sums = p.cpu().double().cumsum(-1)
+    drawn = torch.searchsorted(sums, uniform.cpu() * sums[:, -1:], right=True)
+    return drawn.clamp(max=p.shape[-1] - 1).to(p.device)
 
 
 def _best(logits: Tensor, n: int = 1) -> Tensor:

@@ -31,8 +31,8 @@ BATCH = 8
 
 
 class Network:
-    """The network of the worker that `spec` describes, with its parameters in `state`. Set `worker`
-    before anything is sent."""
+    """Sends and receives the messages of the worker that `spec` describes, whose parameters are
+    `state`. Set `worker` before anything is sent."""
 
     worker: Worker
 

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from decent.errors import ModelError
+from decent.model.devices import generator_states, restore_generators
 
 PLAIN = (int, float, complex, str, bytes, bool, type(None), torch.dtype, torch.device, torch.Size)
 CONTAINERS = (Counter, OrderedDict, defaultdict, deque, set, frozenset)
@@ -81,12 +82,11 @@ def _storable_dict(value: Any, name: str) -> Any:
 def random_states() -> dict[str, Any]:
     """Return the states of the global random generators of Python, NumPy and torch."""
     kind, key, *rest = np.random.get_state()
-    uses_cuda = torch.cuda.is_available() and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     return {
         "python": random.getstate(),
         "numpy": (kind, np.asarray(key).tolist(), *rest),
         "torch": torch.get_rng_state(),
-        "cuda": torch.cuda.get_rng_state_all() if uses_cuda else [],
+        **generator_states(),
     }
 
 
@@ -95,5 +95,4 @@ def restore_random_states(states: dict[str, Any]) -> None:
     random.setstate(states["python"])
     np.random.set_state(states["numpy"])
     torch.set_rng_state(states["torch"])
-    for device, state in zip(range(torch.cuda.device_count()), states["cuda"], strict=False):
-        torch.cuda.set_rng_state(state, device)  # there may be fewer GPUs than before
+    restore_generators(states)

@@ -220,13 +220,15 @@ class WorkerGroup(SingleProcess):
     def _model_state(self) -> dict[str, Any]:
         from torch.distributed.checkpoint import state_dict as states
 
-        return states.get_model_state_dict(self._model, options=_whole_on_cpu())
+        return states.get_model_state_dict(self._model, options=_options_for_full_state_on_cpu())
 
     def _optimizer_state(self, number: int) -> dict[str, Any]:
         from torch.distributed.checkpoint import state_dict as states
 
         optimizer = self._optimizers[number]
-        return states.get_optimizer_state_dict(self._model, optimizer, options=_whole_on_cpu())
+        return states.get_optimizer_state_dict(
+            self._model, optimizer, options=_options_for_full_state_on_cpu()
+        )
 
     def _load_optimizer(self, number: int, state: dict[str, Any]) -> None:
         from torch.distributed.checkpoint import state_dict as states
@@ -256,7 +258,7 @@ def _check_process_group(ranks: int) -> None:
         )
 
 
-def _whole_on_cpu() -> Any:
+def _options_for_full_state_on_cpu() -> Any:
     from torch.distributed.checkpoint.state_dict import StateDictOptions  # importing it takes 0.5 s
 
     return StateDictOptions(full_state_dict=True, cpu_offload=True)

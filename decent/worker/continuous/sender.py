@@ -124,7 +124,7 @@ class Sender:
         return [self.weight, *(each.weight for each in statuses if each is not None)]
 
     def end(self, sends_rest: bool) -> None:
-        """Note that training is over. Without `sends_rest`, the difference stays where it is."""
+        """Note that training is over. Without `sends_rest`, unsent changes are never sent."""
         self.ending = True
         self.done = not sends_rest
         self._round = None

@@ -1,0 +1,126 @@
+"""The main jobs on an accelerator that refuses tensors of the CPU, with and without float64."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from finetune.conftest import TEXTS, base  # noqa: F401
+from safetensors.torch import load_file
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+Python = Callable[..., str]
+COMMANDS = """
+import sys
+from decent.cli import main
+for line in sys.argv[1:]:
+    assert not main(line.split(), standalone_mode=False), line
+"""
+"""runs several commands in one process, which imports torch once"""
+
+
+@pytest.fixture(params=["with float64", "without float64"])
+def python(strict: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Python:
+    """Runs a program that has the device, and returns what it prints."""
+    variables = {"PYTHONPATH": str(strict), "USE_HUB_KERNELS": "0"}
+    if request.param == "without float64":
+        variables["STRICT_WITHOUT_FLOAT64"] = "1"
+
+    def python(program: str, *arguments: str) -> str:
+        command = [sys.executable, "-c", program, *arguments]
+        given = os.environ | variables
+        done = subprocess.run(command, cwd=tmp_path, env=given, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    return python
+
+
+PROPERTIES = """
+import os, pytest, torch
+from decent.model.devices import most_precise
+from decent.runtime.training.storable import random_states, restore_random_states
+
+ones = torch.ones(2, device="strict")
+with pytest.raises(RuntimeError, match="(?i)cpu"):
+    ones + torch.ones(2)
+lacks_float64 = "STRICT_WITHOUT_FLOAT64" in os.environ
+assert most_precise(ones.device) == (torch.float32 if lacks_float64 else torch.float64)
+
+torch.manual_seed(1)
+before, states = torch.strict.get_rng_state(), random_states()
+torch.manual_seed(2)
+assert not torch.strict.get_rng_state().equal(before)
+restore_random_states(states)
+assert torch.strict.get_rng_state().equal(before)
+"""
+
+
+def test_the_device_is_strict_and_checkpoints_have_its_generator(python: Python) -> None:
+    python(PROPERTIES)
+
+
+SCRIPT = """
+import torch, decent
+from safetensors.torch import save_file
+from torch import nn
+
+model = nn.Sequential(
+    nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.Flatten(),
+    nn.utils.parametrizations.spectral_norm(nn.Linear(16, 1)),
+).to("strict")
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+me = decent.world().me
+batches = [(torch.randn(16, 1, 4, 4) + me).to("strict") for _ in range(100)]
+with decent.Gossip(model, optimizer) as gossip:
+    for x in batches:
+        loss = (model(x) - x[:, 0, 0, :1]).square().mean()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        gossip.step(loss=loss)
+    gossip.merge(batches=batches)
+save_file({name: each.cpu() for name, each in model.state_dict().items()}, f"{me}.safetensors")
+"""
+
+
+def test_a_script_with_batch_norm_and_the_check(python: Python, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    launch = "launch -n 2 -o run --set runtime.checkpoint_every=50 train.py"
+    assert "right on strict:0" in python(COMMANDS, launch, "plan --check")
+    merged = load_file(tmp_path / "run" / "merged.safetensors")
+    for me in range(2):
+        own = load_file(tmp_path / f"{me}.safetensors")
+        assert [name for name in merged if not own[name].allclose(merged[name])] == []
+
+
+def test_fine_tuning(python: Python, tmp_path: Path, base: Path) -> None:  # noqa: F811
+    (tmp_path / "texts").mkdir()
+    for number, text in enumerate(TEXTS * 6):
+        (tmp_path / "texts" / f"{number}.txt").write_text(f"{number} {text}")
+    settings = [f"task.model={base}", "task.data=texts", "task.context=32", "steps=20"]
+    options = " ".join(f"--set {each}" for each in [*settings, "runtime.device=strict"])
+    python(COMMANDS, f"launch finetune -n 2 -o run {options}")
+    assert json.loads((tmp_path / "run" / "summary.json").read_text())["merged_among"] == [0, 1]
+
+
+def test_the_commands_of_experts(python: Python, tmp_path: Path) -> None:
+    brief = " ".join(f"--set {each}.steps=10" for each in ("expert", "router"))
+    sample = "experts sample ensemble -n 4 --steps 4 --device strict"
+    python(
+        COMMANDS,
+        f"experts partition digits -o ensemble --set partition.experts=2 {brief}",
+        "experts train ensemble --device strict",
+        "experts router ensemble --device strict",
+        "experts distil ensemble --steps 10 --device strict",
+        f"{sample} -o adaptive.png --method adaptive:0.1",
+        f"{sample} -o drawn.png --strategy sample:1",
+        f"{sample} -o ancestral.png --strategy ancestral",
+        "experts evaluate ensemble -n 16 --device strict",
+    )
+    assert len([*tmp_path.glob("*.png")]) == 3
