@@ -15,8 +15,8 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c const
 timed = start=$$(date +%s); code=0; $(2) || code=$$?; \
 	echo "$(1): $$(($$(date +%s) - start)) s"; test $$code = 0 || exit $$code
 
-.PHONY: help install demo test test-slow test-lowest fuzz chaos bench-gpu check surface format \
-	tables docs clean
+.PHONY: help install demo test test-slow test-lowest test-windows fuzz chaos bench-gpu check \
+	surface format tables docs clean
 
 help:
 	@echo "make install    set up .venv with all that tests, checks and documentation need"
@@ -24,6 +24,7 @@ help:
 	@echo "make test       set up .venv and run the fast tests"
 	@echo "make test-slow  the other tests: several machines, Slurm, Ray, Trainers, long runs"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
+	@echo "make test-windows   what users do, with Python for Windows under Wine"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
 	@echo "make chaos      500 faults in a real run with means, then 200 in pairs: 12 minutes"
 	@echo "make bench-gpu  what gossip costs training on a GPU, for three sizes"
@@ -60,6 +61,12 @@ bench-gpu: $(BASE)
 
 test-slow: $(DEV)
 	@$(call timed,slow tests,$(BIN)/python -m pytest $(PARALLEL) -m "slow or exhaustive")
+
+test-windows: $(DEV) .wine/python
+	@$(call timed,tests,$(BIN)/python -m pytest tests/system -k wine)
+
+.wine/python: pyproject.toml constraints.txt tests/system/make_wine.sh | $(BASE)
+	tests/system/make_wine.sh .wine $(BIN)/python
 
 # The lowest versions that pyproject.toml allows, in an environment of their own. All have wheels for
 # Python 3.11 only. torch is the same as in .venv, and not the lowest, whose Linux wheel needs
@@ -114,7 +121,7 @@ docs: $(DOCS)
 	@echo "docs/_build/html/index.html"
 
 clean:
-	rm -rf $(VENV) $(LOWEST) .mypy_cache .ruff_cache .pytest_cache .hypothesis docs/_build build dist
+	rm -rf $(VENV) $(LOWEST) .wine .mypy_cache .ruff_cache .pytest_cache .hypothesis docs/_build build dist
 	find decent tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Dependency groups need pip 25.1; the pip that comes with a Python is often older.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -173,6 +174,28 @@ def test_no_module_imports_itself_through_others() -> None:
 def test_heavy_libraries_are_imported_only_where_allowed(library: str, rooms: set[str]) -> None:
     users = [each for each in ALL if each.module.split(".")[0] == library]
     assert [str(each) for each in users if room(module_of(each.file)) not in rooms] == []
+
+
+NOT_PORTABLE = re.compile(
+    r"""^\s*(import|from)\ (fcntl|resource|termios|pwd|grp|msvcrt|winreg|psutil)\b
+    | ["']/(proc|sys|dev)/ | sys\.platform | time\.monotonic
+    | \bos\.(fork|kill|killpg|setsid|setpgrp|pipe2|splice|memfd_create|pidfd_open|sched_\w+)\b
+    | \bos\.(gete?uid|replace|rename|pread|pwrite|O_NOFOLLOW|O_NONBLOCK)\b
+    | \bsignal\.(SIGKILL|SIGHUP|SIGCHLD|SIGSTOP|SIGALRM|SIGPIPE|pthread_\w+)\b
+    | \bsocket\.(AF_UNIX|send_fds|TCP_(KEEP|MAXSEG|USER)\w*) | \bselect\.e?poll\b""",
+    re.VERBOSE | re.MULTILINE,
+)
+
+
+def test_what_differs_between_systems_is_in_one_package() -> None:
+    """The tools for developers need Linux."""
+    portable = [file for file in FILES if room(module_of(file)) not in ("system", "dev")]
+    found = [
+        (file.name, each[0])
+        for file in portable
+        for each in NOT_PORTABLE.finditer(file.read_text())
+    ]
+    assert found == []
 
 
 def _loaded_after(statement: str) -> set[str]:
