@@ -44,7 +44,7 @@ NORM = 1e-5
 
 @dataclass
 class OneSidedChunk:
-    """A chunk that only one end mixed, because the other end died or gave up."""
+    """A chunk that only one end mixed, for example because the other end has died."""
 
     exchange: ChunkKey
     s: float

@@ -1,0 +1,25 @@
+"""Real workers whose models reach the communicator late, and only on demand, as those on GPUs."""
+
+from __future__ import annotations
+
+from .averaging import PROBE, both_ways, check_outcome, config_with
+from .jobs import Job, Statuses
+
+DELAYED = """
+from decent.runtime.training import async_model_sync
+from runtime.test_async_model_sync import DelayedCopies
+
+async_model_sync.copies_for = lambda inventory, several: DelayedCopies(looks=3)
+"""
+
+
+@both_ways
+def test_they_learn_from_each_other(job: Job, averaging: str) -> None:
+    def stop_when_both_have_learned(statuses: Statuses) -> None:
+        if len([*job.folder.glob("learned-0-*")]) == 2:
+            (job.folder / "enough").touch()
+
+    settings = config_with(averaging, 2)
+    outcome = job.run(settings, DELAYED + PROBE, [str(job.folder)], stop_when_both_have_learned)
+    assert outcome["faults"] == []
+    check_outcome(averaging, outcome)
