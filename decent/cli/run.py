@@ -6,7 +6,6 @@ terminal, print the results, and return the exit code.
 
 from __future__ import annotations
 
-import shlex
 import textwrap
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -29,6 +28,7 @@ from decent.files.run_folder import RunFolder
 from decent.inputs.script import NONE, Script
 from decent.launcher import resume as resuming
 from decent.observe.console import DisplayGuard, make_console
+from decent.system import shell
 
 CommandFor = Callable[[Path], Sequence[str]]
 TITLE_WAIT_S = 10.0
@@ -123,7 +123,7 @@ def _write_report_if_long(result: Result) -> str:
 
     An error here does not make the run fail.
     """
-    command = f"decent report {shlex.quote(str(result.folder))}"
+    command = f"decent report {shell.quote(str(result.folder))}"
     if not execution.took_long_enough_for_report(result):
         return f"for a report, run: {command}"
     try:
@@ -218,4 +218,4 @@ def print_summary(
     workers = RunFolder(folder).existing_workers()
     if summary["interrupted"] and any(any(each.checkpoints.glob("*.pt")) for each in workers):
         # scripts that were written for earlier releases look for this line
-        click.echo(f"go on with it: {shlex.join(again(folder))}", err=as_json)
+        click.echo(f"go on with it: {shell.quote(*again(folder))}", err=as_json)

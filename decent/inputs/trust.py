@@ -8,20 +8,22 @@ in, or if the user has named them too (`add_trusted`, `--trust`).
 from __future__ import annotations
 
 import os
-import shlex
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
 from decent.errors import UntrustedCode
+from decent.system import shell
 
 TRUSTED = "DECENT_TRUST"
 """the environment variable that passes the trusted names to child processes, one per line"""
 
 
 def is_reference(name: str) -> bool:
-    """Return whether `name` refers to an object of the user's own, not to a built-in one."""
-    return ":" in name
+    """Return whether `name` refers to an object of the user's own, not to a built-in one. The
+    colon of a drive, as in C:/data, does not count."""
+    return ":" in re.sub(r"^[A-Za-z]:(?=[\\/])", "", name)
 
 
 def trusted_names() -> set[str]:
@@ -80,5 +82,5 @@ def refuse(name: str, source: Path, more: str = "") -> NoReturn:
     """Raise UntrustedCode because a file or folder, `source`, would run the code `name`."""
     raise UntrustedCode(
         f"{source} would run the code {name}{more}, and you have not said that you trust it",
-        remedy=f"read that code; to run it, add --trust {shlex.quote(name)}",
+        remedy=f"read that code; to run it, add --trust {shell.quote(name)}",
     )

@@ -36,6 +36,7 @@ from decent.inputs import script
 from decent.inputs.trust import is_reference
 from decent.launcher.project import find_modules
 from decent.launcher.resume import digest_of, flatten_settings
+from decent.system import shell
 from decent.worker.wire import frames
 
 MAY_DIFFER = (
@@ -198,7 +199,7 @@ def _remedy_for_setting(key: str, value: Any) -> str:
     if value is None or not re.fullmatch(r"[\w.]+", key):
         return "use the same configuration and options on all machines"
     text = value if isinstance(value, str) else json.dumps(value)
-    return f"add --set {shlex.quote(_printable(f'{key}={text}'))}, or restart the other machines"
+    return f"add --set {shell.quote(_printable(f'{key}={text}'))}, or restart the other machines"
 
 
 def _source_digest(name: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import torch
@@ -49,6 +50,7 @@ def describe_accelerators() -> list[str]:
     return found
 
 
+@cache
 def most_precise(device: torch.device) -> torch.dtype:
     """Return float64, or float32 if the device lacks that, as mps and some of Intel's do."""
     try:

@@ -6,13 +6,13 @@ launcher's outcome names these workers in `saved`, and the run folder in `folder
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
 from decent.files.records import Outcome
 from decent.files.run_folder import RunFolder
 from decent.observe.formatting import format_workers
+from decent.system import shell
 
 
 def how_to_merge(outcome: Outcome, apart: bool = False) -> str | None:
@@ -50,10 +50,10 @@ def _merge_command(folder: Path, saved: Sequence[int], weights: Sequence[float])
 
     The merged model goes next to the run folder, which holds only what the run itself has written.
     """
-    out = shlex.quote(f"{folder}-merged.safetensors")
+    out = shell.quote(f"{folder}-merged.safetensors")
     files = [RunFolder(folder).worker(me).model for me in saved]
     if len({*weights}) == 1:
-        models = f"{shlex.quote(str(folder))}/workers/*/{files[0].name}"
+        models = f"{shell.quote(str(folder))}/workers/*/{files[0].name}"
         return f"decent merge {models} -o {out}"
-    models = " ".join(shlex.quote(str(file)) for file in files)
+    models = " ".join(shell.quote(str(file)) for file in files)
     return f"decent merge {models} -o {out} --weights {','.join(f'{w:g}' for w in weights)}"

@@ -25,6 +25,8 @@ SIDE = 1024
 """rows and columns of the weight"""
 SECONDS = 3.0
 """of local steps"""
+PATIENCE_S = 60.0
+"""for the first exchange, on a busy machine"""
 TOLERANCE = 1e-4
 SETTINGS = {"init": "own", "averaging": "pairs", "merge.norm_statistics": "average"}
 
@@ -65,19 +67,30 @@ def _run_worker(device: str, me: int) -> Trial:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     with Gossip(model, optimizer) as gossip:
         norm.get_buffer("running_mean").fill_(2 * me + 1)
-        start_s, gossip_s = time.perf_counter(), 0.0
-        while time.perf_counter() < start_s + SECONDS:
-            model(batch).mean().backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            before_s = time.perf_counter()
-            gossip.step()
-            gossip_s += time.perf_counter() - before_s
-        share = gossip_s / (time.perf_counter() - start_s)
-        exchanged = _error(linear.weight, 2 * pattern)
+        end_s = time.perf_counter() + PATIENCE_S
+        while True:
+            share = _train(model, optimizer, gossip, batch)
+            exchanged = _error(linear.weight, 2 * pattern)
+            if exchanged <= TOLERANCE or time.perf_counter() > end_s:
+                break
         gossip.merge(samples=1)
     merged = max(_error(linear.weight, 2 * pattern), _error(norm.get_buffer("running_mean"), 2))
     return Trial(exchanged, merged, share)
+
+
+def _train(
+    model: nn.Module, optimizer: torch.optim.Optimizer, gossip: Gossip, batch: Tensor
+) -> float:
+    """Make local steps for `SECONDS`, and return the share of `gossip.step()` in that time."""
+    start_s, gossip_s = time.perf_counter(), 0.0
+    while time.perf_counter() < start_s + SECONDS:
+        model(batch).mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        before_s = time.perf_counter()
+        gossip.step()
+        gossip_s += time.perf_counter() - before_s
+    return gossip_s / (time.perf_counter() - start_s)
 
 
 def _error(values: Tensor, expected: Tensor | float) -> float:

@@ -20,7 +20,7 @@ import psutil
 HERE = Path(__file__).parent
 WINE = HERE.parents[1] / ".wine" / "python"
 """made by `make_wine.sh`"""
-PATIENCE_S = float(os.environ.get("PATIENCE_S", 280))
+PATIENCE_S = 280.0
 
 
 def until(condition: Callable[[], object], what: str, within_s: float = PATIENCE_S) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from html import escape
 
@@ -26,6 +25,7 @@ from decent.observe.result_tables import (
     held_out_table,
     metrics_table,
 )
+from decent.system import shell
 
 FEW = 12
 """A table with more rows is closed at first; a sentence names no more workers."""
@@ -184,7 +184,7 @@ def _audit_paragraph(run: Run) -> str:
     """
     if not any(worker.ledger.exists() for worker in RunFolder(run.folder).existing_workers()):
         return ""
-    command = f"decent report {shlex.quote(str(run.folder))} --audit"
+    command = f"decent report {shell.quote(str(run.folder))} --audit"
     size = sum(path.stat().st_size for path in run.folder.rglob("*") if path.is_file())
     if not run.summary or size > AUDITED:
         text = f"To check that every change to the models is accounted for, run: {command}"

@@ -1,0 +1,33 @@
+"""Paths of Windows in settings, and in commands that are printed."""
+
+from __future__ import annotations
+
+import pytest
+
+from decent.inputs.trust import is_reference
+from decent.launcher.agreement import must_agree
+from decent.system import shell
+
+
+@pytest.mark.parametrize(
+    ("name", "names_code"),
+    [
+        (r"C:\my data\photos", False),
+        ("d:/graphs/lab.toml", False),
+        (r"C:\code\line.py:Line", True),
+        ("c:Task", True),
+        ("package.module:Task", True),
+    ],
+)
+def test_a_drive_is_not_a_module(name: str, names_code: bool) -> None:
+    assert is_reference(name) == names_code
+
+
+@pytest.mark.parametrize("folder", [r"D:\images", "/data/images"])
+def test_each_machine_has_its_own_folders(folder: str) -> None:
+    assert not must_agree("task.options.path", folder)
+
+
+def test_windows_knows_no_single_quotes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shell, "WINDOWS", True)
+    assert shell.quote(r"runs\first", r"my runs\first") == r'runs\first "my runs\first"'
