@@ -163,7 +163,7 @@ def test_complex_numbers_have_a_mean(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.float8_e5m2, torch.bfloat16])
 def test_small_numbers_are_rounded_once(dtype: torch.dtype, tmp_path: Path) -> None:
-    values = [torch.randn(50).to(dtype) for _ in range(5)]
+    values = [torch.randn(50).to(dtype) for _ in range(8)]  # an eighth is exact, so ties are too
     expected = torch.stack([value.double() for value in values]).mean(0).to(dtype)
     found = merged(tmp_path, *({"w": value} for value in values))["w"]
     assert torch.equal(found.double(), expected.double())
