@@ -208,3 +208,18 @@ def test_any_table_of_a_peer_leaves_a_whole_one(entries: list[tuple[int, ...]]) 
     edges = [edge for each in leases.table for edge in (each.start, each.stop)]
     assert edges[1:-1:2] == edges[2::2]
     assert (edges[0], edges[-1]) == (0, 2 * LANE)
+
+
+def test_a_worker_that_resumes_is_heard_before_its_samples_are_taken() -> None:
+    """Its checkpoint may have used more of them than that of the heir knows."""
+    heir, resumed = Leases([6, 6], Owner(9, 0)), Leases([6, 6], Owner(9, 1))
+    before = Leases([6, 6], Owner(0, 1))
+    before.take(0, BATCH)
+    before.use(BATCH)
+    resumed.merge(before.table)
+    own = Process(heir, 1.0, {}).report()
+    starting = m.Progress(m.Training(), since=9)
+    share_out(heir, own, {1: Neighbour(False, 9, starting)}, 0)
+    assert heir.left(0, heir.me) == 6
+    share_out(heir, own, {1: Neighbour(False, 9, Process(resumed, 1.0, {}).report())}, 0)
+    assert heir.left(0) == 12 - BATCH

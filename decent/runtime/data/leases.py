@@ -235,7 +235,9 @@ def share_out(
     def is_gone(owner: Owner) -> bool:
         neighbour = neighbours.get(owner.worker)
         is_not_heard_yet = neighbour is not None and owner.since > neighbour.epoch + 1
-        return not (is_not_heard_yet or owner in rates or owner in undecided)
+        # its next process may resume with a newer table, in which more is used
+        is_starting = any(each.worker == owner.worker for each in undecided)
+        return not (is_not_heard_yet or is_starting or owner in rates)
 
     if leases.me == min([*rates, *undecided]):
         leases.inherit(is_gone)

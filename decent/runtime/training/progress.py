@@ -183,6 +183,9 @@ class RunProgress:
     def end(self) -> None:
         """Note that training is over."""
         self._schedulers.follow(self.step, 0)
+        if not self._has_stepped:  # it has resumed at its end: peers need what it had read
+            for division in self._world.readers.divisions:
+                self._resume_division(division)
         self.tell(at_once=self._division is not None or bool(self._world.readers.shares))
 
     def _move_schedulers(self, by: int) -> None:
@@ -196,17 +199,23 @@ class RunProgress:
         """Let a process that has not begun with the run continue in the epochs of the others."""
         if self._has_stepped or not (self._may_lease and self.planned) or division.is_leased:
             return
-        stored = self._stored_division
-        if stored is not None and stored["fingerprint"] == division.data.fingerprint:
-            self._begin_division(division)
-            division.restore(stored)
-        elif self._world.rejoins:
+        if not self._resume_division(division) and self._world.rejoins:
             self._wait_for_first_steps()
             if any(each.reading and each.reading.leases for each in self._peer_reports()):
                 self._begin_division(division)
                 for reading in self._readings_with(self._fingerprint(division.data.fingerprint)):
                     if reading.leases:
                         division.epochs, division.first = reading.epochs, reading.first
+
+    def _resume_division(self, division: Division) -> bool:
+        """Restore `division` if the checkpoint has it, and return whether that is so."""
+        stored = self._stored_division
+        if stored is None or stored["fingerprint"] != division.data.fingerprint:
+            return False
+        self._stored_division = None
+        self._begin_division(division)
+        division.restore(stored)
+        return True
 
     def _wait_for_first_steps(self) -> None:
         """Wait until an older worker has made a step, and so has said how it reads its data."""
