@@ -81,12 +81,12 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
 
 def describe_work(summary: Summary) -> str:
     """Return the workers' own steps, if they differ, and the share of the data that was seen."""
-    made = [
-        f"worker {each['id']} has made {each.get('own_steps'):,} steps itself"
-        for each in _shown_workers(summary["workers"])
-        if each.get("own_steps", each["steps"]) != each["steps"]
-    ]
-    parts = [", ".join(made)] if made else []
+    shown = _shown_workers(summary["workers"])
+    made = [each.get("own_steps", each["steps"]) for each in shown]
+    parts = []
+    if made != [each["steps"] for each in shown]:
+        counts = ", ".join(str(each or 0) for each in made)
+        parts.append(f"slower workers skip steps; the steps really made were {counts}")
     seen = summary.get("data_seen")
     if seen is not None:
         parts.append(f"the run has trained on {100 * seen:.0f} % of the data")
