@@ -72,6 +72,7 @@ def hears(folder: Path, me: int, peer: int) -> bool:
     """Return whether worker `me` of a running run takes `peer` for neither silent nor dead."""
     whole_lines = RunFolder(folder).worker(me).trace.read_text().split("\n")[:-1]
     about_peer = [each for each in map(json.loads, whole_lines) if each.get("peer") == peer]
+    about_peer = [each for each in about_peer if each.get("what") != "change left out"]
     return not about_peer or about_peer[-1]["event"] != "fault"
 
 

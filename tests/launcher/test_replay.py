@@ -181,6 +181,7 @@ def test_a_long_run_is_measured_by_what_rounding_makes_of_it(
 ) -> None:
     """Here a short one, of which no difference counts as small."""
     monkeypatch.setattr(again, "TOLERANCE", 0.0)
+    monkeypatch.setattr(again, "MARGIN", 200.0)  # in so few steps, one ReLU that flips dominates
     rounds_otherwise(monkeypatch)
     same(decent("dev", "replay", elsewhere))
     change_tape(one_step_later)(elsewhere)

@@ -29,7 +29,7 @@ while True:
 """
 )
 MERGING = SCRIPT + "gossip.step()\nif me == 0: time.sleep(600)\ngossip.merge()\n"
-WAITING = ENDLESS.replace("while True", "while me == 0 or gossip._steps < 5") + "gossip.merge()\n"
+WAITING = ENDLESS.replace("while True", "while me == 0 or gossip.steps < 5") + "gossip.merge()\n"
 SHORT = ENDLESS.replace("while True", "for _ in range(200)") + "print(gossip.merge())\n"
 
 
