@@ -30,10 +30,11 @@ INSTALLER = re.compile(
     r"\b(?:pip3?|pipx|conda|mamba|micromamba|poetry|uv|uv tool) (?:install|add|run)\b|\buvx\b",
     re.IGNORECASE,
 )
-OPTIONS_WITH_VALUE = {"-c", "-r", "--index-url"}
+OPTIONS_WITH_VALUE = {"-c", "-r", "--group", "--index-url"}
 OTHER_PACKAGES = {
     "hivemind",
     "pillow-heif",
+    "pip",
     "trl",
 }
 """packages that pages and messages name, although decent does not depend on them"""

@@ -155,7 +155,7 @@ def lies(c: Cluster, count: int, until_s: float, tally: Tally, tame: bool, kinds
     def come(me: int) -> None:
         packet = liars[me].packet(*kinds)
         tally.count(type(packet.message).__name__)
-        c.at(c.now_s, lambda: c._deliver(packet, c._generation))
+        c.at(c.now_s, lambda: c._deliver_packet(packet, c._generation))
         bounded(c.workers[me])
 
     for number in range(count):

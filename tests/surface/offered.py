@@ -96,8 +96,9 @@ EXAMPLES = {
 
 def keys() -> Table:
     """Return all keys of a run's configuration and of the settings of experts."""
-    from decent.config import Config
     from decent.experts.settings import Settings
+
+    from decent.config import Config
 
     chosen = {
         f"{table} {name}": options(maker)

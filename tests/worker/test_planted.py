@@ -208,8 +208,8 @@ def test_a_wrong_drift_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     planted = Planted(Acid())
     planted.struck["s"] = 0.0
     slots = planted.cluster.workers[0].slots
-    right = slots._apply
-    monkeypatch.setattr(slots, "_apply", lambda chunk, change: right(chunk, change + 1e-6))
+    right = slots._apply_matrix
+    monkeypatch.setattr(slots, "_apply_matrix", lambda chunk, change: right(chunk, change + 1e-6))
     report = planted.audit()
     assert report.findings
     assert all(finding.workers == [0] for finding in report.findings)
