@@ -89,4 +89,5 @@ def plot(figures: dict[str, Any], folder: Path) -> None:
         axes.invert_yaxis()
         axes.set_title(f"labels per party: {labels}")
         axes.set_xlabel("accuracy, %")
+    figure.tight_layout()
     style.save(figure, folder / "accuracy.svg")
