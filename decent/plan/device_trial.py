@@ -41,7 +41,7 @@ class Trial(NamedTuple):
 
     @property
     def is_right(self) -> bool:
-        """Whether the device has the mean both times."""
+        """True if both errors are within the tolerance."""
         return self.exchanged_error <= TOLERANCE and self.merged_error <= TOLERANCE
 
 

@@ -97,6 +97,6 @@ class Parent:
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has ended, although its forks may hold its sockets open. Windows has no forks,
-        so there a socket shows that."""
+        """True if the parent has ended, even if its forks keep its sockets open. Always False on
+        Windows, where the closed socket is the only sign."""
         return sys.platform != "win32" and os.getppid() != self._pid

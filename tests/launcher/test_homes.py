@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from system.machines import PORTABLE
 
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from launcher.averaging import (
     Probe,
-    both_ways,
     check_one_model,
     default_in_ci,
     hears,
@@ -88,8 +88,20 @@ class Run:
         return RunFolder(self._folder / f"run{me}").worker(me).trace.read_text()
 
 
-@both_ways
-def test_two_homes_and_a_public_host(three: Homes, tmp_path: Path, averaging: str) -> None:
+@pytest.mark.parametrize(
+    ("averaging", "variables"),
+    [("all", {}), ("pairs", {}), ("all", PORTABLE)],
+    ids=["all", "pairs", "portable"],
+)
+def test_two_homes_and_a_public_host(
+    three: Homes,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    averaging: str,
+    variables: dict[str, str],
+) -> None:
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
     run = Run(three, tmp_path, averaging)
     for host in ("pub", "1", "2"):
         run.start_worker(host)

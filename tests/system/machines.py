@@ -20,6 +20,8 @@ import psutil
 HERE = Path(__file__).parent
 WINE = HERE.parents[1] / ".wine" / "python"
 """made by `make_wine.sh`"""
+PORTABLE = {"DECENT_PORTABLE": "1", "PYTHONPATH": str(HERE / "hidden")}
+"""variables that hide all that only Linux has"""
 PATIENCE_S = 280.0
 
 
@@ -90,7 +92,7 @@ class Machine:
         self._mark = secrets.token_hex(8)
         self._variables = {"MACHINE_IN_TEST": self._mark, "DECENT_TOKEN": "a secret for tests"}
         if system == "portable" and sys.platform == "linux":
-            self._variables |= {"DECENT_PORTABLE": "1", "PYTHONPATH": str(HERE / "hidden")}
+            self._variables |= PORTABLE
 
     def start(self, line: str) -> Command:
         return Command([self._python, "-m", "decent", *line.split()], self.folder, self._variables)
