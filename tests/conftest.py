@@ -17,6 +17,7 @@ from hypothesis import settings
 from decent.launcher.rendezvous import RendezvousAddress
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # tests run side by side, and start processes
+os.environ["DECENT_NO_DISCOVERY"] = "1"  # only tests in their own network namespaces turn it on
 more = os.environ.get("EXAMPLES")
 settings.register_profile("same", deadline=None, derandomize=True)
 settings.register_profile("more", deadline=None, max_examples=int(more or 100))

@@ -20,8 +20,8 @@ from decent.cli import main
 from decent.config import Config, ScheduleTable, TopologyTable
 from decent.errors import ConfigError
 from decent.inputs.script import Script
-from decent.launcher import invitation
 from decent.launcher.agreement import Terms
+from decent.launcher.friends import invitation
 from decent.launcher.resume import flatten_settings
 from decent.runtime.world import World
 

@@ -14,6 +14,7 @@ import click
 
 from decent.errors import DecentError, InputError, InputWarning, describe_exception, did_you_mean
 from decent.files import streams
+from decent.files.text_files import printable
 
 INTERRUPTED = 130
 
@@ -85,5 +86,5 @@ def _show_warning(
 
 
 def _exit_with_error(ctx: click.Context, message: str, code: int) -> NoReturn:
-    click.echo(f"decent: error: {' '.join(message.split())}", err=True)
+    click.echo(f"decent: error: {printable(' '.join(message.split()))}", err=True)
     ctx.exit(code)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Sequence
-from dataclasses import replace
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,150 +14,219 @@ import click
 
 from decent.cli import options
 from decent.cli.options import Options, Target
+from decent.errors import ConfigError
 
 if TYPE_CHECKING:
+    from decent.execution import Plan
     from decent.inputs.script import Script
-    from decent.launcher.invitation import Code
+    from decent.launcher.friends.invitation import Code, Offer
+    from decent.launcher.friends.participant import Participant
 
-RUN_FOLDERS = "runs/*/run.json", "*/run.json", "run.json"
+RUN_FOLDERS = "runs/*/config.toml", "*/config.toml", "config.toml"
 """where `decent invite` looks for a run"""
 
-HIDDEN_IN_WSL = (
-    "other machines cannot reach this address, which exists only inside WSL. Set "
-    "networkingMode=mirrored in .wslconfig and restart WSL, run decent in Windows itself, or use a "
-    "relay (--rendezvous)"
-)
 
-
-@click.command(short_help="Show the line with which others join a run.")
+@click.command(short_help="Show the line that joins a run; accept or remove a machine.")
 @click.argument("folder", type=options.FILE, required=False, metavar="[DIR]")
-def invite(folder: Path | None) -> None:
+@click.option(
+    "--accept",
+    metavar="NUMBER",
+    help="Let the machine of the local network join that has asked, and shows this number.",
+)
+@click.option("--remove", metavar="NAME", help="Remove the machine with this name from your run.")
+def invite(folder: Path | None, accept: str | None, remove: str | None) -> None:
     """Print the line that other people run to join the run on this machine.
 
-    Give its run folder DIR if it is not in this folder. The run was started with places for others:
+    That works on every machine of a run that was started with places for others. Give its run
+    folder DIR if it is not in this folder.
 
     \b
       decent launch --invite 3 train.py
+      decent invite
+      decent invite --remove laptop
     """
-    from decent.errors import ConfigError
+    from decent.files.run_folder import RunFolder
+    from decent.launcher.friends import nearby, removal
+
+    folder = _active_folder(folder)
+    waiting = nearby.waiting_newcomers(folder)
+    if accept is not None:
+        if accept not in waiting:
+            message = f"no machine that asks to join shows the number {accept!r}"
+            raise ConfigError(message, remedy="compare it with the newcomer's screen")
+        nearby.accept(folder, accept)
+        click.echo(f"{waiting[accept]} is let in", err=True)
+    if remove is not None:
+        click.echo(f"{removal.ask_to_remove(folder, remove).label} is removed", err=True)
+    if accept is None and remove is None:
+        click.echo(f"decent join {RunFolder(folder).invitation.read_text('utf-8').strip()}")
+        for number, who in waiting.items():
+            click.echo(f"{who} asks to join; to agree, add --accept {number}", err=True)
+
+
+def _active_folder(given: Path | None) -> Path:
+    """Return the folder of the invited run that is active here. Raises ConfigError."""
     from decent.files.run_folder import RunFolder
     from decent.files.writing import is_locked
 
     found = [path.parent for pattern in RUN_FOLDERS for path in Path().glob(pattern)]
-    folders = [folder] if folder else found
-    running = [each for each in folders if RunFolder(each).identity.exists() and is_locked(each)]
+    folders = [given] if given else found
+    running = [each for each in folders if RunFolder(each).config.exists() and is_locked(each)]
     for each in running:
-        code = RunFolder(each).invitation
-        if code.exists():
-            click.echo(f"decent join {code.read_text('utf-8').strip()}")
-            return
+        if RunFolder(each).invitation.exists():
+            return each
     example = "decent launch --invite 3 train.py"
     if running:
         raise ConfigError(
             f"the run in {running[0]} has no places for other machines",
             remedy=f"start a run with places, such as 3: {example}",
         )
-    if folder:
-        raise ConfigError(f"no run is active in {folder}", remedy=f"start one: {example}")
+    if given:
+        raise ConfigError(f"no run is active in {given}", remedy=f"start one: {example}")
     raise ConfigError(
         "no run is active in this folder",
         remedy=f"if it was started elsewhere, add its run folder. To start one: {example}",
     )
 
 
+@dataclass(frozen=True)
+class Invite:
+    """The options of `decent launch` that belong to --invite."""
+
+    places: int
+    """how many other machines can join"""
+    rendezvous: str | None = None
+    """the address of a relay, if this machine is not where they meet"""
+    wait_for: int = 0
+    maps_port: bool = True
+
+
 def launch_with_places(
-    places: int,
-    target: Target,
-    own: Options,
-    script: Script,
-    rendezvous: str | None,
-    command: Sequence[str],
+    invite: Invite, target: Target, own: Options, script: Script, command: Sequence[str]
 ) -> int:
     """Run this machine's workers, and let other machines join; return the exit code.
 
-    `places` is how many other machines can join. `rendezvous` is the address of a relay, if this
-    machine is not where they meet. `command` are the words of this command line, for a repetition.
+    `command` are the words of this command line, for a repetition.
     """
+    import msgspec
+
     from decent.cli import run
-    from decent.launcher.invitation import Invitation, Offer
-    from decent.launcher.rendezvous import RendezvousAddress
-    from decent.launcher.share import Share
-    from decent.system.sockets import is_hidden_in_wsl
+    from decent.launcher.friends import folders
+    from decent.launcher.friends.entrance import Entrance, local_hosts
+    from decent.launcher.friends.invitation import Offer
+    from decent.launcher.friends.participant import Participant
+    from decent.launcher.servers import places_in
+    from decent.runtime.shared.processes import as_interrupts
+    from decent.transport.local_network import LocalNetwork
 
     workers = own.workers or 1
+    needed = own.min_workers
     own = replace(
-        own,
-        workers=workers + places,
-        min_workers=own.min_workers or workers,
-        has_places=True,
+        own, workers=workers + invite.places, min_workers=needed or workers, has_places=True
     )
-    here = tuple(range(workers))
-    plan = run.plan_to_take_part(target, own, script, here)
-    offer = Offer.of(plan.config)
-    code = _relayed_code(rendezvous) if rendezvous else _own_code(own)
-    meeting = RendezvousAddress.parse(f"{code.addresses[-1]}/{code.name}")
-    share = Share(
-        here, meeting, code.token, may_start_over=True, invitation=Invitation(code, offer)
+    plan = run.plan_to_take_part(target, own, script, range(workers))
+    offer = msgspec.structs.replace(
+        Offer.of(plan.config),
+        min_workers=needed or 1,
+        workers=workers,
+        has_relay=bool(invite.rendezvous),
+        maps_port=invite.maps_port and not invite.rendezvous,
     )
-    click.echo("To train together, others run this line:\n", err=True)
-    click.echo(f"  decent join {code}\n", err=True)
-    click.echo("They need your version of decent, from its repository (not from PyPI).", err=True)
-    if offer.files:
-        click.echo(f"They receive {', '.join(offer.files)}.", err=True)
-    click.echo(f"They have to reach {' or '.join(code.addresses)}.\n", err=True)
-    if not (rendezvous or own.announce) and is_hidden_in_wsl():
-        click.echo(f"decent: warning: {HIDDEN_IN_WSL}\n", err=True)
+    plan = _with_earlier_folder(plan, offer)
+    code = _choose_code(invite.rendezvous, folders.read_code(plan.out) if plan.out else None)
+    port = next((port for _, port in reversed(places_in(code.addresses))), None)
 
     def again(folder: Path) -> list[str]:
         return ["decent", "launch", *([] if own.out else ["-o", str(folder)]), *command]
 
-    return run.execute(plan, share.launch, own, again)
-
-
-def _own_code(own: Options) -> Code:
-    """Return the code of a run that others join at this machine. A repeated command has the same
-    port and token as before, so that others find it again."""
-    from decent.errors import ConfigError
-    from decent.files.run_folder import RunFolder
-    from decent.launcher.invitation import Code, free_port, outer_addresses
-
-    token = secrets.token_urlsafe(12)
-    port = None
-    if own.out and RunFolder(own.out).invitation.is_file():
-        before = Code.parse(RunFolder(own.out).invitation.read_text("utf-8"))
-        token = before.token
-        port = int(before.addresses[-1].rpartition(":")[2])
-    hosts = outer_addresses()
-    if not hosts:
-        raise ConfigError(
-            "this machine has no address that others could reach",
-            remedy="connect it to a network, or start the workers here: decent launch -n 4",
+    with as_interrupts(), ExitStack() as stack:
+        entrance = Entrance(code.token, port, plan.config.runtime.announce, offer.maps_port)
+        stack.callback(entrance.close)
+        if not (entrance.addresses or invite.rendezvous):
+            raise ConfigError(
+                "this machine has no address that others could reach",
+                remedy="connect it to a network, or start the workers here: decent launch -n 4",
+            )
+        network = stack.enter_context(closing(LocalNetwork(local_hosts())))
+        arguments = plan.config.script.arguments
+        participant = Participant(
+            code, offer, entrance, network, arguments, invites=True, wait_for=invite.wait_for
         )
-    if own.announce:
-        host, _, last = own.announce.rpartition(":")
-        hosts.insert(0, host if last.isdecimal() else own.announce)
-    port = port or free_port()
-    return Code(tuple(f"{host}:{port}" for host in hosts), "run", token)
+        _print_invitation(participant)
+        return run.execute(plan, participant.launch, own, again)
 
 
-def _relayed_code(rendezvous: str) -> Code:
-    """Return the code of a run that others join at a relay."""
-    from decent.errors import ConfigError
-    from decent.launcher.invitation import Code
+def _with_earlier_folder(plan: Plan, offer: Offer) -> Plan:
+    """Return the plan with the folder of its run, if the same command has begun one before."""
+    from decent.files.writing import is_locked
+    from decent.launcher.friends import folders
+
+    out = plan.out or next(folders.unfinished_runs(plan.config, offer), None)
+    if out is None or (plan.out and not plan.resumes):
+        return plan
+    if is_locked(out):
+        raise ConfigError(
+            f"this run is active already, in {out}",
+            remedy="`decent invite` prints its line. For a second run, give a new folder with -o",
+        )
+    if plan.out is None:
+        click.echo(
+            f"This continues the run in {out}. For a new run, give a new folder with -o.\n",
+            err=True,
+        )
+    return replace(plan, out=out, resumes=True)
+
+
+def _choose_code(rendezvous: str | None, before: Code | None) -> Code:
+    """Return the code of the run: with the name and token that it had `before`, if any.
+
+    Without a relay, its addresses only say which port to use.
+    """
+    from decent.launcher.friends.invitation import Code
     from decent.launcher.rendezvous import RendezvousAddress
     from decent.transport.relay import has_other_token
 
+    if rendezvous is None:
+        return before or Code((), "run", secrets.token_urlsafe(12))
     address = RendezvousAddress.parse(rendezvous)
-    token = os.environ.get("DECENT_TOKEN")
+    token = os.environ.get("DECENT_TOKEN") or (before.token if before else "")
+    remedy = "set DECENT_TOKEN to the same text as on the relay's machine"
     if not token:
         raise ConfigError(
-            f"the relay at {rendezvous} can be used only with its token",
-            remedy="set DECENT_TOKEN to the same text as on the relay's machine",
+            f"the relay at {rendezvous} can be used only with its token", remedy=remedy
         )
     if has_other_token(address.host, address.port, token):
-        raise ConfigError(
-            f"the relay at {rendezvous} has another token than this machine",
-            remedy="set DECENT_TOKEN to the same text as on the relay's machine",
-        )
-    name = address.name if "/" in rendezvous else secrets.token_hex(4)
-    return Code((f"{address.host}:{address.port}",), name, token)
+        message = f"the relay at {rendezvous} has another token than this machine"
+        raise ConfigError(message, remedy=remedy)
+    name = secrets.token_hex(4)  # a relay may still have an earlier run with the user's name
+    if "/" in rendezvous:
+        name = f"{address.name}.{name}"
+    return Code((f"{address.host}:{address.port}",), before.name if before else name, token)
+
+
+def _print_invitation(participant: Participant) -> None:
+    """Print the line for others, what it gives them, and from where they can use it."""
+    from decent.launcher.servers import accepts_connections, places_in
+
+    line = participant.line
+    entrance = participant.entrance
+    lines = ["To train together, others run this line:", "", f"  decent join {line}", ""]
+    lines.append("They need your version of decent, from its repository (not from PyPI).")
+    if participant.offer.files:
+        lines.append(f"They receive {', '.join(participant.offer.files)}.")
+    lines.append(f"They have to reach {' or '.join(line.addresses)}.")
+    if entrance.mapping is not None:
+        lines.append(entrance.describe_mapping())
+    if participant.network.is_open:
+        lines.append("In this network they can leave out the code; then you are asked to confirm.")
+    click.echo("\n".join(lines) + "\n", err=True)
+    problem = entrance.describe_problem()
+    if participant.offer.has_relay:
+        problem = ""
+        if not accepts_connections(places_in(line.addresses)[0]):
+            problem = (
+                f"the relay at {line.addresses[0]} does not answer, so nobody can join until it "
+                "does. Check that `decent relay` runs there, and that its port is open"
+            )
+    if problem:
+        click.echo(f"decent: warning: {problem}\n", err=True)

@@ -5,41 +5,68 @@ from __future__ import annotations
 import hashlib
 import shlex
 import sys
+import time
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from decent import __version__
 from decent.cli import options
 from decent.cli.options import Options
+from decent.errors import ConfigError, InputError, RuntimeFault
 from decent.files import text_files
+from decent.files.text_files import printable
 
 if TYPE_CHECKING:
-    from decent.launcher.invitation import Offer
+    from decent.execution import Plan
+    from decent.launcher.friends.invitation import Code, Offer
+    from decent.launcher.friends.join import FoundRun
+    from decent.transport.local_network import Announcement, LocalNetwork
 
 SHOWN_LINES = 12
 """of the script, before the question whether to run it"""
 SCRIPTS = Path("runs/scripts")
 """where received files are stored, those of each run in a folder named by their digest"""
+WORDS = "decent.join_words"
+"""a key of `ctx.meta`"""
+BROWSE_S = 3.0
+"""how long the local network is searched for runs"""
 
 
-@click.command(short_help="Join the run of another person.")
-@click.argument("code")
+class JoinCommand(click.Command):
+    """Takes no word after `--` for the code, and puts all words in `ctx.meta`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[WORDS] = [*args]
+        end = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:end])
+        ctx.params["arguments"] = (*ctx.params["arguments"], *args[end + 1 :])
+        return rest
+
+
+@click.command(cls=JoinCommand, short_help="Join the run of another person.")
+@click.argument("code", required=False)
 @click.argument("arguments", nargs=-1, metavar="[-- ARGS...]")
 @click.option("-y", "--yes", is_flag=True, help="Run the received code without asking.")
 @options.folder
 @options.settings
 @options.flag_for("batch_size", metavar="N")
+@options.machine_name
+@options.port_mapping
 @options.interface
 @options.flag_for("runtime.announce", metavar="HOST[:PORT]")
 @click.pass_context
 def join(
     ctx: click.Context,
     /,
-    code: str,
+    code: str | None,
     arguments: tuple[str, ...],
     yes: bool,
+    maps_port: bool,
     interface: str | None,
     **given: Any,
 ) -> None:
@@ -48,46 +75,212 @@ def join(
     Their settings and their source files come with it. You see the files before they run. This
     machine trains with its own data: words after -- are added to the arguments of the script.
 
+    Without a CODE, this lists the runs of the local network, and asks the person there. Repeat the
+    command to continue after a break.
+
     \b
       decent join CODE
       decent join CODE -- --data photos/
+      decent join
     """
-    from decent import execution
     from decent.cli import run
-    from decent.config import NAMED
-    from decent.inputs import trust
-    from decent.launcher.invitation import Code, received_tables
-    from decent.launcher.join import find_run
+    from decent.launcher.friends import folders
+    from decent.launcher.friends.entrance import Entrance, local_hosts
+    from decent.launcher.friends.invitation import Code
+    from decent.launcher.friends.participant import Participant
+    from decent.launcher.servers import places_in
+    from decent.runtime.shared.processes import as_interrupts
+    from decent.transport.local_network import LocalNetwork
 
     own = Options(**given, tee=True)
-    found = find_run(Code.parse(code), interface)
+    parsed = None if code is None else Code.parse(code)
+    with as_interrupts(), ExitStack() as stack:
+        network = stack.enter_context(closing(LocalNetwork(local_hosts())))
+        parsed = parsed or _ask_nearby(network, own, yes)
+        earlier = _earlier_folder(parsed, own.out)
+        found = _find(parsed, network, earlier)
+        plan = _make_plan(found, own, arguments, yes, earlier)
+        before = folders.own_machine(earlier) if earlier else None
+        port = next((port for _, port in places_in(before.addresses[-1:] if before else [])), None)
+        announced = plan.config.runtime.announce
+        entrance = Entrance(parsed.token, port, announced, maps_port and found.offer.maps_port)
+        stack.callback(entrance.close)
+        if entrance.mapping is not None:
+            click.echo(entrance.describe_mapping(), err=True)
+        participant = Participant(
+            parsed,
+            found.offer,
+            entrance,
+            network,
+            found.terms.arguments,
+            interface=interface,
+            machines=found.machines,
+            servers=found.servers,
+            earlier=None if plan.resumes else earlier,
+        )
+        again = ["decent", "join", *([] if code else [str(parsed)]), *ctx.meta[WORDS]]
+        ctx.exit(run.execute(plan, participant.launch, own, lambda folder: again))
+
+
+# finding the run
+
+
+def _ask_nearby(network: LocalNetwork, own: Options, yes: bool) -> Code:
+    """Return the code of a run in the local network, once a person there has agreed."""
+    import socket
+
+    from decent.launcher.friends import folders
+    from decent.launcher.friends.invitation import Code
+    from decent.transport.door import knock
+
+    chosen = _choose_run(network)
+    for folder in folders.folders_of_friend(chosen.run, own.out):  # it was let in before
+        code = folders.read_code(folder)
+        if code is not None:
+            return code
+    if not (yes or sys.stdin.isatty()):
+        raise _no_terminal_error()
+
+    def show(number: str) -> None:
+        text = f"Waiting for the person at {chosen.machine} to let you in. Your number is {number}"
+        click.echo(text, err=True)
+
+    for host in chosen.hosts:
+        with suppress(OSError, OverflowError):
+            answer = knock(host, chosen.door, own.machine or socket.gethostname(), show)
+            if not answer:
+                raise RuntimeFault(f"the person at {chosen.machine} has not let you in")
+            return Code.parse(answer)
+    raise RuntimeFault(
+        f"{chosen.machine} has not answered. Try again, or ask for the line `decent join CODE`"
+    )
+
+
+def _choose_run(network: LocalNetwork) -> Announcement:
+    """List the runs of the local network; return the first machine of the chosen one."""
+    from decent.transport.local_network import NO_DISCOVERY
+
+    if network.is_open:
+        time.sleep(BROWSE_S)
+    runs: dict[str, list[Announcement]] = {}
+    for each in network.announcements:
+        runs.setdefault(each.run, []).append(each)
+    if not runs:
+        why = "no run was found in the local network"
+        if not network.is_open:
+            why = f"the local network is not searched: there is none, or {NO_DISCOVERY} is set"
+        remedy = "ask for the line `decent join CODE`, which `decent launch --invite` prints"
+        raise ConfigError(why, remedy=remedy)
+    click.echo("Runs in this network:\n", err=True)
+    for number, machines in enumerate(runs.values(), 1):
+        where = ", ".join(f"{each.machine} ({' '.join(each.hosts)})" for each in machines)
+        click.echo(f"  {number}  {machines[0].title} on {where}", err=True)
+    click.echo(err=True)
+    number = 1
+    if len(runs) > 1:
+        if not sys.stdin.isatty():
+            message = "there are several runs, and no terminal to ask you"
+            raise ConfigError(message, remedy="ask for the line `decent join CODE`")
+        number = click.prompt("Which one?", type=click.IntRange(1, len(runs)), err=True)
+    return [*runs.values()][number - 1][0]
+
+
+def _earlier_folder(code: Code, out: Path | None) -> Path | None:
+    """Return the folder in which this machine took part before, if any.
+
+    Raises ConfigError if it has the merged model already, or still takes part and `out` is no other
+    folder.
+    """
+    from decent.files.run_folder import RunFolder
+    from decent.files.writing import is_locked
+    from decent.launcher.friends.folders import folders_of_friend
+
+    found = folders_of_friend(code.run, out)
+    for folder in found:
+        if RunFolder(folder).merged.exists():
+            raise ConfigError(f"this run has ended, and its model is {RunFolder(folder).merged}")
+    same = [each for each in found if out is not None and out.exists() and each.samefile(out)]
+    active = [each for each in found if is_locked(each)]
+    if active and (out is None or any(each in active for each in same)):
+        raise ConfigError(
+            f"this machine takes part in the run already, in {active[0]}",
+            remedy="for a second worker, give a new folder with -o",
+        )
+    return None if active and not same else next(iter(same or found), None)
+
+
+def _find(code: Code, network: LocalNetwork, earlier: Path | None) -> FoundRun:
+    """Return the run, as its machines describe it, or else as the `earlier` folder does."""
+    from decent.files.machines import read_machines
+    from decent.launcher.friends import folders, join
+
+    try:
+        return join.find_run(code, network, read_machines(earlier) if earlier else ())
+    except join.NobodyThere as error:
+        before = folders.own_machine(earlier) if earlier else None
+        if earlier is not None and before is not None:
+            with suppress(OSError, InputError):
+                terms = folders.read_terms(earlier, before)
+                return join.FoundRun(terms, folders.read_offer(earlier))
+        if not error.advice:
+            raise
+        click.echo(f"decent: error: {error}\n\n{error.advice}", err=True)
+        raise SystemExit(1) from None
+
+
+# its code
+
+
+def _make_plan(
+    found: FoundRun, own: Options, arguments: Sequence[str], yes: bool, earlier: Path | None
+) -> Plan:
+    """Store and show the received files, and return the plan once the user has agreed to them."""
+    from decent import execution
+    from decent.config import NAMED
+    from decent.inputs import trust
+    from decent.launcher.friends.invitation import received_tables
+
     offer = found.offer
     words = [*found.terms.arguments, *arguments]
     if arguments and not offer.has_script:
         raise click.UsageError("this run has no script that takes arguments")
-    folder = _receive_files(offer, words, yes)
-    tables = received_tables(found.terms.settings | found.terms.inherited, offer, folder)
-    if offer.has_script:
-        tables["script"]["arguments"] = words
-    trust.check([tables.get(name) for name in NAMED], Path("this invitation"))
-    plan = execution.make_plan(tables, own.overrides(), out=own.out)
-    execution.check_insecure(plan.config, confirmed=False)
-    again = ["decent", "join", code, *(["--", *arguments] if arguments else [])]
-    ctx.exit(run.execute(plan, found.take_place, own, lambda folder: again))
-
-
-def _receive_files(offer: Offer, arguments: Sequence[str], confirmed: bool) -> Path:
-    """Store the received files, and return their folder once the user has agreed to run them."""
     digest = hashlib.sha256(repr(sorted(offer.files.items())).encode()).hexdigest()
     folder = (SCRIPTS / digest[:12]).resolve()
     offer.store(folder)
     if offer.has_code:
-        _show_files(offer, arguments)
+        _show_files(offer, words)
         click.echo(f"\nAll of it is in {folder}", err=True)
-        if not confirmed:
+    _check_requirements(found, own, arguments)
+    if offer.has_code:
+        if not yes:
             _confirm_received_files(offer)
         offer.allow_code(folder)
-    return folder
+
+    tables = received_tables(found.terms.settings | found.terms.inherited, offer, folder)
+    if offer.has_script:
+        tables["script"]["arguments"] = words
+    trust.check([tables.get(name) for name in NAMED], Path("this invitation"))
+    is_same = earlier is not None and (own.out or earlier).resolve() == earlier.resolve()
+    plan = execution.make_plan(tables, own.overrides(), out=None if is_same else own.out)
+    execution.check_insecure(plan.config, confirmed=False)
+    return replace(plan, out=earlier, resumes=True) if is_same else plan
+
+
+def _check_requirements(found: FoundRun, own: Options, arguments: Sequence[str]) -> None:
+    """Warn of what this machine lacks for the run. Raises ConfigError if it cannot work."""
+    if found.terms.decent != __version__:
+        theirs = printable(found.terms.decent)
+        warning = f"this machine has version {__version__} of decent, and the run has {theirs}"
+        click.echo(f"decent: warning: {warning}", err=True)
+    for warning in found.offer.requirements.check(arguments, own.settings):
+        click.echo(f"decent: warning: {printable(warning)}", err=True)
+
+
+def _no_terminal_error() -> ConfigError:
+    return ConfigError(
+        "the code of another person runs only if you agree, and there is no terminal to ask you",
+        remedy="read it, and add --yes to run it",
+    )
 
 
 def _show_files(offer: Offer, arguments: Sequence[str]) -> None:
@@ -108,14 +301,8 @@ def _show_files(offer: Offer, arguments: Sequence[str]) -> None:
 
 def _confirm_received_files(offer: Offer) -> None:
     """Ask the user whether to run the received files. Ends the command if not."""
-    from decent.errors import ConfigError
-
     if not sys.stdin.isatty():
-        raise ConfigError(
-            "the code of another person runs only if you agree, and there is no terminal to ask "
-            "you",
-            remedy="read it, and add --yes to run it",
-        )
+        raise _no_terminal_error()
     click.echo("It can do whatever you can do on this machine.", err=True)
     answer = "r"
     try:
@@ -139,11 +326,3 @@ def _text_of(offer: Offer) -> Iterator[str]:
         for line in text_files.decode(data).splitlines():
             yield f"{printable(line)}\n"
         yield "\n"
-
-
-def printable(text: str) -> str:
-    """Return a line of text with escapes for characters that control a terminal or hide text."""
-    return "".join(
-        each if each.isprintable() or each == "\t" else each.encode("unicode_escape").decode()
-        for each in text
-    )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from decent.cli import options
-from decent.cli.invite import launch_with_places
+from decent.cli.invite import Invite, launch_with_places
 from decent.cli.options import Options
 from decent.inputs import deadline
 
@@ -78,6 +78,15 @@ class ScriptCommand(click.Command):
     metavar="HOST:PORT",
     help="With --invite: a `decent relay` where the machines meet.  [this machine]",
 )
+@click.option(
+    "--wait",
+    "wait_for",
+    type=options.COUNT,
+    metavar="N",
+    help="With --invite: begin to train only when N other machines have joined.",
+)
+@options.port_mapping
+@options.machine_name
 @options.flag_for("runtime.announce", metavar="HOST[:PORT]")
 @click.option(
     "--dry-run", is_flag=True, help="Show the topology and the commands, and start nothing."
@@ -93,6 +102,8 @@ def launch(
     engine: str | None,
     places: int | None,
     rendezvous: str | None,
+    wait_for: int | None,
+    maps_port: bool,
     dry_run: bool,
     **given: Any,
 ) -> None:
@@ -130,12 +141,16 @@ def launch(
         raise click.UsageError("--invite runs this machine's workers: give no other way to start")
     if rendezvous and not places:
         raise click.UsageError("--rendezvous needs --invite; `decent worker` also takes it")
+    if (wait_for or not maps_port or given["machine"]) and not places:
+        raise click.UsageError("--wait, --no-port-mapping and --name need --invite")
+    if (wait_for or 0) > (places or 0):
+        raise click.UsageError(f"--wait {wait_for}, but --invite has places for only {places}")
     own = Options(**given)
     if places:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         ours, others = ctx.meta[COMMAND_LINE]
-        words = [*ours, *others]
-        ctx.exit(launch_with_places(places, target, own, script, rendezvous, words))
+        invite = Invite(places, rendezvous, wait_for or 0, maps_port)
+        ctx.exit(launch_with_places(invite, target, own, script, [*ours, *others]))
     machines = remote.parse_hosts(hosts) if hosts else []
     if hosts:
         total = sum(each.workers for each in machines)

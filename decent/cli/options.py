@@ -140,6 +140,14 @@ interface = click.option(
     metavar="ADDRESS | NAME",
     help="Network interface on which the other machines reach this one.  [found automatically]",
 )
+machine_name = flag_for("runtime.machine", "--name", "machine", metavar="NAME")
+port_mapping = click.option(
+    "--no-port-mapping",
+    "maps_port",
+    flag_value=False,
+    default=True,
+    help="Do not ask the router to forward a port to this machine.",
+)
 trusted_code = click.option(
     "--trust",
     multiple=True,
@@ -221,6 +229,7 @@ class Options:
     gpus_per_worker: int | None = None
     metrics_port: int | None = None
     announce: str | None = None
+    machine: str | None = None
     duration: str | None = None
     until: str | None = None
     has_places: bool = False
@@ -259,6 +268,7 @@ KEYS = (
     "exchange.codec",
     "method.name",
     "runtime.announce",
+    "runtime.machine",
     "runtime.insecure",
     "runtime.record",
     "runtime.checkpoint_every",

@@ -177,7 +177,8 @@ def display(plan: Plan, options: Options, folder: Path) -> Iterator[Callable[...
     elif plan.config.script.is_set:
         printed = range(1)
     console = make_console(stderr=True)
-    view = observe.View(console, plan.title, [plan.topology.name(me) for me in workers])
+    names = [plan.topology.name(me) for me in workers]
+    view = observe.View(console, plan.title, names, folder=folder)
     output = observe.Output(console, folder, printed)
     title = Title(plan, view, console)
     with observe.serve_metrics(options.metrics_port) as update_metrics, view, output:

@@ -27,6 +27,7 @@ WORKERS = ["DECENT_WORKERS", "WORLD_SIZE", "SLURM_NTASKS"]
     help="Address where the workers find each other: a free port on worker 0's machine.",
 )
 @options.interface
+@options.machine_name
 @options.flag_for("runtime.announce", metavar="HOST[:PORT]")
 @options.processes
 @options.resume

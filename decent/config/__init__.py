@@ -209,6 +209,8 @@ class RuntimeTable(Strict, frozen=True):
     announce: Annotated[str, Meta(pattern=r"^((\[[^\]]+\]|[^:/\s]+)(:\d{1,5})?)?$")] = ""
     """Address at which other networks reach this machine, such as that of its router: HOST, or
     HOST:PORT for its first worker, PORT + 1 for the next. By default it is found out."""
+    machine: str = ""
+    """Name by which the other machines show this one. By default its host name."""
     encrypt: bool = False
     """Whether to encrypt messages that stay on this machine too. Messages between machines are
     always encrypted."""
@@ -243,6 +245,9 @@ class RuntimeTable(Strict, frozen=True):
     checkpoint_every: Whole = 0
     """Largest number of steps between two checkpoints, from which a run can be resumed. 0: no
     checkpoints."""
+    checkpoint_s: Annotated[float, Meta(ge=0, le=1e12)] | None = None
+    """Seconds between two further checkpoints; more for large ones, so that at most 2 MB are
+    written per second. 0: none. If it is not set: 60 with --invite and `decent join`, else 0."""
     restarts: Whole = 0
     """How many times a failed worker is restarted."""
     min_workers: Count | None = None

@@ -66,6 +66,10 @@ class Status(TypedDict, total=False):
     """the steps that this worker has made itself"""
     joined_after: int
     """those of the peer whose model it began with, which `shared_steps` includes"""
+    steps_before: int
+    """those of `own_steps` that earlier processes of this worker have made"""
+    batch_size: int
+    """0 if it is not known"""
     steps: int | None
     """the planned number of local steps"""
     loss: float | None
@@ -190,6 +194,8 @@ class Outcome(TypedDict, total=False):
     """workers whose own model is in the run folder"""
     unwritten: list[str]
     """merged models that were not written"""
+    machines: list[dict[str, Any]]
+    """of a run on several machines; each is a `decent.files.machines.Machine`"""
 
     # simulations
     topology: TopologySummary
@@ -294,6 +300,8 @@ class Summary(TypedDict):
     """None in files of earlier releases"""
     merge: str
     workers: list[WorkerSummary]
+    machines: NotRequired[list[dict[str, Any]]]
+    """only of a run on several machines"""
     local_mean: Figures
     merged: Figures
     merged_among: list[int]

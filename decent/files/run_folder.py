@@ -36,6 +36,16 @@ class RunFolder:
         """where the relays are, and their secret; only if the run has several machines"""
         self.invitation = path / "invitation.txt"
         """the code with which other machines join; only their users may know it"""
+        self.offer = path / "offer.json"
+        """the source files, for machines that join by an invitation"""
+        self.machines = path / "machines.json"
+        """who takes part, or has; only if the run has several machines"""
+        self.newcomers = path / "newcomers"
+        """a file for each machine that asks to join; `decent invite` writes the answer into it"""
+        self.removals = path / "removals"
+        """a file for each machine that `decent invite` has asked to remove"""
+        self.earlier = path / "earlier"
+        """the folders of workers that this machine ran before it took another place"""
         self.workers = path / "workers"
         self.phases = path / "phases"
         """the files of earlier trainings, if the script trains several models in turn"""
@@ -47,6 +57,13 @@ class RunFolder:
     def worker(self, me: int) -> WorkerFolder:
         """Return the folder of a worker, which need not exist."""
         return WorkerFolder(self.workers / str(me), me)
+
+    def ran_elsewhere(self, me: int) -> bool:
+        """Return whether this is the folder of one of several machines, and not of worker `me`."""
+        own = self.worker(me)
+        if own.log.exists() or own.ledger.exists():
+            return False
+        return self.relays.exists() or any(self.workers.glob(f"*/{own.ready.name}"))
 
     def existing_workers(self) -> list[WorkerFolder]:
         """Return the folders of workers that exist, in the order of their numbers."""
@@ -79,16 +96,12 @@ class WorkerFolder:
         self.checkpoint_list = path / "checkpoints.json"
         self.contact = path / "endpoint.json"
         """its address and public key"""
-        self.server = path / "server.json"
-        """where this worker's machine serves the run, in addition to the rendezvous"""
         self.first_model = path / "initial.json"
         """the shape of its model at the start"""
         self.ready = path / "ready.json"
         """whether it has begun to train; only if the run has several machines"""
         self.terms = path / "terms.json"
         """how its machine was started (see `launcher.agreement`), if it is the first one there"""
-        self.offer = path / "offer.json"
-        """the source files, for machines that join by an invitation"""
         self.schedulers = path / "schedulers.json"
         """how far its learning-rate schedulers are"""
         self.alive = path / "alive.txt"
@@ -107,7 +120,6 @@ class WorkerFolder:
         """The files that the other machines of the run receive."""
         return [
             self.terms,
-            self.offer,
             self.contact,
             self.first_model,
             self.ready,
@@ -115,5 +127,4 @@ class WorkerFolder:
             self.result,
             self.schedulers,
             self.checkpoint_list,
-            self.server,
         ]

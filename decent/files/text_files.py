@@ -162,3 +162,13 @@ def _code_page(data: bytes) -> str:
         return WESTERN
     best = charset_normalizer.from_bytes(sample, cp_isolation=OTHER_SCRIPTS).best()
     return best.encoding if best else WESTERN
+
+
+def printable(text: str) -> str:
+    """Return a line of text with escapes for characters that control a terminal or hide text."""
+    if text.isprintable():
+        return text
+    return "".join(
+        each if each.isprintable() or each == "\t" else each.encode("unicode_escape").decode()
+        for each in text
+    )

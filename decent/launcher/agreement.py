@@ -44,10 +44,12 @@ MAY_DIFFER = (
     "exchange.bandwidth",
     "merge.alone",
     "runtime.announce",
+    "runtime.checkpoint_s",
     "runtime.device",
     "runtime.gpus_per_worker",
     "runtime.host",
     "runtime.keys",
+    "runtime.machine",
     "runtime.min_workers",
     "runtime.port",
     "runtime.ranks",
@@ -221,15 +223,18 @@ def _source_digest(name: str) -> str:
 
 
 class Agreement:
-    """Compares this machine, which runs the workers `here` in the folder `out`, with the others."""
+    """Compares this machine, which runs the workers `here` in the folder `out`, with the others.
 
-    def __init__(self, config: Config, out: Path, here: Sequence[int]) -> None:
+    Unless it `warns`, differences with which a run is possible are not mentioned.
+    """
+
+    def __init__(self, config: Config, out: Path, here: Sequence[int], warns: bool = True) -> None:
         self._terms = Terms.of(config, here)
         self._workers = config.make_topology().n
         self._needed = min(config.runtime.min_workers or self._workers, self._workers)
         self._files = RunFolder(out)
         self._here = here
-        self._warned = False
+        self._warned = not warns
         self._tell_at_s = time.perf_counter() + PATIENCE_S
 
     def publish(self) -> None:
@@ -279,8 +284,7 @@ class Agreement:
                 InputWarning,
                 stacklevel=2,
             )
-        common = len(theirs.arguments)
-        if theirs.arguments != self._terms.arguments[:common]:  # who joins may add some
+        if theirs.arguments != self._terms.arguments[: len(theirs.arguments)]:
             ours = shlex.join(self._terms.arguments) or "no arguments"
             others = _printable(shlex.join(theirs.arguments)) or "no arguments"
             warnings.warn(

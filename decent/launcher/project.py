@@ -4,7 +4,8 @@ imports, and files that the configuration names. Nothing is imported or run."""
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from importlib.util import resolve_name
 from pathlib import Path
@@ -33,31 +34,45 @@ def find_modules(config: Config) -> dict[str, Path]:
 
     A script imports modules from its own folder, and everything else from the current folder.
     """
+    return _find_imports(config, always=False)[0]
+
+
+def find_libraries(config: Config, always: bool = False) -> set[str]:
+    """Return the names of the other top-level modules that the user's code imports.
+
+    With `always`, imports in functions, conditions and `try` blocks do not count.
+    """
+    own, names = _find_imports(config, always)
+    top_level = {name.partition(".")[0] for name in names}
+    return top_level - {name.partition(".")[0] for name in own} - sys.stdlib_module_names
+
+
+def _find_imports(config: Config, always: bool) -> tuple[dict[str, Path], set[str]]:
+    """Return the user's own modules by name, and all names that are imported."""
     here = Path.cwd()
-    found: dict[str, Path] = {}
+    starts: list[tuple[list[str], Path]] = []
     if config.script.file is not None:
         script = Path(config.script.file).resolve()
-        found |= _follow_imports(_imported_names(script), script.parent)
+        starts.append((_imported_names(script, "", always), script.parent))
     if config.script.module is not None:
-        found |= _follow_imports([config.script.module, f"{config.script.module}.__main__"], here)
+        starts.append(([config.script.module, f"{config.script.module}.__main__"], here))
     for reference in find_references(config).values():
         place = reference.rpartition(":")[0]
-        found |= _follow_imports(
-            _imported_names(here / place) if place.endswith(".py") else [place], here
-        )
-    return found
-
-
-def _follow_imports(names: Iterable[str], folder: Path) -> dict[str, Path]:
-    """Return the modules in `folder` that are imported by these names, directly or not."""
-    found: dict[str, Path] = {}
-    left = [*names]
-    while left:
-        for module, file in _locate_modules(left.pop(), folder):
-            if module not in found:
-                found[module] = file
-                left += _imported_names(file, module)
-    return found
+        is_file = place.endswith(".py")
+        starts.append((_imported_names(here / place, "", always) if is_file else [place], here))
+    own: dict[str, Path] = {}
+    names: set[str] = set()
+    for left, folder in starts:
+        found: dict[str, Path] = {}
+        while left:
+            name = left.pop()
+            names.add(name)
+            for module, file in _locate_modules(name, folder):
+                if module not in found:
+                    found[module] = file
+                    left += _imported_names(file, module, always)
+        own |= found
+    return own, names
 
 
 def _locate_modules(name: str, folder: Path) -> Iterator[tuple[str, Path]]:
@@ -78,19 +93,22 @@ def _locate_modules(name: str, folder: Path) -> Iterator[tuple[str, Path]]:
         # a folder without __init__.py can contain modules, too
 
 
-def _imported_names(file: Path, module: str = "") -> list[str]:
-    """Return the names that a source file imports: modules, or what is in them. `module` is its own
-    name, which relative imports depend on.
+def parse_source(source: bytes) -> ast.Module:
+    """Return the syntax tree of a source file; an empty one if it has errors, which are reported
+    when it runs."""
+    with suppress(SyntaxError, ValueError, RecursionError), PARSING:
+        return ast.parse(source)
+    return ast.Module([], [])
 
-    Errors in the file are reported when it runs.
-    """
+
+def _imported_names(file: Path, module: str, always: bool) -> list[str]:
+    """Return the names that a source file imports: modules, or what is in them. `module` is its own
+    name, which relative imports depend on. For `always`, see `find_libraries`."""
     package = module if file.name == "__init__.py" else module.rpartition(".")[0]
     names: list[str] = []
-    with suppress(OSError, SyntaxError, ValueError, RecursionError):
-        source_text = file.read_bytes()
-        with PARSING:
-            tree = ast.parse(source_text)
-        for node in ast.walk(tree):
+    with suppress(OSError):
+        tree = parse_source(file.read_bytes())
+        for node in tree.body if always else ast.walk(tree):
             if isinstance(node, ast.Import):
                 names += [alias.name for alias in node.names]
             elif isinstance(node, ast.ImportFrom):

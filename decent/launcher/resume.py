@@ -244,6 +244,8 @@ def _is_run_finished(out: Path) -> bool:
     summary = read_json(files.summary)
     if not isinstance(summary, dict):
         return False
+    if files.invitation.exists() and summary.get("merge") != "apart":
+        return False  # this machine has left, and the others may still train
     return summary.get("interrupted") is False and summary.get("faults") == []
 
 

@@ -19,10 +19,9 @@ from decent.errors import ConfigError
 from decent.files import digests
 from decent.files.records import Outcome, Status
 from decent.files.run_folder import RunFolder
-from decent.files.writing import folder_lock, read_json, read_stored
-from decent.launcher import supervisor
+from decent.files.writing import folder_lock, read_json
+from decent.launcher import outcomes, supervisor
 from decent.launcher.agreement import Agreement
-from decent.launcher.invitation import Invitation
 from decent.launcher.rendezvous import Rendezvous, RendezvousAddress, own_address, route
 from decent.launcher.resume import Run, prepare_resume, read_unfinished_run
 from decent.launcher.slurm import first_node
@@ -34,8 +33,6 @@ from decent.transport import configured
 
 WILDCARDS = "0.0.0.0", "::"
 """addresses to listen on that others cannot connect to"""
-RESULTS_S = 60.0
-"""how long to wait for the results of workers that were merged with ours"""
 
 
 def default_rendezvous(environment: Mapping[str, str]) -> str | None:
@@ -61,7 +58,6 @@ class Share:
     `token` is a secret that all machines of the run share. `host` is the address or network
     interface at which others reach this machine; by default it is found out. `may_start_over`: an
     interrupted run of which no machine has a checkpoint begins from scratch, in the same folder.
-    `joins`: the run has begun on other machines. With an `invitation`, further ones can join.
     """
 
     workers: tuple[int, ...]
@@ -69,8 +65,6 @@ class Share:
     token: str = ""
     host: str | None = None
     may_start_over: bool = False
-    joins: bool = False
-    invitation: Invitation | None = None
 
     def launch(
         self,
@@ -103,18 +97,11 @@ class Share:
         self._remove_published_files(out, workers)
         agreement = Agreement(config, out, self.workers)
         agreement.publish()
-        if self.invitation is not None:
-            self.invitation.publish(out)
         patience_s = config.runtime.start_s
         with Rendezvous(
-            self.rendezvous,
-            self.workers,
-            out,
-            self.token,
-            patience_s,
-            run=name,
-            everywhere=self.invitation is not None,
+            self.rendezvous, self.workers, out, self.token, patience_s, name, config
         ) as rendezvous:
+            mirror = rendezvous.mirror
 
             def check_start() -> None:
                 rendezvous.check_token()
@@ -124,6 +111,7 @@ class Share:
             def watch(statuses: list[Status]) -> None:
                 if any(each["state"] in STARTING for each in statuses):
                     check_start()
+                mirror.update(statuses)
                 on_status(statuses)
 
             check_start()
@@ -135,27 +123,23 @@ class Share:
             run = run.named(rendezvous.run)
             outcome = supervisor.launch(config, out, on_status=watch, resume=run, here=self.workers)
             rendezvous.finished = bool(outcome["merged_among"]) or config.apart
+            mirror.own.end_with(outcome)
             least = config.runtime.min_workers or workers
-            return outcome | self._combine_outcomes(outcome, out, workers, least, rendezvous)
+            return outcomes.of_all_machines(outcome, out, mirror, workers, least)
 
     def _new_run(self, config: Config, out: Path, workers: int) -> Run:
         """Return a new run. If other machines have begun to train already, or have run our workers
         before, ours begin with a neighbour's model."""
         files = RunFolder(out)
         ready = [files.worker(worker).ready for worker in range(workers)]
-        if self.joins or any(read_json(file)["began"] for file in ready if file.exists()):
+        if any(read_json(file)["began"] for file in ready if file.exists()):
             returning = self.workers
         else:
             returning = tuple(
                 worker for worker in self.workers if files.worker(worker).contact.exists()
             )
-        contacts = Contacts(out)
-        if returning and any(contacts.find(worker).phase > 1 for worker in range(workers)):
-            raise ConfigError(
-                "the other workers are in a later training of the script, and a worker can return "
-                "only in the first one",
-                remedy="wait for the end of the run, or start a new one",
-            )
+        if returning:
+            check_first_training(out, workers)
         for worker in self.workers:
             Checkpoints(out, worker, workers).discard(after=-1)
         return msgspec.structs.replace(Run.new(config, out), returning=returning)
@@ -191,11 +175,7 @@ class Share:
     def _with_reachable_host(self, config: Config, topology: Topology) -> Config:
         """Return `config` with an address that others can connect to. Raises ConfigError if the run
         needs a token and has none."""
-        host = own_address(self.host) if self.host else config.runtime.host
-        if host in (RuntimeTable().host, *WILDCARDS):
-            host = route(self.rendezvous.host)
-        runtime = msgspec.structs.replace(config.runtime, host=host)
-        config = msgspec.structs.replace(config, runtime=runtime)
+        config = with_reachable_host(config, self.host, self.rendezvous.host)
         if configured.uses_encryption(config, topology) and not (self.token or topology.keys):
             raise ConfigError(
                 f"a rendezvous server at {self.rendezvous} needs a secret token, as anyone in the "
@@ -204,40 +184,24 @@ class Share:
             )
         return config
 
-    def _combine_outcomes(
-        self, outcome: Outcome, out: Path, workers: int, least: int, rendezvous: Rendezvous
-    ) -> Outcome:
-        """Return the results and faults of all machines, as far as these have published theirs."""
-        files = {me: RunFolder(out).worker(me).result for me in range(workers)}
-        merged = set(outcome["merged_among"])
-        phase = max((each.get("phase", 1) for each in outcome["results"]), default=1)
-        end_s = time.perf_counter()
-        if not outcome["interrupted"]:
-            end_s += RESULTS_S
-        while time.perf_counter() < end_s and not rendezvous.unreachable:
-            if all(_is_complete(files[worker], phase) for worker in merged):
-                break
-            time.sleep(0.1)
-        results = {result["id"]: result for result in outcome["results"]}
-        published = {me: read_stored(file, "result") for me, file in files.items() if file.exists()}
-        phase = max((each.get("phase", 1) for each in published.values()), default=phase)
-        for worker, result in published.items():
-            was_refused = not result.get("steps") and worker not in merged
-            if result.get("phase", 1) == phase and not was_refused:
-                results[worker] = result
-        faults = [*outcome["faults"]]
-        if 0 < len(merged) < least:
-            for worker in sorted(files.keys() - results.keys() - merged):
-                what = "was not there when the others were merged"
-                faults.append({"worker": worker, "at_s": None, "what": what})
-        ordered = [results[worker] for worker in sorted(results)]
-        return {"faults": faults, **supervisor.combine_results(ordered, out)}
+
+def with_reachable_host(config: Config, interface: str | None, other: str) -> Config:
+    """Return `config` with the address of this machine at which its workers listen: that of the
+    `interface`, or of the configuration, or the one that leads to the host `other`."""
+    host = own_address(interface) if interface else config.runtime.host
+    if host in (RuntimeTable().host, *WILDCARDS):
+        host = route(other)
+        host = f"[{host}]" if ":" in host else host
+    runtime = msgspec.structs.replace(config.runtime, host=host)
+    return msgspec.structs.replace(config, runtime=runtime)
 
 
-def _is_complete(file: Path, phase: int) -> bool:
-    """Return whether a worker has published its final result of this phase, which includes its
-    statistics."""
-    if not file.exists():
-        return False
-    result = read_stored(file, "result")
-    return result.get("phase", 1) == phase and bool(result.get("stats"))
+def check_first_training(out: Path, workers: int) -> None:
+    """Raise ConfigError if the workers of the run in `out` are too far for another one to join."""
+    contacts = Contacts(out)
+    if any(contacts.find(worker).phase > 1 for worker in range(workers)):
+        raise ConfigError(
+            "the other workers are in a later training of the script, and a worker can return "
+            "only in the first one",
+            remedy="wait for the end of the run, or start a new one",
+        )

@@ -28,7 +28,7 @@ from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess
 from decent.merge import sets
 from decent.runtime.process import entry
 from decent.runtime.shared.assignment import Assignment
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.contacts import NOT_STARTED, Contact, Contacts
 from decent.runtime.shared.processes import as_interrupts
 from decent.system.channel import wait
 from decent.system.children import Child
@@ -54,6 +54,18 @@ NOT_RESTARTED = (
 )
 
 
+class Control:
+    """Lets the caller of `launch` delay or interrupt the training. This class does neither."""
+
+    def may_begin(self) -> bool:
+        """Return whether the workers, which are ready, may make their first step."""
+        return True
+
+    def must_stop(self) -> bool:
+        """Return whether the workers have to stop as after Ctrl-C."""
+        return False
+
+
 def launch(
     config: Config,
     out: Path,
@@ -63,6 +75,7 @@ def launch(
     here: Sequence[int] = (),
     script: Path | None = None,
     arguments: Sequence[str] | None = None,
+    control: Control | None = None,
 ) -> Outcome:
     """Run the workers of `config` as processes of this machine, in the run folder `out`.
 
@@ -95,7 +108,7 @@ def launch(
         on_status = on_status or (lambda statuses: None)
         try:
             supervisor.start()
-            supervisor.watch(on_status)
+            supervisor.watch(on_status, control or Control())
         except KeyboardInterrupt:
             interrupted = True
             supervisor.interrupt(on_status)
@@ -185,8 +198,9 @@ class Supervisor:
         """The workers that were started and have not ended."""
         return [each for each in self.processes if each.state not in ("waiting", *ENDED)]
 
-    def watch(self, on_status: OnStatus) -> None:
-        """Return when every worker has ended. Raises the InputError that a worker reports."""
+    def watch(self, on_status: OnStatus, control: Control) -> None:
+        """Return when every worker has ended. Raises the InputError that a worker reports, and
+        KeyboardInterrupt if `control` stops the workers."""
         while self.running:
             self._receive_reports(self.running)
             for process in self.running:
@@ -195,10 +209,12 @@ class Supervisor:
                     self._handle_exit(process, code)
             self._report_absent_workers()
             self._record_early_ends()
-            self._open_start_gate()
+            self._open_start_gate(control)
             self._end_workers_that_missed_the_merge()
             self._release_stopped_workers()
             on_status(self.status)
+            if self.running and control.must_stop():
+                raise KeyboardInterrupt
 
     def _receive_reports(self, processes: list[WorkerProcess]) -> None:
         """Wait until one of `processes` reports something or ends, and read the reports."""
@@ -222,12 +238,12 @@ class Supervisor:
         ]
         if len(workers) - len(absent) >= least:
             for worker in absent:
-                Contacts(self.out).publish(worker, Contact(gone="it was not started"))
+                Contacts(self.out).publish(worker, Contact(gone=NOT_STARTED))
 
-    def _open_start_gate(self) -> None:
+    def _open_start_gate(self, control: Control) -> None:
         """Let all workers begin to train at the same time, when the last one is ready."""
         waiting = {process.state for process in self.processes} & {*STARTING}
-        if waiting == {"ready"} and self._others_are_ready():
+        if waiting == {"ready"} and self._others_are_ready() and control.may_begin():
             for process in self.processes:
                 if process.state == "ready":  # the others train already if this one was restarted
                     process.status["state"] = "training"

@@ -27,9 +27,10 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.text import Text
 
+from decent.files.machines import ACTIVE, Member, read_machines
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
-from decent.observe import contribution
+from decent.observe import contribution, machines
 from decent.observe.console import DisplayGuard
 from decent.observe.formatting import format_count, format_share, format_value, make_table
 from decent.runtime.shared.waiting import describe_wait, format_duration
@@ -59,6 +60,7 @@ WIDE = 90
 SHORT_WAIT_S = 10.0
 """a shorter wait for other workers is not mentioned"""
 LINE_EVERY_S = 3.0
+MACHINES_EVERY_S = 0.5
 PROGRESS_EVERY_S = 10.0
 """time between the first two lines about the same progress; later ones are further apart"""
 REFRESHES_PER_S = 4.0
@@ -108,7 +110,8 @@ def progress_line(
 class View:
     """The live view of a run, while its `with` block is open. Call it with each new status.
 
-    `names` are those of the workers. `note` is shown in the last line.
+    `names` are those of the workers. `note` is shown in the last line. If the run in `folder` has
+    several machines, these are shown too.
     """
 
     def __init__(
@@ -117,8 +120,13 @@ class View:
         title: str,
         names: Sequence[str] = (),
         clock: Callable[[], float] = time.perf_counter,
+        folder: Path | None = None,
     ) -> None:
         self.note = ""
+        self._folder = folder
+        self._machines: Sequence[Member] = ()
+        self._machines_s = -math.inf  # when they were read
+        self._news = machines.News()
         self._console = console
         self.title = title
         self._names = names
@@ -141,11 +149,21 @@ class View:
     def __call__(self, statuses: Sequence[Status]) -> None:
         self._statuses = statuses
         with self._guard:
+            self._read_machines()
             self._speed_text = self._speed(statuses)
             line = self._line()
             new_state = line.partition(" ")[0] != self._printed.partition(" ")[0]
             if new_state or self._clock() >= self._due_s:
                 self._print(line)
+
+    def _read_machines(self) -> None:
+        """Read who takes part, and print what has changed."""
+        if self._folder is None or self._clock() < self._machines_s + MACHINES_EVERY_S:
+            return
+        self._machines_s = self._clock()
+        self._machines = read_machines(self._folder)
+        for sentence in self._news(self._machines):
+            self._console.print(f"decent: {sentence}", soft_wrap=True)
 
     def _latest_table(self) -> RenderableType:
         """Return the table of the latest statuses; the one before if they cannot be shown."""
@@ -154,7 +172,11 @@ class View:
         return self._shown
 
     def _line(self) -> str:
-        return ", ".join(filter(None, [self._describe(), self._speed_text, self.note]))
+        together = "" if self._console.is_terminal else self._work_of_all()
+        return ", ".join(filter(None, [self._describe(), self._speed_text, together, self.note]))
+
+    def _work_of_all(self) -> str:
+        return machines.describe_present_work(self._machines)
 
     def _describe(self) -> str:
         """Return what the line says about the statuses."""
@@ -184,9 +206,15 @@ class View:
         table.columns[2].ratio = 1  # the progress bar takes all free space
         for status in statuses[:rows]:
             table.add_row(*self._row(status)[: len(headings)])
-        more = []
+        more: list[RenderableType] = []
         if len(statuses) > rows:
             more.append(Text(f"  … and {len(statuses) - rows} more", style="dim"))
+        if len(self._machines) > 1:
+            shown = sorted(self._machines, key=lambda each: each.state not in ACTIVE)
+            room = max(rows - len(statuses) - 5, 2)
+            more += ["", machines.machines_table(shown, self._console.width, room)]
+            if self._work_of_all():
+                more += ["", Text(self._work_of_all(), style="bold green")]
         elapsed = time.strftime("%H:%M:%S", time.gmtime(self._clock() - self._start_s))
         title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
         return Group(title, "", table, *more, "", Text(self._line(), style="dim"))

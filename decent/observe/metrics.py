@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple, cast
-from urllib.request import urlopen
+from urllib.request import ProxyHandler, build_opener
 
 from decent.errors import ConfigError
 from decent.files.records import Status
@@ -146,8 +146,9 @@ def serve_metrics(port: int | None) -> Iterator[Callable[[Sequence[Status]], Non
 
 def fetch_statuses(address: str) -> list[Status] | None:
     """Return the statuses served at HOST:PORT, or None if there is no valid answer."""
+    direct = build_opener(ProxyHandler({}))  # a proxy for the web cannot reach a local network
     try:
-        with urlopen(f"http://{address}{STATUSES}", timeout=TIMEOUT_S) as answer:
+        with direct.open(f"http://{address}{STATUSES}", timeout=TIMEOUT_S) as answer:
             statuses = json.load(answer)
     except (OSError, HTTPException, ValueError):
         return None

@@ -18,6 +18,8 @@ from rich.table import Table
 from rich.text import Text
 
 from decent.files.records import Fault, HeldOut, IdealSummary, Summary, WorkerSummary
+from decent.files.text_files import printable
+from decent.observe import machines
 from decent.observe.console import make_console
 from decent.observe.formatting import format_count, format_share, format_value, make_table
 
@@ -45,7 +47,8 @@ OPTIONAL = (
 
 def render_results(summary: Summary, width: int = 100) -> RenderableType:
     """Return the results of a finished run, for a terminal of this width."""
-    workers = summary["workers"]
+    summary = _with_printable_texts(summary)
+    workers = known_workers(summary)
     parts: list[RenderableType] = [
         Text(headline(summary), style="bold"),
         Text(describe_duration(summary) + "\n", style="dim"),
@@ -54,6 +57,11 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     hidden = len(workers) - len(_shown_workers(workers))
     if hidden:
         parts.append(Text(f"… and {hidden:,} more, in summary.json", style="dim"))
+    all_machines = machines.machines_of(summary)
+    if all_machines:
+        parts.append(Padding(machines.machines_table(all_machines, width, MOST), (1, 0, 0, 0)))
+    if work := machines.describe_total_work(all_machines):
+        parts.append(Text(f"\n{work}", "bold green"))
     held_out = summary.get("held_out")
     if has_metrics(summary):
         parts.append(Padding(metrics_table(summary), (1, 0, 0, 0)))
@@ -79,12 +87,31 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     return Group(*parts)
 
 
+def _with_printable_texts(value: Any) -> Any:
+    """Return a part of a summary without characters that control a terminal. Some of its texts
+    come from other machines."""
+    if isinstance(value, str):
+        return "\n".join(map(printable, value.split("\n")))
+    if isinstance(value, dict):
+        return {_with_printable_texts(k): _with_printable_texts(v) for k, v in value.items()}
+    return [*map(_with_printable_texts, value)] if isinstance(value, list) else value
+
+
+def known_workers(summary: Summary) -> list[WorkerSummary]:
+    """Return the workers of a summary, without empty places, and without those of other machines
+    that have sent no result."""
+    if "machines" not in summary:
+        return summary["workers"]
+    return [each for each in summary["workers"] if each["ended"] is not None]
+
+
 def describe_work(summary: Summary) -> str:
     """Return the workers' own steps, if they differ, and the share of the data that was seen."""
-    shown = _shown_workers(summary["workers"])
+    shown = _shown_workers(known_workers(summary))
     made = [each.get("own_steps", each["steps"]) for each in shown]
     parts = []
-    if made != [each["steps"] for each in shown]:
+    has_own_table = bool(machines.machines_of(summary))
+    if made != [each["steps"] for each in shown] and not has_own_table:
         counts = ", ".join(str(each or 0) for each in made)
         parts.append(f"slower workers skip steps; the steps really made were {counts}")
     seen = summary.get("data_seen")
@@ -105,13 +132,20 @@ def describe_adapters(summary: Summary) -> str:
 
 
 def describe_relayed(summary: Summary) -> str:
-    """Return which workers were connected through a relay; empty if none were."""
+    """Return which workers were connected through a relay; empty if none were.
+
+    A machine with a forwarded port is its own relay, which is no detour.
+    """
     names = {each["id"]: each["name"] for each in summary["workers"]}
+    direct = {
+        me for each in machines.machines_of(summary) if each.forwards_port for me in each.workers
+    }
     edges = sorted(
         {
             (min(each["id"], peer), max(each["id"], peer))
             for each in summary["workers"]
             for peer in each.get("relayed", [])
+            if direct.isdisjoint({each["id"], peer})
         }
     )
     if not edges:
@@ -141,7 +175,9 @@ def headline(summary: Summary) -> str:
     topology = summary["topology"]
     script = summary["script"]
     workers = format_count(topology["n"], "worker")
-    what = " ".join([Path(script[0]).name, *script[1:]]) if script else summary["task"]
+    what = summary["task"]
+    if script:
+        what = printable(" ".join([Path(script[0]).name, *script[1:]]))
     if summary["merge"] == "apart":
         return f"{what} · {workers}, not merged"
     if topology["n"] > 1:
@@ -204,7 +240,7 @@ def metrics_table(summary: Summary) -> Table:
     merged = "merged model"
     if among:
         counted = len(among) - len(summary["left_out"])
-        merged += f" ({counted} of {summary['topology']['n']} workers)"
+        merged += f" ({counted} of {len(known_workers(summary))} workers)"
     isolated = compare.get("isolated", {})
     all_reduce = compare.get("all-reduce", {})
     synchronous = "synchronous all-reduce"

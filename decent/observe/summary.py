@@ -125,6 +125,8 @@ def summarise(
     }
     if "virtual_s" in outcome:
         summary["virtual_s"] = outcome["virtual_s"]
+    if "machines" in outcome:
+        summary["machines"] = outcome["machines"]
     if "ideal" in outcome:
         summary["ideal"] = outcome["ideal"]
     return cast(Summary, without_non_finite(summary))
@@ -337,7 +339,7 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     """Return warnings about a run: what is not a fault, but probably not intended either."""
     found: list[str] = []
     readers: dict[str, list[int]] = {}  # digest of a first batch → workers
-    others_left = _others_have_left(_reported_results(outcome))
+    others_left = _others_have_left(outcome)
     for each in _reported_results(outcome):
         steps = each.get("steps") or 0
         planned = each.get("planned") or 0
@@ -382,9 +384,9 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
         else:
             found.append("the schedule did not plan any exchange")
     elif not (apart or outcome.get("interrupted") or others_left):
-        found += _trained_alone(_reported_results(outcome)) or contribution.warn_of_low(
-            _reported_results(outcome)
-        )
+        results = _reported_results(outcome)
+        if len(results) > 1 or len(outcome.get("machines", [])) < 2:  # else they say who has gone
+            found += _trained_alone(results) or contribution.warn_of_low(results)
     return found
 
 
@@ -411,10 +413,13 @@ def _warn_of_unseen_data(results: list[WorkerResult]) -> list[str]:
     return []
 
 
-def _others_have_left(results: list[WorkerResult]) -> bool:
-    """Return whether all workers but one have left the run before its end."""
+def _others_have_left(outcome: Outcome) -> bool:
+    """Return whether all workers but one are known to have ended before the run did."""
+    results = _reported_results(outcome)
     remaining = [each for each in results if each.get("ended") != "left"]
-    return len(remaining) == 1 < len(results)
+    others = {each["state"] for each in outcome.get("machines", []) if not each["here"]}
+    have_ended = bool(others) and others <= {"left", "stopped", "failed", "removed"}
+    return len(remaining) == 1 and (len(results) > 1 or have_ended)
 
 
 def _trained_alone(results: list[WorkerResult]) -> list[str]:

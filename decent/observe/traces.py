@@ -35,6 +35,7 @@ class Event(msgspec.Struct):
     chunk: int = -1
     squared: float | None = None
     what: str = ""
+    why: str = ""
     number: int = -1
     among: list[int] = []
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import platform
+import re
 import secrets
 import socket
 import subprocess
 from contextlib import suppress
+from ipaddress import ip_address, ip_network
+from pathlib import Path
 from typing import Any, NamedTuple
 
-from decent.system import FAST_PATHS, LINUX
+from decent.system import FAST_PATHS, LINUX, WINDOWS
 
 LOOPBACK = "127.0.0.1"
 
@@ -77,6 +80,54 @@ def interfaces() -> dict[str, str]:
         name: next((each.address for each in found if each.family == socket.AF_INET), "")
         for name, found in psutil.net_if_addrs().items()
     }
+
+
+def all_addresses() -> list[tuple[str, str]]:
+    """Return (interface, address) for all IPv4 and IPv6 addresses of the interfaces that are up."""
+    import psutil
+
+    down = {name for name, stats in psutil.net_if_stats().items() if not stats.isup}
+    return [
+        (name, each.address.partition("%")[0])
+        for name, found in psutil.net_if_addrs().items()
+        for each in found
+        if name not in down and each.family in (socket.AF_INET, socket.AF_INET6)
+    ]
+
+
+def is_in_local_network(host: str) -> bool:
+    """Return whether an IPv4 address is in the network of one of this machine's interfaces."""
+    import psutil
+
+    return any(
+        ip_address(host) in ip_network(f"{each.address}/{each.netmask}", strict=False)
+        for found in psutil.net_if_addrs().values()
+        for each in found
+        if each.family == socket.AF_INET and each.netmask
+    )
+
+
+def default_gateway() -> str | None:
+    """Return the IPv4 address of the router that leads to the internet; None if there is none."""
+    with suppress(OSError, subprocess.SubprocessError):
+        if LINUX:
+            return gateway_in_linux_table(Path("/proc/net/route").read_text("ascii", "replace"))
+        command = ["route", "print", "-4", "0.0.0.0"] if WINDOWS else ["netstat", "-rnf", "inet"]
+        printed = subprocess.run(command, capture_output=True, timeout=2).stdout
+        return gateway_in_printed_table(printed.decode("ascii", "replace"))
+    return None
+
+
+def gateway_in_linux_table(table: str) -> str | None:
+    """Return the gateway of the first default route in the kernel's table."""
+    found = re.search(r"(?m)^\S+\s+0{8}\s+(?!0{8})([0-9A-F]{8})\s", table)
+    return socket.inet_ntoa(bytes.fromhex(found[1])[::-1]) if found else None
+
+
+def gateway_in_printed_table(table: str) -> str | None:
+    """Return the same for the tables that Windows and macOS print."""
+    found = re.search(r"(?m)^\s*(?:default|0\.0\.0\.0\s+0\.0\.0\.0)\s+((?:\d+\.){3}\d+)\s", table)
+    return found[1] if found else None
 
 
 def is_hidden_in_wsl() -> bool:

@@ -5,12 +5,17 @@ its last request. The server does not interpret them. While it is unreachable, c
 without it. A restarted server has lost all texts: clients notice that by its lower count, and send
 theirs again.
 
+Each request has a proof of the client's token. Clients with another token than the server's are
+*guests*: their runs are kept apart, so they can neither read nor disturb the others.
+
 A relay serves at the same port (see `relay`), so one open port connects all workers of a run.
 """
 
 from __future__ import annotations
 
 import errno
+import hashlib
+import hmac
 import math
 import socket
 import threading
@@ -35,6 +40,9 @@ ALIVE_S = 3.0
 """after this time without a request, the workers of a machine count as gone"""
 ANSWER_S = 2.0
 """how long a client waits for an answer"""
+STATUS = "#status"
+"""the ending of the location of a machine's second text"""
+Leaving = Literal["", "free", "ended"]
 
 
 class Request(msgspec.Struct, array_like=True):
@@ -44,6 +52,8 @@ class Request(msgspec.Struct, array_like=True):
     knows it. `location` names the machine and folder of these workers. `text` is empty if it has
     not changed. `since` is the count of the last response. `leaving` is set by a machine that
     leaves: after "free" other machines may run these workers, after "ended" none may.
+
+    A machine may store a further text, under its location with the ending `STATUS`.
     """
 
     name: str
@@ -52,17 +62,30 @@ class Request(msgspec.Struct, array_like=True):
     run: str = ""
     text: str = ""
     since: int = 0
-    leaving: Literal["", "free", "ended"] = ""
+    leaving: Leaving = ""
+    proof: str = ""
+
+    def signed(self, token: str) -> Request:
+        """Return this request with the proof that its sender knows `token`."""
+        data = msgspec.msgpack.encode(msgspec.structs.replace(self, proof=""))
+        proof = hmac.new(token.encode(), data, hashlib.sha256).hexdigest()
+        return msgspec.structs.replace(self, proof=proof)
 
 
 class Response(msgspec.Struct, array_like=True):
     """The texts of other machines since the last request. If one of the client's workers runs
-    elsewhere already, `occupied_by` is the location of that worker, and there are no texts."""
+    elsewhere already, `occupied_by` is the location of that worker, and there are no texts.
+
+    `server` tells servers apart, which may have several addresses. A client with another token than
+    the run's is `refused`.
+    """
 
     run: str
     count: int
     texts: list[str]
     occupied_by: str = ""
+    server: str = ""
+    refused: bool = False
 
 
 class _Run:
@@ -86,9 +109,8 @@ class _Run:
         if request.text:
             self.count += 1
             self._texts[request.location] = self.count, request.text
-        texts = sorted(
-            counted for location, counted in self._texts.items() if location != request.location
-        )
+        own = request.location, request.location + STATUS
+        texts = sorted(counted for location, counted in self._texts.items() if location not in own)
         new = [text for count, text in texts if count > request.since]
         return Response(self.run, self.count, new)
 
@@ -96,7 +118,7 @@ class _Run:
     def active(self) -> bool:
         """Whether a machine of this run may still send requests."""
         now_s = time.perf_counter()
-        return any(now_s < until_s < math.inf for _, until_s in self._locations.values())
+        return any(now_s < until_s < math.inf for _, until_s in [*self._locations.values()])
 
     def is_over_for(self, request: Request) -> bool:
         """Return whether the machine that sends `request` begins or resumes a run, and none is left
@@ -109,13 +131,22 @@ class _Run:
 
 class RendezvousServer:
     """Serves at a host and port of this machine until it is closed. Its relay is for workers that
-    know `token`. Raises OSError if it cannot serve, for example because the port is in use."""
+    know `token`. A `private` server has no guests.
 
-    def __init__(self, host: str, port: int, token: str = "") -> None:
+    Raises OSError if it cannot serve, for example because the port is in use.
+    """
+
+    def __init__(self, host: str, port: int, token: str = "", private: bool = False) -> None:
+        self.id = token_hex(4)
+        self._token = token
+        self._private = private
         listener = _listen(host, port)
         self._context = zmq.Context()
         self._runs: dict[str, _Run] = {}
+        self._guest_runs: dict[str, _Run] = {}
         self._socket = _new_socket(self._context, zmq.REP)
+        if private:
+            self._socket.setsockopt(zmq.MAXMSGSIZE, 8 * MAX_TEXT_BYTES)
         self._socket.bind(unused_local_address())
         behind = LocalAddress.parse(self._socket.getsockopt_string(zmq.LAST_ENDPOINT))
         self._relay = Relay(listener, token, behind)
@@ -127,7 +158,8 @@ class RendezvousServer:
     def close(self, patience_s: float = 0.0) -> None:
         """Stop when all machines have left, and after `patience_s` at the latest."""
         end_s = time.perf_counter() + patience_s
-        while time.perf_counter() < end_s and any(run.active for run in [*self._runs.values()]):
+        runs = [*self._runs.values(), *self._guest_runs.values()]
+        while time.perf_counter() < end_s and any(run.active for run in runs):
             time.sleep(0.05)
         self._closing = True
         self._thread.join()
@@ -137,7 +169,7 @@ class RendezvousServer:
     def _serve(self) -> None:
         while not self._closing:
             if self._socket.poll(100):
-                self._socket.send(self._answer(self._socket.recv()))
+                self._socket.send(self._answer(self._socket.recv_multipart()[0]))
 
     def _answer(self, message: bytes) -> bytes:
         """Return the response to a message; nothing if the message is invalid."""
@@ -145,19 +177,35 @@ class RendezvousServer:
             request = msgspec.msgpack.decode(message, type=Request)
         except (ValueError, RecursionError):
             return b""
-        known = self._runs.get(request.name)
+        runs = self._runs_for(request)
+        if runs is None:
+            return msgspec.msgpack.encode(Response("", 0, [], refused=True))
+        known = runs.get(request.name)
         if known is None or known.is_over_for(request):
-            self._runs[request.name] = _Run(request.run)
-            if len(self._runs) > MAX_RUNS:
-                del self._runs[next(iter(self._runs))]
-        return msgspec.msgpack.encode(self._runs[request.name].answer(request))
+            runs[request.name] = _Run(request.run)
+            if len(runs) > MAX_RUNS:
+                del runs[next(iter(runs))]
+        response = runs[request.name].answer(request)
+        response.server = self.id
+        return msgspec.msgpack.encode(response)
+
+    def _runs_for(self, request: Request) -> dict[str, _Run] | None:
+        """Return the runs among which the sender of a request belongs; None if it is refused."""
+        expected = request.signed(self._token).proof
+        if hmac.compare_digest(request.proof.encode(), expected.encode()):
+            return self._runs
+        ours = self._runs.get(request.name)
+        if self._private or (ours is not None and ours.active):
+            return None
+        return self._guest_runs
 
 
 class RendezvousClient:
     """Sends requests to the server at a host and port, from any thread. If there is no answer, it
     looks the host name up again, as the name may belong to another machine by then."""
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, token: str = "") -> None:
+        self._token = token
         self._host = host
         self._port = port
         self._lock = threading.Lock()
@@ -180,7 +228,7 @@ class RendezvousClient:
 
     def _ask(self, request: Request) -> Response | None:
         try:
-            self._socket.send(msgspec.msgpack.encode(request))
+            self._socket.send(msgspec.msgpack.encode(request.signed(self._token)))
             return msgspec.msgpack.decode(self._socket.recv(), type=Response)
         except (zmq.Again, ValueError):  # no server, or one of another kind
             pass

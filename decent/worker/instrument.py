@@ -47,7 +47,7 @@ class Instrument:
     def on_sparse(self, chunk: int, positions: Array, values: Array) -> None:
         """Handle that `values` are added to the parameters at `positions`, all in `chunk`."""
 
-    def on_update(self, content: Content, positions: Array, values: Array) -> None:
+    def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
         """Handle that an update of continuous means adds `values` to the common model."""
 
     def on_exchange(

@@ -131,8 +131,8 @@ class Progress:
         return left
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs. The driver tells the rest again."""
-        return {"since": self.since}
+        """Return what `restore` needs, and the run's step. The driver tells the rest again."""
+        return {"since": self.since, "step": self.step}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""

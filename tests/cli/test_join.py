@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 
 from decent import config as configs
 from decent.cli import main
-from decent.cli.join import printable
 from decent.errors import ConfigError
-from decent.launcher import join
+from decent.files.text_files import printable
 from decent.launcher.agreement import Terms
-from decent.launcher.invitation import Code, Offer
-from decent.launcher.rendezvous import RendezvousAddress
+from decent.launcher.friends import join
+from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.participant import Participant
 
 CODE = str(Code(("10.0.0.1:29400",), "run", "secret"))
 TEXT = "import decent, helper\n# \x1b[2Jprint('hidden')\n" + "x = 1\n" * 20
@@ -27,19 +27,18 @@ TEXT = "import decent, helper\n# \x1b[2Jprint('hidden')\n" + "x = 1\n" * 20
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """Return a run that can be joined, whose `take_place` trains nothing."""
+    """Return a run that can be joined, whose `launch` trains nothing."""
     monkeypatch.chdir(tmp_path)
     script = tmp_path / "train.py"
     script.write_text(TEXT)
     (tmp_path / "helper.py").write_text("second = 'file'")
     words = ["--epochs", "3"]
     config = configs.load({"workers": 3, "script": {"file": str(script), "arguments": words}})
-    place = RendezvousAddress("10.0.0.1", 29400)
-    found = join.FoundRun((place,), "secret", Terms.of(config, [0]), Offer.of(config))
-    take_place = Mock(side_effect=ConfigError("no place"))
-    monkeypatch.setattr(join.FoundRun, "take_place", take_place)
-    monkeypatch.setattr(join, "find_run", lambda code, interface: found)
-    return take_place
+    found = join.FoundRun(Terms.of(config, [0]), Offer.of(config))
+    launch = Mock(side_effect=ConfigError("no place"))
+    monkeypatch.setattr(Participant, "launch", launch)
+    monkeypatch.setattr(join, "find_run", lambda *_: found)
+    return launch
 
 
 def test_nothing_runs_without_consent(run: Mock) -> None:
@@ -67,7 +66,7 @@ def test_the_user_is_asked(
     run: Mock, monkeypatch: pytest.MonkeyPatch, answers: str, reads: bool, runs: bool
 ) -> None:
     """They can read all files first."""
-    monkeypatch.setattr(sys.modules[printable.__module__], "sys", Mock())  # has a terminal
+    monkeypatch.setattr(sys.modules["decent.cli.join"], "sys", Mock())  # has a terminal
     done = CliRunner().invoke(main, ["join", CODE], input=answers)
     assert "train.py" in done.output
     assert "helper.py" in done.output
@@ -80,3 +79,10 @@ def test_the_user_is_asked(
 @given(st.text())
 def test_shown_lines_cannot_control_the_terminal(text: str) -> None:
     assert all(each.isprintable() or each == "\t" for each in printable(text))
+
+
+@pytest.mark.parametrize("words", [[], ["--", "--data", "photos"], ["--", CODE]])
+def test_without_a_code_the_local_network_is_searched(run: Mock, words: list[str]) -> None:
+    done = CliRunner().invoke(main, ["join", "--yes", *words])
+    assert done.exit_code == 2
+    assert "local network" in done.output

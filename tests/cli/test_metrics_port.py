@@ -81,3 +81,13 @@ def test_a_port_in_use_is_refused_before_the_run_starts(port: int, here: Path) -
     assert done.exit_code == 2
     assert f"--metrics-port {port}: Address already in use" in done.stderr
     assert not [*here.iterdir()]
+
+
+def test_top_does_not_ask_a_proxy(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
+    for name in ("no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("urllib.request._opener", None)
+    with serve_metrics(port) as expose:
+        expose(statuses(1))
+        assert fetch_statuses(f"127.0.0.1:{port}") == statuses(1)

@@ -1,10 +1,12 @@
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from launcher.homes import CannotMakeHomes, Homes
 from launcher.jobs import Job, alive
 
 
@@ -15,3 +17,16 @@ def job(tmp_path: Path) -> Iterator[Job]:
     yield made
     left = [status["pid"] for status in made.seen if "pid" in status and alive(status["pid"])]
     assert left == []
+
+
+@pytest.fixture
+def three() -> Iterator[Homes]:
+    """Three homes and a public host."""
+    made = Homes(f"d{os.getpid()}-")
+    try:
+        made.build(3)
+    except CannotMakeHomes as error:
+        made.remove()
+        pytest.skip(f"no network namespaces with routers: {error}")
+    yield made
+    made.remove()

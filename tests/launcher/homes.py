@@ -1,19 +1,23 @@
 """A public host and people's homes as network namespaces of this machine.
 
-Each home has one computer, 192.168.1.2, behind a router of its own that lets nobody in.
+Each home has one computer, 192.168.1.2, behind a router of its own that lets nobody in. The
+routers' addresses look public, or they would map no ports; no packet leaves the namespaces.
 """
 
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import signal
 import subprocess
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-PUBLIC = "10.98.0.1"
+PUBLIC = "11.98.0.1"
 """the address of the public host"""
 COMPUTER = "192.168.1.2"
 RULES = """
@@ -30,6 +34,25 @@ table ip filter {
   }
 }
 """
+MAPPING_RULES = """
+table inet filter {
+  chain miniupnpd { }
+  chain prerouting_miniupnpd { }
+  chain postrouting_miniupnpd { }
+  chain prerouting { type nat hook prerouting priority -100; jump prerouting_miniupnpd; }
+}
+"""
+MAPPING = """
+ext_ifname=eth0
+listening_ip=lan
+enable_upnp={upnp}
+enable_natpmp={nat_pmp}
+secure_mode=yes
+min_lifetime=1
+uuid=5a1e0f62-7c0d-4b5e-9d11-0123456789ab
+allow 1024-65535 192.168.1.0/24 1024-65535
+deny 0-65535 0.0.0.0/0 0-65535
+"""
 
 
 class CannotMakeHomes(Exception):
@@ -38,7 +61,7 @@ class CannotMakeHomes(Exception):
 
 def router_address(home: int) -> str:
     """Return the public address of a home, counted from 1."""
-    return f"10.98.0.{home + 1}"
+    return f"11.98.0.{home + 1}"
 
 
 def sh(*command: str, given: str | None = None) -> None:
@@ -95,12 +118,18 @@ class Homes:
 
     def _plug_in(self, home: int, router: str, address: str, gateway: str) -> None:
         """Give the computer of a home an address behind a router, whose own one is `gateway`."""
-        self._wire(f"{home}", router, "eth0", "lan")
-        self._ip(f"{home}", f"addr add {address}/24 dev eth0")
+        self._ip(router, "link add lan type bridge")
+        self._ip(router, "link set lan up")
         self._ip(router, f"addr add {gateway}/24 dev lan")
-        self._ip(f"{home}", f"route add default via {gateway}")
+        self._plug_in_switch(f"{home}", router, address, gateway)
         self.run(router, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         self.run(router, "nft", "-f", "-", given=RULES)
+
+    def _plug_in_switch(self, host: str, router: str, address: str, gateway: str) -> None:
+        self._wire(host, router, "eth0", f"to-{host}")
+        self._ip(router, f"link set to-{host} master lan")
+        self._ip(host, f"addr add {address}/24 dev eth0")
+        self._ip(host, f"route add default via {gateway}")
 
     def sleep(self, home: int) -> None:
         """Suspend the computer of a home, which loses its network."""
@@ -109,7 +138,7 @@ class Homes:
 
     def wake(self, home: int) -> None:
         """Let the computer of a home continue in another network, where it has another address."""
-        self._connect(f"s{home}", f"10.98.0.{home + 101}")
+        self._connect(f"s{home}", f"11.98.0.{home + 101}")
         self._plug_in(home, f"s{home}", "192.168.7.3", "192.168.7.1")
         self._signal(f"{self._name}{home}", signal.SIGCONT)
 
@@ -132,18 +161,66 @@ class Homes:
         rule = f"add rule ip nat in iifname eth0 tcp dport {port} dnat to {COMPUTER}"
         self.run(f"r{home}", "nft", rule)
 
+    def add_computer(self, home: int, name: str, number: int) -> None:
+        """Put another computer, 192.168.1.`number`, into a home."""
+        self._add(name)
+        self._plug_in_switch(name, f"r{home}", f"192.168.1.{number}", "192.168.1.1")
+
+    def map_ports(
+        self, home: int, folder: Path, upnp: bool = True, nat_pmp: bool = True
+    ) -> subprocess.Popen[Any]:
+        """Let the router of a home forward ports on request. Return the process that does it."""
+        if shutil.which("miniupnpd") is None:
+            raise CannotMakeHomes("miniupnpd is not installed")
+        router = f"r{home}"
+        self.run(router, "nft", "-f", "-", given=MAPPING_RULES)
+        settings = folder / f"{router}.conf"
+        words = {True: "yes", False: "no"}
+        settings.write_text(MAPPING.format(upnp=words[upnp], nat_pmp=words[nat_pmp]))
+        command = ["miniupnpd", "-d", "-f", str(settings), "-P", str(folder / f"{router}.pid")]
+        process = self.start(router, command, folder)
+        port = ":1900" if upnp else ":5351"
+        while port not in self.output(router, "ss", "-Huln") and process.poll() is None:
+            time.sleep(0.05)
+        return process
+
+    def mapped_ports(self, home: int) -> list[int]:
+        """Return the ports that the router of a home forwards on request."""
+        rules = self.output(f"r{home}", "nft", "-n", "list chain inet filter prerouting_miniupnpd")
+        return sorted(map(int, re.findall(r"dport (\d+)", rules)))
+
+    def move_behind_provider(self, home: int) -> None:
+        """Give the router of a home a private outer address, as many providers do."""
+        self._ip(f"r{home}", "addr flush dev eth0")
+        self._ip(f"r{home}", "addr add 100.64.0.9/24 dev eth0")
+
+    def lose(self, host: str) -> None:
+        """Kill all processes of a host."""
+        self._signal(f"{self._name}{host}", signal.SIGKILL)
+
+    def output(self, host: str, *command: str) -> str:
+        """Return what a command prints on a host."""
+        command = "ip", "netns", "exec", f"{self._name}{host}", *command
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
     def run(self, host: str, *command: str, given: str | None = None) -> None:
         """Run a command on a host."""
         sh("ip", "netns", "exec", f"{self._name}{host}", *command, given=given)
 
     def start(
-        self, host: str, command: Sequence[str], folder: Path, **environment: str
+        self,
+        host: str,
+        command: Sequence[str],
+        folder: Path,
+        stdin: int = subprocess.DEVNULL,
+        **environment: str,
     ) -> subprocess.Popen[Any]:
         """Start a command on a host. Its output is in `folder`/HOST.log."""
         log = (folder / f"{host}.log").open("a")
         return subprocess.Popen(
             ["ip", "netns", "exec", f"{self._name}{host}", *command],
             cwd=folder,
+            stdin=stdin,
             stdout=log,
             stderr=subprocess.STDOUT,
             env={**os.environ, **environment},

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -22,7 +20,7 @@ from launcher.averaging import (
     options_for,
     until,
 )
-from launcher.homes import PUBLIC, CannotMakeHomes, Homes, router_address
+from launcher.homes import PUBLIC, Homes, router_address
 from launcher.jobs import PATIENCE_S
 
 pytestmark = pytest.mark.slow
@@ -32,19 +30,6 @@ PORT = 29400
 DEAD_S = 12.0
 SETTINGS = ["topology.name=complete", "runtime.start_s=150"]
 Process = subprocess.Popen[bytes]
-
-
-@pytest.fixture
-def three() -> Iterator[Homes]:
-    """Three homes and a public host."""
-    made = Homes(f"d{os.getpid()}-")
-    try:
-        made.build(3)
-    except CannotMakeHomes as error:
-        made.remove()
-        pytest.skip(f"no network namespaces with routers: {error}")
-    yield made
-    made.remove()
 
 
 class Run:

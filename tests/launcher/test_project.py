@@ -17,7 +17,7 @@ from decent import topology
 from decent.config import Config
 from decent.errors import ConfigError, DamagedFile
 from decent.launcher.agreement import Terms
-from decent.launcher.invitation import MAX_BYTES, Offer, received_tables
+from decent.launcher.friends.invitation import MAX_BYTES, Offer, received_tables
 from decent.transport.curve import new_keys
 
 LAYOUTS: dict[str, dict[str, str]] = {

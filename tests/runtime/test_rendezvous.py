@@ -5,19 +5,22 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 import zmq
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.launcher import rendezvous
 from decent.launcher.rendezvous import Rendezvous, RendezvousAddress, own_address, route
 from decent.transport import rendezvous_server
-from decent.transport.rendezvous_server import RendezvousClient, RendezvousServer, Request
+from decent.transport.rendezvous_server import RendezvousClient, RendezvousServer, Request, Response
 
 from .nodes import until
 
@@ -80,7 +83,7 @@ def test_all_machines_receive_the_published_files(
 def test_a_restarted_server_receives_all_files_again(
     place: RendezvousAddress, tmp_path: Path, open_: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rendezvous, "REJOIN_S", 1.0)
+    monkeypatch.setattr(rendezvous, "REJOIN_S", 4.0)
     zero = Rendezvous(place, [0], tmp_path / "0")
     says(tmp_path / "1", 1, "here")
     one = open_.enter_context(Rendezvous(place, [1], tmp_path / "1"))
@@ -100,13 +103,11 @@ def test_the_run_survives_its_first_server(
     monkeypatch.setattr(rendezvous_server, "ANSWER_S", 0.3)
     zero = Rendezvous(place, [0], tmp_path / "0")
     left = [open_.enter_context(Rendezvous(place, [me], tmp_path / f"{me}")) for me in (1, 2)]
-    for _ in range(2):
-        for each in (zero, *left):
-            each.sync()
-            each._sync_backups()
+    zero.sync()
+    for each in left:
+        until(lambda each=each: len(each.mirror.servers.in_use) == 3, "all servers are known")
     zero.close()  # lost
-    offer = RunFolder(tmp_path / "2").worker(2).server
-    host, port = json.loads(offer.read_text())
+    host, port = json.loads(RunFolder(tmp_path / "2").relays.read_text())["places"][1]
     late = Rendezvous(RendezvousAddress(host, port), [3], tmp_path / "3", run=left[0].run)
     open_.enter_context(late)
     says(tmp_path / "1", 1, "still here")
@@ -129,17 +130,62 @@ def test_several_workers_of_one_machine(
     two.close()
 
 
-def test_messages_with_another_token_are_ignored(
-    place: RendezvousAddress, tmp_path: Path, open_: ExitStack, capsys: pytest.CaptureFixture[str]
+def test_a_machine_with_another_token_is_refused(
+    place: RendezvousAddress, tmp_path: Path, open_: ExitStack
 ) -> None:
     zero = open_.enter_context(Rendezvous(place, [0], tmp_path / "0", "ours"))
     says(tmp_path / "1", 1, "tcp://evil:1")
-    open_.enter_context(Rendezvous(place, [1], tmp_path / "1", "theirs")).sync()
-    zero.sync()
+    with pytest.raises(ConfigError, match="another token"):
+        Rendezvous(place, [1], tmp_path / "1", "theirs")
     zero.sync()
     assert heard(tmp_path / "0", 1) is None
-    said = capsys.readouterr().out
-    assert said.count("wrong token") == 2  # each of the other, once
+    open_.enter_context(Rendezvous(place, [1], tmp_path / "2", "ours"))  # the place is still free
+
+
+def test_another_run_may_use_the_server_with_its_own_token(
+    place: RendezvousAddress, tmp_path: Path, open_: ExitStack, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Among such guests, messages with a wrong token are ignored."""
+    open_.enter_context(Rendezvous(place, [0], tmp_path / "host", "ours"))
+    second = place._replace(name="second")
+    says(tmp_path / "0", 0, "here")
+    open_.enter_context(Rendezvous(second, [0], tmp_path / "0", "theirs"))
+    open_.enter_context(Rendezvous(second, [1], tmp_path / "1", "theirs"))
+    wrong = open_.enter_context(Rendezvous(second, [2], tmp_path / "2", "wrong"))
+    assert [heard(tmp_path / name, 0) for name in "12"] == ["here", None]
+    with pytest.raises(ConfigError, match="another token"):
+        wrong.check_token()
+    assert "wrong token" in capsys.readouterr().out
+
+
+@given(
+    st.builds(
+        Request,
+        st.sampled_from(["run", "other"]),
+        st.tuples(st.integers(0, 1)),
+        st.sampled_from(["a", "b"]),
+        text=st.text(),
+        leaving=st.sampled_from(["", "free", "ended"]),
+        proof=st.text(),
+    ),
+    st.booleans(),
+    st.booleans(),
+)
+@settings(max_examples=30)
+def test_strangers_read_and_change_nothing(request: Request, private: bool, signs: bool) -> None:
+    with closing(RendezvousServer("127.0.0.1", 0, "ours", private)) as server:
+
+        def ask(request: Request) -> Response:
+            return msgspec.msgpack.decode(
+                server._answer(msgspec.msgpack.encode(request)), type=Response
+            )
+
+        ask(Request("run", (0,), "a", text="secret").signed("ours"))
+        response = ask(request.signed("theirs") if signs else request)
+        assert (response.texts, response.occupied_by) == ([], "")
+        assert response.refused or not private
+        assert ask(Request("run", (1,), "c").signed("ours")).texts == ["secret"]
+        assert ask(Request("run", (0,), "c").signed("ours")).occupied_by == "a"
 
 
 def test_a_worker_cannot_run_on_two_machines(place: RendezvousAddress, tmp_path: Path) -> None:
@@ -201,6 +247,8 @@ def test_a_server_survives_invalid_requests(place: RendezvousAddress) -> None:
     for nonsense in (b"", b"\xff" * 100, b"\x91" * 5000):
         reader._socket.send(nonsense)
         assert reader._socket.recv() == b""
+    reader._socket.send_multipart([b"two", b"parts"])
+    assert reader._socket.recv() == b""
     news = reader.ask(Request("run", (0,), "here", text="x"))
     assert news is not None
     assert news.count == 1

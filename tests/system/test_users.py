@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from decent.launcher.invitation import free_port
+from decent.launcher.friends.entrance import free_port
 from system.machines import WINE, Machine, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -19,7 +19,7 @@ of the total.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -102,8 +102,11 @@ class AuditReport:
         return sorted({*self.known} - {*self.closed})
 
 
-def audit(entries: Mapping[int, Iterable[Entry]]) -> AuditReport:
-    """Audit the ledgers with these entries, by worker. Raises DamagedFile for an invalid entry."""
+def audit(entries: Mapping[int, Iterable[Entry]], elsewhere: Collection[int] = ()) -> AuditReport:
+    """Audit the ledgers with these entries, by worker. Raises DamagedFile for an invalid entry.
+
+    Exchanges with workers whose ledgers are `elsewhere` cannot be compared with their other ends.
+    """
     ledgers = build_ledgers(entries)
     all_ = ledgers.values()
     spaces = [ledger.last.conserved for ledger in all_ if isinstance(ledger.last, Balance)]
@@ -113,7 +116,7 @@ def audit(entries: Mapping[int, Iterable[Entry]]) -> AuditReport:
         gaps=sorted({ledger.worker for ledger in all_ if ledger.gaps}),
         steps=sum(ledger.last.step - ledger.opened.step for ledger in all_),
     )
-    _check_edges(ledgers, report)
+    _check_edges(ledgers, report, elsewhere)
     report.findings += [each for ledger in all_ for each in ledger.findings]
     report.findings += _check_merges(ledgers)
     report.findings += _check_means(ledgers)
@@ -127,7 +130,7 @@ def audit(entries: Mapping[int, Iterable[Entry]]) -> AuditReport:
 # edges
 
 
-def _check_edges(ledgers: Ledgers, report: AuditReport) -> None:
+def _check_edges(ledgers: Ledgers, report: AuditReport, elsewhere: Collection[int]) -> None:
     edges: dict[tuple[int, int], EdgeBalance] = {}
     seen: set[tuple[Any, ...]] = set()
     for key in dict.fromkeys(key for ledger in ledgers.values() for key in ledger.chunks):
@@ -135,7 +138,8 @@ def _check_edges(ledgers: Ledgers, report: AuditReport) -> None:
         edge.exchanges += key[:4] not in seen
         seen.add(key[:4])
         edge.chunks += 1
-        _check_chunk(key, ledgers, edge, report)
+        if not any(worker in elsewhere for worker in key.edge):
+            _check_chunk(key, ledgers, edge, report)
     report.edges = sorted(edges.values(), key=lambda edge: (-edge.ratio, edge.workers))
 
 

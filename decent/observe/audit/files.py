@@ -15,6 +15,7 @@ import msgspec
 
 from decent.errors import DamagedFile
 from decent.files import digests
+from decent.files.machines import read_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
 from decent.inputs import toml
@@ -70,20 +71,24 @@ Results = dict[int, Result]
 
 def _check_workers(run: Path, ledgers: Ledgers, results: Results) -> Iterator[Finding]:
     """Yield missing and unexpected folders of workers, and missing or incomplete ledgers."""
-    there = {worker.me for worker in RunFolder(run).existing_workers()}
+    files = RunFolder(run)
+    there = {worker.me for worker in files.existing_workers()}
     count = _count_workers(run) or max(there, default=-1) + 1
-    for me in sorted({*range(count)} ^ there):
+    own = {me for each in read_machines(run) if each.here for me in each.workers}
+    elsewhere = {me for me in range(count) if me not in own and files.ran_elsewhere(me)}
+    there -= elsewhere
+    for me in sorted(({*range(count)} - elsewhere) ^ there):
         if me < count:
             yield Finding(f"worker {me}: its folder is missing", [me])
         else:
             yield Finding(f"worker {me}: it has a folder, but the run had {count} workers", [me])
     for me in sorted(there):
         file = RunFolder(run).worker(me).ledger.name
-        own = [ledger for (worker, _), ledger in sorted(ledgers.items()) if worker == me]
+        kept = [ledger for (worker, _), ledger in sorted(ledgers.items()) if worker == me]
         activity = _describe_activity(me, ledgers, results)
-        if not own and activity:
+        if not kept and activity:
             yield Finding(f"worker {me}: {file} is empty or missing, but {activity}", [me])
-        if own and not own[-1].closed and results.get(me, Result()).merged_among:
+        if kept and not kept[-1].closed and results.get(me, Result()).merged_among:
             yield Finding(f"worker {me}: the end of {file} is missing, with its merge", [me])
 
 

@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decent import formats
+from decent.files.run_folder import RunFolder
 from decent.observe.audit.balance import AuditReport, EdgeBalance, audit
 from decent.observe.audit.files import check_files
 from decent.observe.audit.ledgers import Unchecked, build_ledgers, read_entries
@@ -28,7 +29,11 @@ def audit_run(run: Path) -> AuditReport:
     Raises InputError if there is no ledger, and DamagedFile for a file that cannot be read.
     """
     entries = read_entries(run)
-    report = audit(entries)
+    elsewhere = [me for me in entries if RunFolder(run).ran_elsewhere(me)]
+    report = audit({me: own for me, own in entries.items() if me not in elsewhere}, elsewhere)
+    took_part = [me for me in elsewhere if RunFolder(run).worker(me).result.exists()]
+    if took_part:
+        report.unchecked.append(f"not checked: {format_workers(took_part)}, on other machines")
     for each in check_files(run, build_ledgers(entries)):
         if isinstance(each, Unchecked):
             report.unchecked.append(each)

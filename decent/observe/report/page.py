@@ -11,7 +11,7 @@ from decent.files.run_folder import RunFolder
 from decent.observe.audit.render import audit_run, summarise
 from decent.observe.formatting import format_count, format_value, format_workers, make_table
 from decent.observe.live import describe_statuses
-from decent.observe.report import markup, measures, times
+from decent.observe.report import machines, markup, measures, times
 from decent.observe.report.previews import render_previews
 from decent.observe.report.runs import Run
 from decent.observe.result_tables import (
@@ -23,6 +23,7 @@ from decent.observe.result_tables import (
     has_metrics,
     headline,
     held_out_table,
+    known_workers,
     metrics_table,
 )
 from decent.system import shell
@@ -67,7 +68,7 @@ def describe_outcome(run: Run) -> str:
 
 def _describe_merged(summary: Summary) -> str:
     """Return which workers were merged."""
-    n = summary["topology"]["n"]
+    n = len(known_workers(summary)) if "machines" in summary else summary["topology"]["n"]
     among = summary["merged_among"]
     if summary["merge"] == "apart":
         return f"{format_count(n, 'worker')}, not merged"
@@ -75,6 +76,8 @@ def _describe_merged(summary: Summary) -> str:
         return "There is no merged model"
     if n == 1:
         return "One model, of one worker"
+    if len(among) == n and len(summary.get("machines", [])) > n:
+        return f"{n} workers were merged into one model"
     if len(among) == n:
         return f"All {n} workers were merged into one model"
     if len(among) <= FEW:
@@ -97,10 +100,12 @@ def _one_run(run: Run) -> Iterator[str]:
     yield _outcome_paragraph(run)
     summary = run.summary
     if not summary:
+        yield machines.machines_section(run)
         yield _audit_paragraph(run)
         return
     yield markup.html_paragraph(headline(summary))
     yield markup.html_paragraph(describe_duration(summary), "dim")
+    yield machines.machines_section(run)
     yield _audit_paragraph(run)
     faults = describe_faults(summary)
     if len(faults) > 1:  # a single one is in the outcome
@@ -119,7 +124,7 @@ def _one_run(run: Run) -> Iterator[str]:
     if ideal:
         yield markup.html_paragraph(describe_last_point(ideal).plain)
         return
-    members = summary["workers"]
+    members = known_workers(summary)
     title = "Each worker"
     if len(members) > MOST:
         title += f" (the first {MOST})"
@@ -155,6 +160,8 @@ def _compare_runs(runs: Sequence[Run]) -> Iterator[str]:
 def _plots_section(runs: Sequence[Run]) -> str:
     """Return the plots for which these runs have data, the most important first."""
     drawings = [
+        machines.plot_visits(runs),
+        machines.plot_losses(runs),
         measures.plot_results(runs),
         *(measures.plot_over_steps(runs, each) for each in measures.OVER_STEPS),
         times.plot_traffic(runs),

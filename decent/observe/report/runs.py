@@ -11,12 +11,22 @@ from typing import Any
 
 import numpy as np
 
+from decent.files.machines import Member, read_machines
 from decent.files.records import Figures, Status, Summary, WorkerSummary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import is_locked, read_stored
 from decent.observe.curves import Curve, read_curves
 from decent.observe.summary import read_summary
-from decent.observe.traces import ROUTINE, Exchange, check_run_folder, find_exchanges, read_events
+from decent.observe.traces import (
+    ROUTINE,
+    Event,
+    Exchange,
+    check_run_folder,
+    find_exchanges,
+    read_events,
+)
+from decent.runtime.shared.contacts import LEFT_EARLY, NOT_STARTED, REMOVED
+from decent.worker.peers.departure import LEFT
 
 READ = 32 << 20
 """the most bytes of traces that are read, for all workers together: the end of each"""
@@ -54,6 +64,8 @@ class Run:
     status: list[Status]
     curves: list[Curve]
     timelines: dict[int, Timeline]
+    machines: list[Member] = field(default_factory=list)
+    """empty unless there are several"""
 
     def worker(self, me: int) -> str:
         """Return the name of a worker."""
@@ -98,6 +110,7 @@ def read_run(folder: Path, name: str = "") -> Run:
     status: list[Status] = []
     if files.status.exists():
         status = read_stored(files.status, "status", dict[str, list[Any]])["workers"]
+    machines = read_machines(folder)
     return Run(
         folder=folder,
         name=name or folder.resolve().name,
@@ -107,6 +120,7 @@ def read_run(folder: Path, name: str = "") -> Run:
         status=status,
         curves=read_curves(folder) + _distance_curve(known.values()),
         timelines=known,
+        machines=machines if len(machines) > 1 else [],
     )
 
 
@@ -135,5 +149,12 @@ def _read_timeline(folder: Path, me: int, most: int) -> Timeline:
         trained_s=max((each.s for each in trace if each.event == "gradient"), default=0.0),
         ended_s=trace[-1].s,
         exchanges=[each for each in find_exchanges(trace) if not each.unanswered],
-        events=[(each.s, each.what or each.event) for each in trace if each.event not in ROUTINE],
+        events=[(each.s, _name_event(each)) for each in trace if each.event not in ROUTINE],
     )
+
+
+def _name_event(event: Event) -> str:
+    """Return what has happened. A peer that has said why it ends has not been declared dead."""
+    if event.what == "peer dead" and event.why in (NOT_STARTED, LEFT, LEFT_EARLY, REMOVED):
+        return "peer absent" if event.why == NOT_STARTED else "peer left"
+    return event.what or event.event

@@ -11,9 +11,11 @@ from typing import Any
 
 import numpy as np
 
+from decent.files.run_folder import RunFolder
 from decent.observe import style
 from decent.observe.report.measures import Plot, Runs
 from decent.observe.report.runs import Run
+from decent.observe.traces import RESTARTED
 
 MOST_BARS = 64
 """the most workers with a bar of their own"""
@@ -35,11 +37,13 @@ PARTS = {
 DIED = "died"
 LABELS = {
     "training died": DIED,
-    "this worker has restarted": "restarted",
+    RESTARTED: "restarted",
+    "peer absent": "",
+    "peer left": "peer has left",
     "peer silent": "peer does not answer",
     "peer dead": "peer declared dead",
     "heard again": "peer answers again",
-    "peer restarted": "peer has restarted",
+    "peer restarted": "peer is back",
     "merging without": "merged without a peer",
     "merge": "",
     "mean": "",
@@ -209,7 +213,7 @@ def plot_events(runs: Runs) -> Plot | None:
 
     caption = "Each line is a worker, from its first step to its last event."
     rows = min(len(run.timelines), MOST_LABELS) + (len(found) + 1) // 2
-    return Plot("Faults, restarts and joins", caption, draw, 1.3 + 0.25 * rows)
+    return Plot("Events", caption, draw, 1.3 + 0.25 * rows)
 
 
 def _rare_events(run: Run) -> dict[str, set[tuple[float, int]]]:
@@ -219,9 +223,12 @@ def _rare_events(run: Run) -> dict[str, set[tuple[float, int]]]:
     for death in deaths:
         if death["worker"] is not None and death["at_s"] is not None:
             found.setdefault(DIED, set()).add((round(death["at_s"], 1), death["worker"]))
+    has_died = {death["worker"] for death in deaths}
     for me, timeline in run.timelines.items():
         for s, what in timeline.events:
             label = LABELS.get(what, what)
+            if what == RESTARTED and me not in has_died and RunFolder(run.folder).relays.exists():
+                label = "joined"
             listed = label == DIED and run.summary  # the summary has all deaths
             if label and not listed:
                 found.setdefault(label, set()).add((round(s, 1), me))

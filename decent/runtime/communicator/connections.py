@@ -47,6 +47,9 @@ class Connections:
         self._searches: dict[int, Search] = defaultdict(Search)  # by peer
         self._dialled: dict[int, Route] = {}  # the latest connections that we have made
         self._tunnels: dict[tuple[str, int], Tunnels] = {}  # by host and port of the relay
+        self._owners: dict[tuple[str, int], tuple[int, ...]] = {}  # workers next to each relay
+        self.removed: set[int] = set()
+        """peers whose machines were removed from the run"""
         self._local: tuple[str, int] | None = None  # where our tunnels connect to our sockets
         self._relayed: set[int] = set()  # peers that were last heard through a relay
         self._checked_s = 0.0
@@ -64,16 +67,29 @@ class Connections:
         self._checked_s = now_s
         self._use_relays()
         for peer in worker.peers.values():
-            if not peer.greeted and peer.state != "dead":
-                why = self._contacts.find(peer.id).gone
-                if why:
-                    worker.membership.on_end(peer.id, why)
-                    continue
+            if self._give_up_if_gone(worker, peer):
+                continue
             if self._search_if_silent(worker, peer, now_s, passed_s):
                 # a peer that counts as dead gets no other message
                 worker.membership.greet(peer)
         for peer in worker.reductions.tree_neighbours.values():
             self._search_if_silent(worker, peer, now_s, passed_s)
+
+    def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
+        """End a peer that will not come, or that was removed. Return whether it is."""
+        is_awaited = peer.state == "expected" or not (peer.greeted or peer.state == "dead")
+        is_remote = bool(self._spec.here) and peer.id not in self._spec.here
+        if not (is_awaited or is_remote):
+            return False
+        contact = self._contacts.find(peer.id)
+        self.removed.discard(peer.id)
+        if contact.removed:
+            self.removed.add(peer.id)
+        if not (contact.gone and (is_awaited or contact.removed)):
+            return False
+        if not peer.gone:
+            worker.membership.on_end(peer.id, contact.gone)
+        return True
 
     def _search_if_silent(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
         """If `peer` is silent, or gets no payloads, try its next address. Return whether there is a
@@ -140,10 +156,9 @@ class Connections:
             return direct if peer < spec.me else []
         if contact.outside:
             direct.append(Route(contact.outside, key))
-        ends = self._host, split_address(contact.address)[0]  # their own relays come last
+        places = sorted(self._tunnels, key=lambda place: self._rank_of_relay(place, peer))
         relayed = [
-            Route(self._tunnels[place].address_of(peer), key, relayed=True)
-            for place in sorted(self._tunnels, key=lambda place: place[0] in ends)
+            Route(self._tunnels[place].address_of(peer), key, relayed=True) for place in places
         ]
         if peer < spec.me:
             return [*direct, WAIT, *relayed]
@@ -157,18 +172,30 @@ class Connections:
         if not self._spec.here:
             return
         relays = self._contacts.find_relays()
-        for place in relays.places:
+        for place, owners in zip(relays.places, relays.owners, strict=False):
+            self._owners[place] = owners
             if place not in self._tunnels:
                 if self._local is None:
                     self._local = self._sockets.listen_locally()
                 self._tunnels[place] = Tunnels(
                     place, relays.token, self._spec.settings.run, self._spec.me, self._local
                 )
-        seen = next((each.outside for each in self._tunnels.values() if each.outside), "")
+        others = [each for place, each in self._tunnels.items() if not self._is_own(place)]
+        seen = next((each.outside for each in others if each.outside), "")
         outside = self._public_address(seen)
         if outside and not self._own.outside:
             self._own = msgspec.structs.replace(self._own, outside=outside)
             self._contacts.publish(self._spec.me, self._own)
+
+    def _rank_of_relay(self, place: tuple[str, int], peer: int) -> tuple[bool, ...]:
+        """Return a key that sorts the most promising relay first. A peer always waits at its own,
+        but it may not reach ours."""
+        is_gone = bool(self._tunnels[place].gone_s)
+        return is_gone, peer not in self._owners[place], self._is_own(place)
+
+    def _is_own(self, place: tuple[str, int]) -> bool:
+        """Return whether the relay at a host and port is that of this machine."""
+        return self._spec.me in self._owners[place]
 
     def _public_address(self, announced: str) -> str:
         """Return the address that belongs to HOST or HOST:PORT. Return "" if it is our own, or if
@@ -180,9 +207,14 @@ class Connections:
         return "" if split_address(address) == (self._host, self._port) else address
 
     def _lacks_relay(self, peer: int) -> bool:
-        """Return whether a peer may be silent only because the relays are gone for a while. The one
-        on this machine does not count: peers that need a relay cannot reach it."""
-        gone_s = [each.gone_s for place, each in self._tunnels.items() if place[0] != self._host]
+        """Return whether a peer may be silent only because the relays are gone for a while. Those
+        of the two machines themselves do not count: if the peer's is gone, so is the peer."""
+        ends = {self._spec.me, peer}
+        gone_s = [
+            each.gone_s
+            for place, each in self._tunnels.items()
+            if ends.isdisjoint(self._owners[place])
+        ]
         if peer not in self._relayed or not gone_s or not all(gone_s):
             return False
         return time.perf_counter() < max(gone_s) + RELAY_S

@@ -137,6 +137,8 @@ class Network:
         except ProtocolError as error:
             self.worker.context.refuse(str(error))
             return None
+        if packet.message.src in self._connections.removed:
+            return None
         if arrival.dialled is None and packet.message.src < self._spec.topology.n:
             self._sockets.learn(packet.message.src, arrival.route)
         if isinstance(packet.message, m.Hello):

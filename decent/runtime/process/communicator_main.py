@@ -8,6 +8,7 @@ from decent.errors import DecentError
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.replay.recording import RecordedCommunicator
 from decent.runtime.shared.communicator_process import encode, receive_spec
+from decent.runtime.shared.contacts import LEFT_EARLY
 from decent.system.tuning import keep_freed_memory, use_one_thread
 
 
@@ -22,7 +23,7 @@ def main(connection: Connection, state_fd: int) -> None:
         communicator = kind(spec, spec.shared_state(state_fd), connection)
         communicator.run()
         took_part = communicator.worker.reductions and communicator.merged
-        communicator.stop("" if took_part else "it left before the merge")
+        communicator.stop("" if took_part else LEFT_EARLY)
     except Exception as error:
         training_ended = isinstance(error, (EOFError, ConnectionError))
         if communicator is not None:

@@ -13,7 +13,7 @@ as MessagePack (see `worker.checkpoint`). `decent.formats` reads the files of ol
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
@@ -102,6 +102,11 @@ class Checkpoints:
             span for span in found if span and all(self.find(span, part) for part in self.parts)
         )
 
+    def size(self, span: Span) -> int:
+        """Return the bytes in the files of a checkpoint."""
+        paths = [self.path(span, part) for part in self.parts]
+        return sum(path.stat().st_size for path in paths if path.exists())
+
     def tell(self, spans: list[Span]) -> None:
         """Publish the list of checkpoints for machines that cannot read this folder."""
         write_stored(self.published, {"spans": spans})
@@ -189,10 +194,16 @@ def resume_points(
     """
     if together is None:
         together = workers
-    files = [Checkpoints(run, me, together) for me in range(workers)]
-    available = {each.me: each.spans(told) for each in files}
+    return newest_of({me: Checkpoints(run, me, together) for me in range(workers)}, damaged, told)
+
+
+def newest_of(
+    files: Mapping[int, Checkpoints], damaged: list[str] | None = None, told: bool = False
+) -> dict[int, Span]:
+    """Return the same for some workers of a run, given the checkpoints of each."""
+    available = {me: each.spans(told) for me, each in files.items()}
     while True:
-        if together == workers:
+        if all(each.workers > 1 for each in files.values()):
             found = consistent_cut(available)
         else:
             found = {me: spans[-1] for me, spans in available.items() if spans}

@@ -20,6 +20,10 @@ from decent.transport.shared import ArenaLocation
 
 MAX_BYTES = 1 << 16
 """how much of a file is read; ours are shorter"""
+NOT_STARTED = "it was not started"
+REMOVED = "its machine was removed from the run"
+LEFT_EARLY = "it left before the merge"
+"""reasons why a worker is gone which need not be faults"""
 
 
 class Contact(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -38,6 +42,8 @@ class Contact(msgspec.Struct, frozen=True, omit_defaults=True):
     """which training of its script it has reached (see `phases`)"""
     gone: str | None = None
     """why it will not take part any more, as its supervisor has found out"""
+    removed: bool = False
+    """whether its machine was removed from the run; then its messages are ignored"""
 
 
 class Relays(msgspec.Struct, frozen=True):
@@ -45,6 +51,8 @@ class Relays(msgspec.Struct, frozen=True):
 
     places: tuple[tuple[str, int], ...] = ()
     token: str = ""
+    owners: tuple[tuple[int, ...], ...] = ()
+    """for each place, the workers of the machine that has the relay"""
 
 
 class Contacts:
@@ -69,7 +77,9 @@ class Contacts:
         """Return what is known of a worker."""
         contact = _read_contact(self._files.worker(worker).contact)
         if contact.phase != self._phase:
-            return Contact(epoch=contact.epoch, phase=contact.phase, gone=contact.gone)
+            return Contact(
+                epoch=contact.epoch, phase=contact.phase, gone=contact.gone, removed=contact.removed
+            )
         address = contact.address
         key = contact.key
         if self._topology and self._topology.addresses:

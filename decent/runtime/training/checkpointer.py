@@ -10,6 +10,7 @@ a message that names the difference.
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections.abc import Callable
@@ -52,6 +53,8 @@ from decent.worker import Span
 SAME_SCRIPT = "resume with the script that the run was started with"
 KEYS = "steps", "optimizers", "model", "kept", "random", "whose"
 """what every file contains"""
+BYTES_PER_S = 2e6
+"""the most that checkpoints by time write, on average"""
 
 
 class TrainingState(TypedDict):
@@ -106,6 +109,10 @@ class Checkpointer:
         self._objects: dict[str, Stateful] = {}
         self._progress: Callable[[], dict[str, Any]] = dict
         self._every = world.config.runtime.checkpoint_every
+        self._every_s = world.config.runtime.checkpoint_s or math.inf
+        self._taken_s = 0.0
+        """when the latest checkpoint was taken, or training began"""
+        self._rejoins = world.rejoins
         self._writer = BackgroundWriter()
         self._pauses_s: list[float] = []
         self._span = world.span or Span(0, 0)
@@ -127,8 +134,6 @@ class Checkpointer:
             self.found = _read_checkpoint(self._files, world.span)
             self._check_owner(self._files, self.found["whose"])
             self._files.discard(self._span.cut)
-        elif self._files and world.rejoins:
-            self._files.discard(0)
 
         self.steps = 0
         """local steps at the latest checkpoint"""
@@ -209,6 +214,9 @@ class Checkpointer:
         self._progress = progress
         if self.found:
             restore_random_states(self.found["random"])
+        elif self._files and self._rejoins:  # only now that a newer model has arrived
+            self._files.discard(0)
+        self._taken_s = time.perf_counter()
         if self._files and self._can_resume:
             self._session = session
 
@@ -216,6 +224,24 @@ class Checkpointer:
         """Take a checkpoint if one is due. May be called while one is taken."""
         if self._session and steps >= self._session.checkpoint_step(self.steps, self._every):
             self._take_checkpoint(steps)
+
+    def check_time(self, steps: int, leaves: bool = False) -> None:
+        """If checkpoints are taken by time, take one if it is due, or if this worker `leaves`."""
+        if self._session is None or self._files is None or self._every_s == math.inf:
+            return
+        passed_s = time.perf_counter() - self._taken_s
+        if not leaves and (
+            passed_s < self._every_s or passed_s < self._files.size(self._span) / BYTES_PER_S
+        ):
+            return
+        try:
+            if not self._pauses_s:  # a failure in the real one would end the training
+                self._copy_state(steps, self._session.joined)
+        except ModelError as error:
+            print(f"no checkpoints are taken: {error}", flush=True)
+            self._every_s = math.inf
+            return
+        self._take_checkpoint(steps)
 
     def take(self, steps: int) -> bool:
         """Take a checkpoint now and wait until it is written; return False if there is none."""
@@ -238,6 +264,7 @@ class Checkpointer:
         finally:
             self._session = session
         self.steps = steps
+        self._taken_s = time.perf_counter()
         if agreed is not None:
             self._span = agreed
             state["whose"] = self._owner | {"checkpoint": [*agreed]}

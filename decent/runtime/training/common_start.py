@@ -79,11 +79,10 @@ def must_adopt(
     path = RunFolder(world.folder).worker(0).first_model
     own_model = buffers.describe_tensors(model, world.config.merge)
     own_parameters = hashlib.blake2b(shared.state[0].data, digest_size=16).hexdigest()
-    if world.me == 0:
-        if not world.rejoins:
-            fixed = _describe_fixed_tensors(model, world)
-            own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
-            write_stored(path, {**own})
+    if world.me == 0 and not world.rejoins:
+        fixed = _describe_fixed_tensors(model, world)
+        own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
+        write_stored(path, {**own})
         return False
     if world.rejoins:
         first = read_json(path) if path.is_file() else None

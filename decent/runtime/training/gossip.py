@@ -261,7 +261,7 @@ class Gossip:
             self._first_batch = FirstBatch(model)
         seeding.save_initial_model(world, self._inventory, self._own_steps)
         self._checkpointer.begin(self._session, self._progress.state)
-        self._report_status(state="training")
+        self._report_status(state="training", steps_before=self._progress.fields()["own_steps"])
         world.stop.patient = True
 
     # training
@@ -293,6 +293,8 @@ class Gossip:
             self._result.check_included()
             self._heed_finish()
             self._report_status()
+            if self._result.ended == "training" and not self._closed:
+                self._checkpointer.check_time(self._own_steps)
             if self._session.joined and self.world.asked_to_leave():
                 self._leave_run()
         self.world.stop.heed(self._save_before_stop, self._while_waiting)
@@ -371,6 +373,7 @@ class Gossip:
         SystemExit, so that the script ends with exit code 0.
         """
         self._report_status(state="leaving")
+        self._checkpointer.check_time(self._own_steps, leaves=True)
         self._result.note(left_to=self._session.leave(LEAVE_S))
         self._result.ended = "left"
         with unfrozen(self._learnable):
@@ -669,4 +672,5 @@ class Gossip:
         self._status |= cast(Status, news) | self._session.status()
         if self._trained:
             self._status |= cast(Status, {"step": self.steps, **self._progress.fields()})
+            self._status["batch_size"] = self._progress.batch_size
         self.world.report({"steps": self._progress.planned, **self._status})

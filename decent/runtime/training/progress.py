@@ -97,6 +97,11 @@ class RunProgress:
         """The arguments of `begin` for another process of this worker."""
         return self._exact, self.own_steps
 
+    @property
+    def batch_size(self) -> int:
+        """The samples in a step; 0 if that is not known."""
+        return self._batch if self._told is None else self._told.batch
+
     def share(self) -> float | None:
         """Return the share of the planned steps that is done, or None without a plan."""
         return self.step / self.planned if self.planned else None

@@ -9,6 +9,7 @@ for too long asks a peer that has it.
 from __future__ import annotations
 
 import math
+import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -37,8 +38,9 @@ class Entry(NamedTuple):
 
     @property
     def check(self) -> int:
-        """A checksum of 32 bits, which the next update of the same worker repeats."""
-        return (m.checksum(self.payload) + self.content.previous) % 2**32
+        """A checksum of 32 bits, which the next update of the same worker repeats. It covers the
+        content too, which has the magnitudes and the checksum before."""
+        return zlib.crc32(msgspec.msgpack.encode(self.content), m.checksum(self.payload) % 2**32)
 
 
 @dataclass

@@ -123,7 +123,7 @@ class Replica:
         positions = update.positions + self.common.spans[piece].start
         values = update.integers.astype(self.slots.array.dtype)
         values *= UNIT
-        self.context.instrument.on_update(entry.content, positions, values)
+        self.context.instrument.on_update(entry.content, entry.check, positions, values)
         self.step_size.on_update(entry.content.origin, positions, values)
         if own_weight is not None:
             values *= 1 - 1 / own_weight

@@ -116,8 +116,8 @@ class Mean(Entry):
 
 class Updates(Entry):
     """The updates of worker `origin` from number `first` to `last` have `added` this [PROBES] to
-    the measured chunks of the common model that began as `root`. `check` identifies the update
-    before the last, and `size` is the sum of their norms."""
+    the measured chunks of the common model that began as `root`. `check` identifies the last
+    update, and `size` is the sum of their norms."""
 
     s: float
     root: Count

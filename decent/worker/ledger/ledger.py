@@ -294,7 +294,7 @@ class Ledger(Instrument):
         if chunk in self._accounts.kept:
             self._accounts.on_overwrite(chunk, 0, self._dense_chunk(chunk, positions, values))
 
-    def on_update(self, content: Content, positions: Array, values: Array) -> None:
+    def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
         if self._closed:
             return
         entry = self._updates.get(content.origin)
@@ -304,7 +304,7 @@ class Ledger(Instrument):
             )
         entry.s = self._rounded_time_s
         entry.last = content.number
-        entry.check = content.previous
+        entry.check = check
         entry.size += np.linalg.norm(values)
         for chunk, part in self._slots.split(positions):
             if chunk in self._accounts.kept:

@@ -2,19 +2,17 @@
 
 `Code` is the text in `decent join CODE`. It says where the run is, and contains its token. With it
 a machine can ask the run's rendezvous server for the settings (see `agreement`) and for the source
-files (see `project`), which the machine of worker 0 has published there.
+files (see `project`), which every machine of the run publishes there.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
-import socket
 import string
 import sys
 import zlib
 from collections.abc import Container, Mapping
-from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any
 
@@ -22,27 +20,16 @@ import msgspec
 
 from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile
-from decent.files.run_folder import RunFolder
-from decent.files.writing import write_atomic, write_secret, write_stored
+from decent.files.writing import write_atomic
 from decent.inputs import trust
 from decent.launcher.agreement import INHERITED, must_agree
+from decent.launcher.friends.requirements import Requirements
 from decent.launcher.project import find_modules, find_references
-from decent.launcher.rendezvous import outer_address
-from decent.system import sockets
 
-PORT = 29_400
-"""the first port that is tried for the rendezvous server"""
-PORTS = 100
-"""how many are tried"""
 ALPHABET = string.digits + string.ascii_letters
 """characters of a code: neither a shell nor a chat changes them, and one click selects them all"""
 VERSION = 1
 """of the codes that this version writes"""
-UNREACHABLE = "127.", "169.254."
-"""the beginnings of loopback addresses, and of those that an unplugged interface gives itself"""
-BRIDGES = "docker", "br-", "veth", "virbr", "lxc"
-"""how the interfaces are called that only lead to containers on this machine"""
-MAX_ADDRESSES = 4
 MAX_BYTES = 1_000_000
 """of the source files that an invitation sends"""
 PATHS = "script.file", "topology.name"
@@ -59,6 +46,11 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
     addresses: tuple[str, ...]
     name: str
     token: str
+
+    @property
+    def run(self) -> str:
+        """The id of the run, which anybody may know. It is the same in all its codes."""
+        return hashlib.sha256(f"run {self.name} {self.token}".encode()).hexdigest()[:16]
 
     def __str__(self) -> str:
         data = bytes([VERSION]) + msgspec.msgpack.encode(self)
@@ -104,7 +96,7 @@ def _incomplete_invitation_error() -> ConfigError:
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """The source files that joining machines receive. The machine of worker 0 publishes them."""
+    """The source files that joining machines receive. It also says how they take part."""
 
     files: dict[str, bytes] = {}
     """contents by path in the project's folder"""
@@ -112,6 +104,13 @@ class Offer(msgspec.Struct, frozen=True):
     """settings that name these files, such as {"script.file": "train.py"}"""
     min_workers: int | None = None
     """the setting of the machine that invites"""
+    workers: int = 1
+    """how many that machine has; their places are not for others"""
+    requirements: Requirements = Requirements()
+    has_relay: bool = False
+    """whether the machines meet at a relay"""
+    maps_port: bool = False
+    """whether they ask their routers for a port"""
 
     @classmethod
     def of(cls, config: Config) -> Offer:
@@ -144,7 +143,8 @@ class Offer(msgspec.Struct, frozen=True):
         if Path(config.topology.name).is_file():
             names["topology.name"] = project.add(Path(config.topology.name))
         project.check_size()
-        return cls(project.files, names, config.runtime.min_workers)
+        requirements = Requirements.of(config, project.files)
+        return cls(project.files, names, config.runtime.min_workers, requirements=requirements)
 
     @property
     def has_script(self) -> bool:
@@ -167,7 +167,7 @@ class Offer(msgspec.Struct, frozen=True):
             leads_out = any(
                 each.anchor or ".." in each.parts for each in (path, PureWindowsPath(name))
             )
-            if leads_out or not path.name:
+            if leads_out or not (path.name and name.isprintable()):
                 raise DamagedFile(f"this run sends a file with an invalid path, {name!r}")
             with DamagedFile.about(f"the file {name!r} of this run"):
                 write_atomic(folder / path, data)
@@ -189,20 +189,6 @@ class Offer(msgspec.Struct, frozen=True):
             sys.path.insert(0, str(folder))
             places = [str(folder), os.environ.get("PYTHONPATH", "")]
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, places))
-
-
-@dataclass(frozen=True)
-class Invitation:
-    """Lets other machines join a run by `code`, which receive the `offer`."""
-
-    code: Code
-    offer: Offer
-
-    def publish(self, out: Path) -> None:
-        """Write the offer for the rendezvous, and the code for `decent invite`."""
-        files = RunFolder(out)
-        write_stored(files.worker(0).offer, msgspec.to_builtins(self.offer))
-        write_secret(files.invitation, f"{self.code}\n".encode())
 
 
 class _Project:
@@ -278,26 +264,3 @@ def received_tables(
             tables.setdefault(table_name, {})[name] = value
     tables.setdefault("runtime", {})["min_workers"] = offer.min_workers
     return tables
-
-
-# the addresses of this machine
-
-
-def free_port() -> int:
-    """Return a free port of this machine for the rendezvous server, if possible always the same."""
-    for port in range(PORT, PORT + PORTS):
-        with suppress(OSError), socket.create_server(("", port)):
-            return port
-    raise ConfigError(
-        f"no port from {PORT} to {PORT + PORTS - 1} is free", remedy="end another run first"
-    )
-
-
-def outer_addresses() -> list[str]:
-    """Return the addresses of this machine that others may reach, the most likely one first."""
-    found = [outer_address()]
-    for interface, address in sockets.interfaces().items():
-        if not (address.startswith(UNREACHABLE) or interface.startswith(BRIDGES)):
-            found.append(address)
-    unique = [address for address in dict.fromkeys(found) if address]
-    return unique[:MAX_ADDRESSES]

@@ -1,0 +1,137 @@
+"""The machines of a run, as each describes itself to the others, and their file, `machines.json`.
+
+These descriptions come from other people. So their texts are made printable and short as soon as
+they are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+
+from decent import formats
+from decent.errors import DamagedFile
+from decent.files.run_folder import RunFolder
+from decent.files.text_files import printable
+from decent.files.writing import read_stored, write_atomic
+
+Whole = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+State = Literal[
+    "waiting",
+    "starting",
+    "ready",
+    "training",
+    "merging",
+    "done",
+    "left",
+    "stopped",
+    "failed",
+    "silent",
+    "lost",
+    "removed",
+]
+ACTIVE = ("waiting", "starting", "ready", "training", "merging")
+"""the states of a machine that takes part now"""
+NAME_LENGTH = 32
+TEXT_LENGTH = 300
+
+
+class Visit(msgspec.Struct):
+    """The run's steps from `first` to `last`, during which a machine took part; `end` is its state
+    after them."""
+
+    first: Whole
+    last: Whole
+    end: State = "training"
+
+
+class Machine(msgspec.Struct, kw_only=True):
+    """A machine of a run, as users see it."""
+
+    name: str
+    workers: list[Whole] = []
+    arguments: list[str] = []
+    """of its script"""
+    here: bool = False
+    """whether it is the machine of this run folder"""
+    state: State = "waiting"
+    """as it says itself, unless it is silent, lost or removed"""
+    why: str = ""
+    """why it has failed"""
+    step: Whole = 0
+    """the run's step there"""
+    own_steps: Whole = 0
+    """the steps that its workers have made, in all visits"""
+    batch_size: Whole = 0
+    """0 if it is not known"""
+    steps_per_s: float | None = None
+    loss: float | None = None
+    """the mean of its latest training losses"""
+    visits: list[Visit] = []
+    forwards_port: bool = False
+    """whether its router forwards a port to it"""
+
+    def __post_init__(self) -> None:
+        self.name = printable(self.name.replace("\t", " "))[:NAME_LENGTH]
+        self.arguments = [printable(each)[:TEXT_LENGTH] for each in self.arguments]
+        self.why = printable(self.why)[:TEXT_LENGTH]
+
+    @property
+    def label(self) -> str:
+        """Its name with its workers, such as "berlin (worker 1)"."""
+        if not self.workers:
+            return self.name
+        noun = "worker" if len(self.workers) == 1 else "workers"
+        return f"{self.name} ({noun} {', '.join(map(str, self.workers))})"
+
+
+class Member(Machine, kw_only=True):
+    """A machine, with what the other machines need to know about it."""
+
+    id: str
+    """stays the same when it returns to its run folder"""
+    version: Whole = 0
+    """increases with each description"""
+    run: str = ""
+    """the name of the run in the messages of its workers"""
+    model_step: Whole | None = None
+    """the step of the model that it trains or has stored; None if it has none"""
+    server: str = ""
+    """the id of its rendezvous server"""
+    addresses: list[str] = []
+    """HOST:PORT at which that server may be reached"""
+    documents: dict[str, str] = {}
+    """the digests of the run's documents that it has stored at the servers, by name"""
+    removed: list[str] = []
+    """the ids of the machines that it has removed from the run"""
+    losses: list[tuple[Whole, float]] = []
+    """step and loss, as far as this folder has seen them"""
+
+    def as_machine(self) -> Machine:
+        """Return the part that users see."""
+        return Machine(**{name: getattr(self, name) for name in Machine.__struct_fields__})
+
+
+class _File(msgspec.Struct):
+    machines: list[Member]
+
+
+def read_machines(folder: Path) -> list[Member]:
+    """Return the machines of the run in a folder; none if it runs on one machine.
+
+    A damaged file, as after a loss of power, counts as missing: the other machines have the same.
+    """
+    try:
+        found: _File = read_stored(RunFolder(folder).machines, "machines", _File)
+    except (OSError, DamagedFile):
+        return []
+    return found.machines
+
+
+def write_machines(folder: Path, members: Sequence[Member]) -> None:
+    """Write the machines of the run in a folder."""
+    content = formats.add_format_number({"machines": members})
+    write_atomic(RunFolder(folder).machines, msgspec.json.encode(content))

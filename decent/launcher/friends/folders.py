@@ -1,0 +1,130 @@
+"""The run folders in which this machine has taken part in invited runs, and what they have.
+
+A repeated command finds its folder here, so that it never starts a second run.
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from decent.config import Config
+from decent.errors import InputError
+from decent.files.machines import Member, read_machines
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_json
+from decent.launcher.agreement import Terms
+from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.resume import check_same_run
+from decent.runtime.shared.checkpoint_files import Checkpoints, newest_of
+from decent.system.files import belongs_to_user, replace
+from decent.worker import Span
+
+PATTERNS = "runs/*/", "*/", ""
+"""where run folders are looked for"""
+
+
+def invited_folders(also: Path | None = None) -> list[Path]:
+    """Return this user's invited runs in the current folder, and `also`; the latest first."""
+    name = RunFolder(Path()).invitation.name
+    found = [file.parent for pattern in PATTERNS for file in Path().glob(pattern + name)]
+    if also is not None and RunFolder(also).invitation.is_file():
+        found = [also, *(each for each in found if not each.samefile(also))]
+    own = [each for each in found if belongs_to_user(each)]
+    return sorted(own, key=lambda each: each.stat().st_mtime, reverse=True)
+
+
+def read_code(folder: Path) -> Code | None:
+    """Return the code of the run in a folder; None if it has no valid one."""
+    with suppress(OSError, ValueError, InputError):
+        return Code.parse(RunFolder(folder).invitation.read_text("utf-8"))
+    return None
+
+
+def own_machine(folder: Path) -> Member | None:
+    """Return what this machine was in the run of a folder."""
+    return next((each for each in read_machines(folder) if each.here), None)
+
+
+def has_invited(folder: Path) -> bool:
+    """Return whether the run of a folder began there."""
+    own = own_machine(folder)
+    return RunFolder(folder).worker(0).log.exists() if own is None else 0 in own.workers
+
+
+def folders_of_friend(run: str, also: Path | None = None) -> list[Path]:
+    """Return the folders in which this machine has joined the run with this id, by the step at
+    which it has left; the highest first."""
+    steps = {}
+    for folder in invited_folders(also):
+        code = read_code(folder)
+        own = own_machine(folder)
+        if code is not None and code.run == run and not has_invited(folder):
+            steps[folder] = own.step if own else 0
+    return sorted(steps, key=lambda folder: -steps[folder])
+
+
+def unfinished_runs(config: Config, offer: Offer) -> Iterator[Path]:
+    """Yield the folders of unfinished runs that began here with these settings and sources."""
+    for folder in invited_folders():
+        with suppress(OSError, InputError):
+            has_ended = any(each.state == "done" for each in read_machines(folder))
+            if has_invited(folder) and not has_ended and read_offer(folder).files == offer.files:
+                check_same_run(folder, config)
+                yield folder
+
+
+def read_offer(folder: Path) -> Offer:
+    """Return the offer of the run in a folder. Raises OSError and DamagedFile."""
+    offer: Offer = read_json(RunFolder(folder).offer, Offer)
+    return offer
+
+
+def read_terms(folder: Path, own: Member) -> Terms:
+    """Return the terms with which this machine took part. Raises OSError and DamagedFile."""
+    terms: Terms = read_json(RunFolder(folder).worker(min(own.workers, default=0)).terms, Terms)
+    return terms
+
+
+def copy_state(earlier: Path, out: Path) -> None:
+    """Copy what a machine needs to continue from its `earlier` folder into a new one."""
+    source = RunFolder(earlier)
+    if source.workers.is_dir():
+        logs = shutil.ignore_patterns(source.worker(0).log.name)  # they would be shown again
+        shutil.copytree(source.workers, RunFolder(out).workers, ignore=logs, dirs_exist_ok=True)
+    for file in (source.machines, source.identity):
+        if file.is_file():
+            shutil.copy(file, out)
+
+
+def set_aside(out: Path, worker: int) -> None:
+    """Move the folder of a worker that is another machine's from now on."""
+    files = RunFolder(out)
+    if files.worker(worker).path.is_dir():
+        files.earlier.mkdir(exist_ok=True)
+        replace(files.worker(worker).path, files.earlier / f"{worker}-{int(time.time())}")
+
+
+class Stored(NamedTuple):
+    """The checkpoints from which a machine's workers can resume, by worker, and the run's step
+    there; None if there are none."""
+
+    spans: dict[int, Span]
+    step: int | None
+    damaged: Sequence[str]
+
+
+def stored_model(out: Path, workers: Iterable[int], group_size: int) -> Stored:
+    """Return the newest checkpoints of these workers that are intact and consistent."""
+    files = {worker: Checkpoints(out, worker, group_size) for worker in workers}
+    damaged: list[str] = []
+    spans = newest_of(files, damaged)
+    if group_size == 1:
+        return Stored(spans, 0, damaged)
+    trees = [files[worker].tree(span, whole=False) for worker, span in spans.items()]
+    steps = [tree.get("progress", {}).get("step", tree["clock"]["steps"]) for tree in trees]
+    return Stored(spans, max(steps, default=None), damaged)

@@ -1,0 +1,159 @@
+"""Finds the run that a code leads to, and reads its settings and source files."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import ip_address
+from pathlib import Path
+
+import msgspec
+
+from decent.errors import ConfigError, DamagedFile, RuntimeFault
+from decent.files.machines import Member
+from decent.files.run_folder import WorkerFolder
+from decent.files.text_files import printable
+from decent.launcher.agreement import Terms
+from decent.launcher.friends import succession
+from decent.launcher.friends.entrance import how_to_be_reached
+from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.nearby import announced_servers
+from decent.launcher.roster import Roster
+from decent.launcher.servers import Message, Place, Servers, places_in
+from decent.transport.local_network import LocalNetwork
+
+TERMS = WorkerFolder(Path(), 0).terms.name
+OFFER = "offer"
+"""the name of the document with the source files"""
+SEARCH_S = 5.0
+"""how long to look for a server, and then for a machine"""
+
+
+class NobodyThere(RuntimeFault):
+    """No machine of a run can be reached. `advice` has further lines for the user."""
+
+    advice = ""
+
+
+@dataclass(frozen=True)
+class FoundRun:
+    """The `terms` and the `offer` of a run, its `machines`, and the `servers` that answer."""
+
+    terms: Terms
+    offer: Offer
+    machines: Sequence[Member] = ()
+    servers: Sequence[Place] = ()
+
+
+def find_run(code: Code, network: LocalNetwork, known: Sequence[Member] = ()) -> FoundRun:
+    """Return the run of a code. It is looked for at the code's addresses, in the local `network`,
+    and at the machines that are `known` from an earlier visit.
+
+    Raises NobodyThere; RuntimeFault if the run has ended; ConfigError if it has another version of
+    decent.
+    """
+    search = _Search(code, network, known)
+    try:
+        return search.run()
+    finally:
+        search.servers.close()
+
+
+class _Search:
+    """Listens to the servers of a run, without being one of its machines."""
+
+    def __init__(self, code: Code, network: LocalNetwork, known: Sequence[Member]) -> None:
+        self.servers = Servers(code.name, code.token, "", self._on_message)
+        self.servers.run = code.name
+        self._code = code
+        self._network = network
+        self._roster = Roster(known)
+        self._terms: dict[str, str] = {}  # by machine
+        self._has_other_version = False
+
+    def _on_message(self, message: Message | None, is_new: bool) -> None:
+        if message is None:
+            self._has_other_version = True
+            return
+        for member in (*message.absent, message.sender):
+            self._roster.hear(member, is_new and member is message.sender)
+        for files in (message.files or {}).values():
+            if TERMS in files:
+                self._terms[message.sender.id] = files[TERMS]
+
+    def run(self) -> FoundRun:
+        end_s = time.perf_counter() + SEARCH_S
+        has_server = False
+        while time.perf_counter() < end_s:
+            others = self._roster.others
+            addresses = [*self._code.addresses, *(a for each in others for a in each.addresses)]
+            for place in (*places_in(addresses), *announced_servers(self._network, self._code)):
+                self.servers.keep_in_touch(place)
+            if self.servers.in_use and not has_server:
+                has_server = True
+                end_s = time.perf_counter() + SEARCH_S
+            found = self._read_run()
+            if found is not None:
+                return found
+            time.sleep(0.1)
+        self._check_not_ended()
+        raise self._failure(has_server)
+
+    def _read_run(self) -> FoundRun | None:
+        """Return the run as its first present machine describes it, if there is one."""
+        for machine in self._roster.present:
+            if machine.id not in self._terms or OFFER not in machine.documents:
+                continue
+            self._check_not_ended()
+            offer = self.servers.fetch_document(machine.documents[OFFER])
+            if offer is None:
+                continue
+            with DamagedFile.about("the description of the run"):
+                terms = msgspec.json.decode(self._terms[machine.id], type=Terms)
+                terms.check_version(machine.name)
+                places = [link.place for link in self.servers.in_use]
+                decoded = msgspec.json.decode(offer, type=Offer)
+                return FoundRun(terms, decoded, self._roster.others, places)
+        return None
+
+    def _check_not_ended(self) -> None:
+        reason = succession.reason_of_end(self._roster.others, self._roster.present)
+        if reason:
+            raise RuntimeFault(f"{reason}. It is too late to join: ask for a copy")
+
+    def _failure(self, has_server: bool) -> Exception:
+        if self._has_other_version and not self._terms:
+            return ConfigError(
+                "the machines of this run have another version of decent",
+                remedy="install the same version on all machines",
+            )
+        if has_server:
+            newest = max(self._roster.others, key=lambda each: each.step, default=None)
+            text = "no machine of this run trains at the moment"
+            if newest is not None:
+                text += f", and {newest.name} has its newest model (step {newest.step})"
+            return NobodyThere(f"{text}. Try again when one has returned")
+        addresses = printable(" or ".join(self._code.addresses))
+        places = places_in(self._code.addresses)
+        error = NobodyThere(
+            f"no answer from {addresses}: the run has ended, or this machine cannot reach it. If "
+            "the machine that invited you is off, anybody who still trains can print another line "
+            "with `decent invite`"
+        )
+        if places and not any(_is_public(host) for host, _ in places):
+            host, port = places[0]
+            error.advice = (
+                "This line only works in the network of the person who has invited you.\n"
+                + how_to_be_reached(port, printable(host))
+            )
+        return error
+
+
+def _is_public(host: str) -> bool:
+    """Return whether any machine can reach this host. A router usually blocks IPv6."""
+    with suppress(ValueError):
+        address = ip_address(host.strip("[]"))
+        return address.version == 4 and address.is_global
+    return True  # a name

@@ -1,0 +1,125 @@
+"""The machines of a run in the local network: their announcements, and who may come in."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from decent.files.machines import Member
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic
+from decent.launcher.friends.invitation import Code
+from decent.launcher.servers import Place
+from decent.system import shell, terminal
+from decent.system.sockets import is_in_local_network
+from decent.transport.door import Door, Newcomer
+from decent.transport.local_network import Announcement, LocalNetwork
+
+ACCEPTED = ".accepted"
+"""the suffix of the file by which `decent invite` lets a newcomer in"""
+
+
+def announced_servers(network: LocalNetwork, code: Code) -> list[Place]:
+    """Return the servers that machines of this run announce. Those of strangers are left out."""
+    return [
+        (host, each.server)
+        for each in network.announcements
+        if each.proof == _proof(code, each.hosts, each.server)
+        for host in each.hosts
+    ]
+
+
+def _proof(code: Code, hosts: Sequence[str], port: int) -> str:
+    signed = f"announces {code.name} {sorted(hosts)} {port}".encode()
+    return hmac.new(code.token.encode(), signed, hashlib.sha256).hexdigest()[:32]
+
+
+class Reception:
+    """Announces this machine of the run `title`, and asks its user about each newcomer.
+
+    The user answers in the terminal, or by `decent invite --accept` for the run folder `out`.
+    """
+
+    def __init__(self, network: LocalNetwork, title: str, out: Path) -> None:
+        self._network = network
+        self._title = title
+        self._out = out
+        self._door = Door(is_in_local_network) if network.is_open else None
+        self._shown: dict[str, Newcomer] = {}  # by number
+        self._typed = ""
+
+    def close(self) -> None:
+        if self._door is not None:
+            self._door.close()
+        for number in [*self._shown]:
+            self._forget(number)
+
+    def announce(self, code: Code, own: Member, port: int) -> None:
+        """Announce this machine, whose rendezvous server has this port."""
+        if self._door is not None:
+            proof = _proof(code, self._network.hosts, port)
+            where = own.name, own.workers[0], port, self._door.port
+            self._network.announce(Announcement(code.run, self._title, *where, proof))
+
+    def poll(self, code: Code) -> None:
+        """Show new newcomers, and send the `code` to those that the user has accepted."""
+        waiting = {each.number: each for each in self._door.waiting} if self._door else {}
+        for number in self._shown.keys() - waiting.keys():
+            self._forget(number)
+        for number in waiting.keys() - self._shown.keys():
+            self._show(waiting[number])
+        answer = self._typed_answer() if waiting else ""
+        for number, newcomer in waiting.items():
+            is_yes = answer == number or (answer in ("y", "yes") and len(waiting) == 1)
+            if is_yes or self._file(number).with_suffix(ACCEPTED).exists():
+                newcomer.answer(str(code))
+                _tell(f"{newcomer.name} is let in")
+            elif answer in ("n", "no"):
+                newcomer.answer("")
+                _tell(f"{newcomer.name} is turned away")
+
+    def _show(self, newcomer: Newcomer) -> None:
+        number = newcomer.number
+        self._shown[number] = newcomer
+        write_atomic(self._file(number), f"{newcomer.name} at {newcomer.host}".encode())
+        terminal.typed_text()  # what was typed before is no answer to this
+        self._typed = ""
+        how = "run: " + shell.quote("decent", "invite", str(self._out), "--accept", number)
+        if terminal.has_keyboard():
+            word = "y" if len(self._shown) == 1 else "the number"
+            how = f"type {word} and Enter (n: no), or {how}"
+        _tell(
+            f"{newcomer.name} at {newcomer.host} asks to join, and would get the source files and "
+            f"the model. If its screen shows {number} and you agree, {how}"
+        )
+
+    def _typed_answer(self) -> str:
+        """Return the line that the user has completed, if any."""
+        *lines, self._typed = (self._typed + terminal.typed_text()).split("\n")
+        return lines[-1].strip().lower() if lines else ""
+
+    def _forget(self, number: str) -> None:
+        del self._shown[number]
+        self._file(number).unlink(missing_ok=True)
+        self._file(number).with_suffix(ACCEPTED).unlink(missing_ok=True)
+
+    def _file(self, number: str) -> Path:
+        return RunFolder(self._out).newcomers / number
+
+
+def waiting_newcomers(out: Path) -> dict[str, str]:
+    """Return the machines that ask to join the run in `out`, by the number that each shows."""
+    files = RunFolder(out).newcomers.glob("[0-9]*")
+    return {file.name: file.read_text("utf-8") for file in files if not file.suffix}
+
+
+def accept(out: Path, number: str) -> None:
+    """Let the newcomer with this number join the run in `out`."""
+    (RunFolder(out).newcomers / number).with_suffix(ACCEPTED).touch()
+
+
+def _tell(text: str) -> None:
+    print(f"decent: {text}", file=sys.stderr, flush=True)

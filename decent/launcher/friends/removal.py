@@ -1,0 +1,89 @@
+"""Removes a machine from an invited run, at the request of the person who has invited.
+
+That person's machine publishes the id. The machine with it stops, and the workers of all others
+ignore its workers, whether it stops or not.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from decent.errors import ConfigError, RuntimeFault, did_you_mean
+from decent.files.machines import Member, read_machines
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic
+from decent.launcher.roster import Roster
+from decent.runtime.shared.contacts import REMOVED, Contact, Contacts
+
+
+def ask_to_remove(out: Path, name: str) -> Member:
+    """Ask the run in `out` to remove the machine with this name, and return it.
+
+    Raises ConfigError if there is not exactly one, or this machine has not invited.
+    """
+    machines = read_machines(out)
+    if not any(each.here and 0 in each.workers for each in machines):
+        raise ConfigError(
+            "only the machine that has invited can remove another one",
+            remedy=f"to leave the run yourself: decent leave {out}",
+        )
+    others = [each for each in machines if not each.here]
+    found = [each for each in others if name in (each.name, each.label)]
+    if len(found) > 1:
+        labels = " or ".join(repr(each.label) for each in found)
+        raise ConfigError(f"several machines are called {name!r}", remedy=f"write {labels}")
+    if not found:
+        names = sorted(each.name for each in others)
+        listed = f"choose from {', '.join(names)}" if names else "no other machine has joined"
+        message = f"no other machine of this run is called {name!r}"
+        raise ConfigError(message, remedy=did_you_mean(name, names, listed))
+    [machine] = found
+    write_atomic(RunFolder(out).removals / machine.id.encode().hex(), machine.id.encode())
+    return machine
+
+
+class Removals:
+    """Carries out removals for the machine `own`, which has the run folder `out`."""
+
+    def __init__(self, out: Path, own: Member, roster: Roster) -> None:
+        self._out = out
+        self._own = own
+        self._roster = roster
+        self._done: set[tuple[str, str]] = (
+            set()
+        )  # machines that our workers ignore, and in which run
+
+    def poll(self) -> None:
+        """Publish new requests, and tell this machine's workers whom to ignore."""
+        for request in RunFolder(self._out).removals.glob("[0-9a-f]*"):
+            self._own.removed = sorted({*self._own.removed, request.read_text("utf-8")})
+            request.unlink()
+        self._roster.removed = self._roster.removed | {*self._own.removed}
+        taken = {worker for each in (self._own, *self._roster.present) for worker in each.workers}
+        contacts = Contacts(self._out)
+        for machine in self._roster.others:
+            if machine.state == "removed" and (machine.id, self._own.run) not in self._done:
+                self._done.add((machine.id, self._own.run))
+                for worker in {*machine.workers} - taken:
+                    epoch = contacts.find(worker).epoch
+                    contacts.publish(worker, Contact(epoch=epoch, gone=REMOVED, removed=True))
+
+    def has_removed_own(self) -> bool:
+        """Return whether this machine was removed; also from another folder, unless it is the same
+        computer as the one that has invited."""
+        if self._own.id in self._roster.removed:
+            return True
+        inviters = [each.id for each in (self._own, *self._roster.others) if 0 in each.workers]
+        computers = {*map(_computer_of, self._roster.removed)} - {*map(_computer_of, inviters)}
+        return not self._own.visits and _computer_of(self._own.id) in computers
+
+    def check_own(self) -> None:
+        """Raise RuntimeFault if this machine was removed."""
+        if self.has_removed_own():
+            raise RuntimeFault(
+                "the person who has invited you has removed this machine from the run"
+            )
+
+
+def _computer_of(id: str) -> str:
+    return id.partition("-")[0]

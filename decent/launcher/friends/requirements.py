@@ -1,0 +1,244 @@
+"""What a run needs on each machine next to its source files: libraries and data.
+
+The machine that invites lists them. One that joins compares the list with what it has, before any
+of the code runs, and without importing anything.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from importlib import metadata
+from importlib.util import find_spec
+from itertools import pairwise
+from pathlib import Path
+
+import msgspec
+
+from decent.config import Config
+from decent.errors import ConfigError
+from decent.extras import EXTRAS
+from decent.launcher.agreement import OWN_FILES
+from decent.launcher.project import find_libraries, parse_source
+from decent.system import shell
+
+PIN = re.compile(r"[A-Za-z0-9][\w.-]*==[0-9][\w.!]*", re.ASCII)
+"""a requirement that is safe to print in a command"""
+NOT_DATA = {"", ".", "..", "runs"}
+
+
+class Library(msgspec.Struct, frozen=True):
+    """A top-level `module`, with its distribution and version if a package index has it.
+
+    One that is not `required` is imported only in a function, or under a condition.
+    """
+
+    module: str
+    required: bool
+    distribution: str = ""
+    version: str = ""
+
+
+class Data(msgspec.Struct, frozen=True):
+    """A `path` that exists at the machine that invites, and that its script names. The script's
+    `option`, such as --data, replaces it."""
+
+    path: str
+    option: str = ""
+
+
+class Requirements(msgspec.Struct, frozen=True):
+    """The libraries and the data of a run."""
+
+    libraries: list[Library] = []
+    data: list[Data] = []
+    settings: dict[str, str] = {}
+    """the task's options that each machine sets for itself, such as {"data": "texts/"}"""
+    needs_settings: bool = False
+    """whether the task cannot run without them"""
+
+    @classmethod
+    def of(cls, config: Config, sources: Mapping[str, bytes]) -> Requirements:
+        """Return what the run of `config`, with these source files, has on this machine."""
+        is_finetune = not config.script.is_set and config.task.name == "finetune"
+        required = find_libraries(config, always=True) | {"torch"}
+        if is_finetune:
+            required.update(EXTRAS["finetune"])
+        modules = sorted((required | find_libraries(config)) - {"decent"})
+        installed = [module for module in modules if _is_installed(module)]
+        own = [key.rpartition(".")[2] for key in OWN_FILES]
+        options = {} if config.script.is_set else config.task.options
+        return cls(
+            libraries=[*_describe_libraries(installed, required)],
+            data=[*dict.fromkeys(_find_data(sources, config.script.arguments))],
+            settings={name: str(options[name]) for name in own if options.get(name)},
+            needs_settings=is_finetune,
+        )
+
+    def check(self, arguments: Sequence[str], settings: Sequence[str]) -> list[str]:
+        """Return warnings about what this machine lacks, or has in another version.
+
+        `arguments` are its further ones for the script, and `settings` its KEY=VALUE. Raises
+        ConfigError if the run cannot work here.
+        """
+        missing = [each for each in self.libraries if not _is_installed(each.module)]
+        if any(each.required for each in missing):
+            raise ConfigError(
+                f"this run imports {_names(missing)}, which this machine lacks",
+                remedy=_how_to_install(missing),
+            )
+        found = []
+        if missing:
+            found.append(
+                f"this run may import {_names(missing)}, which this machine lacks; "
+                f"{_how_to_install(missing)}"
+            )
+        other = [each for each in self.libraries if each not in missing and _differs(each)]
+        if other:
+            versions = ", ".join(
+                f"{each.distribution} {_version_of(each.distribution)} instead of {each.version}"
+                for each in other
+            )
+            found.append(f"this machine has {versions}. If that fails, {_how_to_install(other)}")
+        return [*found, *self._check_data(arguments), *self._check_settings(settings)]
+
+    def _check_data(self, arguments: Sequence[str]) -> Iterator[str]:
+        own = dict(_option_values(arguments))
+        for each in self.data:
+            path = own.get(each.option, each.path) if each.option else each.path
+            is_remote = path.replace("\\", "/").startswith("//")  # Windows would log in there
+            if not (is_remote or os.path.exists(path)):
+                remedy = "put your data there"
+                if each.option:
+                    remedy += f", or name it: decent join CODE -- {each.option} PATH"
+                yield f"the script may read {path!r}, which is not in {Path.cwd()}; {remedy}"
+
+    def _check_settings(self, settings: Sequence[str]) -> Iterator[str]:
+        given = {each.partition("=")[0].strip().rpartition(".")[2] for each in settings}
+        unset = {name: value for name, value in self.settings.items() if name not in given}
+        if not unset:
+            return
+        theirs = ", ".join(f"{name} = {value!r}" for name, value in unset.items())
+        message = f"the machine that invites has {theirs}, and this one has to name its own"
+        remedy = "add " + " ".join(f"--set {name}=PATH" for name in unset)
+        if self.needs_settings:
+            raise ConfigError(message, remedy=remedy)
+        yield f"{message}; {remedy}"
+
+
+# libraries
+
+
+def _is_installed(module: str) -> bool:
+    """Return whether a top-level module can be imported."""
+    return module in sys.modules or (module.isidentifier() and find_spec(module) is not None)
+
+
+def _describe_libraries(modules: Sequence[str], required: set[str]) -> Iterator[Library]:
+    """Yield the libraries with these modules.
+
+    One that was installed from a folder or a URL gets no name: in an index, that name may belong to
+    a stranger.
+    """
+    by_module: Mapping[str, list[str]] | None = None
+    for module in modules:
+        names = [module]
+        if not _version_of(module):
+            by_module = by_module or metadata.packages_distributions()  # takes a second
+            names = [*{*by_module.get(module, [])}]
+        if len(names) != 1 or metadata.distribution(names[0]).read_text("direct_url.json"):
+            yield Library(module, module in required)
+        else:
+            yield Library(module, module in required, names[0], _version_of(names[0]))
+
+
+def _version_of(distribution: str) -> str:
+    """Return an installed version without its build, such as +cpu; empty if there is none."""
+    try:
+        return metadata.version(distribution).partition("+")[0]
+    except (metadata.PackageNotFoundError, ValueError):
+        return ""
+
+
+def _differs(library: Library) -> bool:
+    """Return whether this machine has another major or minor version of a library."""
+    ours = _version_of(library.distribution) if _pin(library) else ""
+    return bool(ours) and ours.split(".")[:2] != library.version.split(".")[:2]
+
+
+def _pin(library: Library) -> str:
+    """Return NAME==VERSION; empty if the library has none that is valid."""
+    pin = f"{library.distribution}=={library.version}"
+    return pin if PIN.fullmatch(pin) else ""
+
+
+def _names(libraries: Sequence[Library]) -> str:
+    return ", ".join(each.module for each in libraries)
+
+
+def _how_to_install(libraries: Sequence[Library]) -> str:
+    pins = [*dict.fromkeys(filter(None, map(_pin, libraries)))]
+    unknown = [each for each in libraries if not _pin(each)]
+    steps = []
+    if unknown:
+        steps.append(f"ask the person who has invited you for {_names(unknown)}")
+    if pins:
+        steps.append(f"run: {shell.quote(sys.executable, '-m', 'pip', 'install', *pins)}")
+    return ", and ".join(steps)
+
+
+# data
+
+
+def _option_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield (option, value) for the words of a command line. A value may have no option."""
+    for before, word in pairwise(["", *arguments]):
+        if word.startswith("-"):
+            option, equals, value = word.partition("=")
+            if equals:
+                yield option, value
+        else:
+            yield (before if before.startswith("-") and "=" not in before else ""), word
+
+
+def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterator[Data]:
+    """Yield the texts in the sources and the arguments that are paths of data here."""
+    given = [Data(value, option) for option, value in _option_values(arguments)]
+    replaced = {each.option for each in given} - {""}
+    written = [
+        each
+        for name, source in sources.items()
+        if name.endswith(".py")
+        for each in _texts_in(parse_source(source))
+        if each.option not in replaced
+    ]
+    code = {part for name in sources for part in (name, name.partition("/")[0])}
+    for each in (*given, *written):
+        if each.path.strip("/") not in code | NOT_DATA and _has_content(each.path):
+            yield each
+
+
+def _texts_in(tree: ast.Module) -> Iterator[Data]:
+    """Yield the texts in a source file, each with the option whose default it is."""
+    options: dict[ast.AST, str] = {}
+    for node in ast.walk(tree):  # a call comes before its arguments
+        match node:
+            case ast.Call(args=[*words], keywords=keywords):
+                texts = [str(each.value) for each in words if isinstance(each, ast.Constant)]
+                option = next((text for text in texts if text.startswith("--")), "")
+                for keyword in keywords:
+                    if option and keyword.arg == "default":
+                        options |= dict.fromkeys(ast.walk(keyword), option)
+            case ast.Constant(value=str(text)):
+                yield Data(text, options.get(node, ""))
+
+
+def _has_content(path: str) -> bool:
+    """Return whether `path` is a file, or a folder that is not empty."""
+    try:
+        return Path(path).is_file() or any(Path(path).iterdir())
+    except (OSError, ValueError):
+        return False

@@ -1,0 +1,241 @@
+"""Keeps the run folders of several machines equal, as far as workers and users need it.
+
+A worker publishes small files in its folder of the run: its address and key (`contacts`), the shape
+of its model (`common_start`), and its result (`learning.result`). A `Mirror` sends these files to
+the other machines, and writes theirs. It also writes which machines and relays there are.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import msgspec
+
+from decent.errors import describe_exception
+from decent.files.machines import ACTIVE, Member, write_machines
+from decent.files.records import Status
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic, write_secret
+from decent.launcher.roster import SILENT_S, OwnMachine, Roster
+from decent.launcher.servers import SYNC_S, Message, Place, Servers, places_in
+from decent.runtime.shared.contacts import Relays
+from decent.system.resources import machine_tag
+from decent.transport.rendezvous_server import Leaving
+
+CANDIDATES = 16
+"""machines whose servers are tried"""
+
+
+def location_of(folder: Path) -> str:
+    """Return how this machine and a run folder are called at a rendezvous server.
+
+    Host names need not be unique, so there is more of the machine after a `#`.
+    """
+    return f"{socket.gethostname()}:{folder.resolve()}#{machine_tag()}"
+
+
+class Mirror:
+    """Mirrors the run `name` in `folder`, for the machine `own`, from `start` until `close`.
+
+    With `only_present`, the files of a machine are written only once it has been heard in the same
+    run as this one, because servers also have those of earlier days. Files with a name in
+    `unpublished` are not sent.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        token: str,
+        folder: Path,
+        own: OwnMachine,
+        roster: Roster,
+        only_present: bool = False,
+        unpublished: Collection[str] = (),
+    ) -> None:
+        self.own = own
+        self.roster = roster
+        self.servers = Servers(name, token, location_of(folder), self._on_message)
+        self.heard_ours = False
+        self.heard_others = False
+        """whether messages with our token have come, and whether others have"""
+        self._token = token
+        self._folder = RunFolder(folder)
+        self._only_present = only_present
+        self._unpublished = unpublished
+        self._messages: dict[str, Message] = {}  # the latest with files, by machine
+        self._heard_in_run: set[str] = set()  # machines whose files are written
+        self._relays: dict[Place, str] = {}  # ids of the servers that have answered
+        self._written_relays = Relays()
+        self._sent: object = None
+        self._status_s = 0.0
+        self._lock = threading.RLock()
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._repeat, name="mirror", daemon=True)
+
+    @property
+    def machines(self) -> list[Member]:
+        """All machines that have had a place, by their workers."""
+        found = [each for each in (self.own.member, *self.roster.others) if each.workers]
+        return sorted(
+            found, key=lambda each: (each.workers, each.visits[0].first if each.visits else 0)
+        )
+
+    def start(self) -> None:
+        self.publish()
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Prepare the last messages of this machine, and write no more files."""
+        if self._closing.is_set():
+            return
+        self._closing.set()
+        if self._thread.is_alive():
+            self._thread.join()
+        if self.own.member.state in ACTIVE:  # an exception has ended the run here
+            error = sys.exception()
+            why = describe_exception(error) if isinstance(error, Exception) else ""
+            self.own.end("failed" if why else "stopped", why)
+        with suppress(OSError):
+            self.publish(now=True)
+
+    def close(self, leaving: Leaving = "") -> None:
+        """Stop. With `leaving` (see `Request`), the other machines get the last messages first."""
+        self.stop()
+        self.servers.close(leaving)
+
+    def update(self, statuses: Sequence[Status]) -> None:
+        """Take the latest statuses of this machine's workers."""
+        with self._lock:
+            self.own.update(statuses)
+        recent = time.time() - SILENT_S
+        exchanges = (item for each in statuses for item in each.get("exchanged_at", {}).items())
+        self.roster.confirm(int(peer) for peer, at in exchanges if at > recent)
+
+    @contextmanager
+    def changing_run(self) -> Iterator[None]:
+        """Pause, while the block removes the files of one run and names the next."""
+        with self._lock:
+            yield
+            self._heard_in_run.clear()
+            for member in self.roster.present:
+                self._write_files_of(member)
+            self.publish(now=True)
+
+    def last_files_of(self, worker: int) -> dict[str, str]:
+        """Return the files that other machines have published of a worker, whenever that was."""
+        messages = sorted(self._messages.copy().values(), key=lambda each: each.sender.version)
+        found = [each.files[worker] for each in messages if each.files and worker in each.files]
+        return found[-1] if found else {}
+
+    # what this machine sends
+
+    def _repeat(self) -> None:
+        while not self._closing.wait(SYNC_S):
+            with suppress(OSError):  # a full disk
+                self.publish()
+            self._try_servers()
+
+    def _try_servers(self) -> None:
+        """Try the servers of other machines: of those that are present, and of those that may have
+        returned."""
+        candidates = self.roster.present
+        if self._only_present:
+            absent = [each for each in self.roster.others if each.state not in (*ACTIVE, "removed")]
+            candidates += sorted(absent, key=lambda each: -each.step)
+        for member in [each for each in candidates if each.workers][:CANDIDATES]:
+            for place in places_in(member.addresses):
+                self.servers.keep_in_touch(place, rank=member.workers[0])
+
+    def publish(self, now: bool = False) -> None:
+        """Prepare the messages of this machine, if something has changed or a status is due."""
+        with self._lock:
+            member = self.own.member
+            files = self._published_files()
+            gone = [each for each in self.roster.others if each.state not in (*ACTIVE, "silent")]
+            content = member.run, files, [(each.id, each.version) for each in gone]
+            if content != self._sent:
+                self._sent = content
+                self.servers.files = Message(self.own.describe(), files, gone)
+            sent = self.servers.status
+            is_news = sent is None or sent.sender.state != member.state
+            if now or is_news or time.perf_counter() >= self._status_s + self.roster.status_s:
+                self._status_s = time.perf_counter()
+                self.servers.status = Message(self.own.describe())
+                write_machines(self._folder.path, self.machines)
+            self._list_relays()
+
+    def _published_files(self) -> dict[int, dict[str, str]]:
+        found: dict[int, dict[str, str]] = {worker: {} for worker in self.servers.workers}
+        for worker, files in found.items():
+            for path in self._folder.worker(worker).published:
+                if path.name not in self._unpublished:
+                    with suppress(OSError):
+                        files[path.name] = path.read_text("utf-8")
+        return found
+
+    def _list_relays(self) -> None:
+        """Tell the workers of this machine of the relays: all servers that have answered."""
+        self._relays |= {link.place: link.server for link in self.servers.in_use}
+        workers = {each.server: tuple(each.workers) for each in self.machines if each.server}
+        owners = tuple(workers.get(server, ()) for server in self._relays.values())
+        relays = Relays(tuple(self._relays), self._token, owners)
+        if relays != self._written_relays:
+            write_secret(self._folder.relays, msgspec.json.encode(relays))
+            self._written_relays = relays
+
+    # what it receives
+
+    def _on_message(self, message: Message | None, is_new: bool) -> None:
+        if message is None:
+            self.heard_others = True
+            return
+        self.heard_ours = True
+        sender = message.sender
+        with self._lock:
+            for member in (*message.absent, sender):
+                if member.id != self.own.member.id:
+                    self.roster.hear(member, is_new and member is sender)
+            if sender.id == self.own.member.id:
+                return
+            before = self._messages.get(sender.id)
+            if message.files is not None and (not before or sender.version > before.sender.version):
+                self._messages[sender.id] = message
+            with suppress(OSError):  # each status is another attempt
+                self._write_files_of(sender)
+
+    def _write_files_of(self, sender: Member) -> None:
+        """Write the latest files of a machine, except those of workers that another one has now."""
+        message = self._messages.get(sender.id)
+        if message is None or message.files is None or sender.id in self.roster.removed:
+            return
+        present = self.roster.present
+        is_present = any(each.id == sender.id for each in present)
+        if self._only_present:
+            run = self.own.member.run
+            if not run or message.sender.run != run:
+                return
+            if is_present:
+                self._heard_in_run.add(sender.id)
+            if sender.id not in self._heard_in_run:
+                return
+        taken = {worker for each in present if not is_present for worker in each.workers}
+        for worker, files in message.files.items():
+            if worker not in taken:
+                self._write_files(worker, files)
+
+    def _write_files(self, worker: int, files: dict[str, str]) -> None:
+        """Write the files of a worker. Those of our own come from a machine that ran it before:
+        they are written only before this one has started, and replace nothing."""
+        is_own = worker in self.servers.workers
+        if self._closing.is_set() or (is_own and (self._only_present or self._thread.is_alive())):
+            return
+        for path in self._folder.worker(worker).published:
+            data = files.get(path.name, "").encode()
+            if data and not (path.exists() and (is_own or path.read_bytes() == data)):
+                write_atomic(path, data)

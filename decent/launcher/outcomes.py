@@ -1,0 +1,138 @@
+"""The outcome of a run on several machines: that of this machine's workers, with the results of the
+others, and with what has become of machines that were not merged."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from decent.files.machines import Member, write_machines
+from decent.files.records import Fault, Outcome, WorkerResult
+from decent.files.run_folder import RunFolder
+from decent.files.writing import read_stored
+from decent.launcher.mirror import Mirror
+from decent.launcher.supervisor import combine_results
+
+RESULTS_S = 60.0
+"""how long to wait for the results of workers that were merged with ours"""
+ENDS = {
+    "stopped": "was stopped by Ctrl-C or a signal",
+    "failed": "failed",
+    "lost": "was lost",
+    "removed": "was removed from the run",
+    "left": "left the run",
+}
+"""the states of machines that have ended before the merge, in words"""
+
+
+def of_all_machines(
+    outcome: Outcome, out: Path, mirror: Mirror, workers: int, least: int
+) -> Outcome:
+    """Return the outcome of the whole run in `out`, given that of this machine. After that, the
+    folder does not change any more.
+
+    The run has so many `workers`, of which at `least` so many have to be merged.
+    """
+    own = {result["id"]: result for result in outcome["results"]}
+    if not outcome["interrupted"]:
+        _wait_for_results(outcome, out, mirror)
+    mirror.stop()
+    results = _published_results(out, workers, outcome["merged_among"])
+    ordered = [result for _, result in sorted((own | results).items())]
+    merged = combine_results(ordered, out)["merged_among"]
+
+    machines = [_at_the_end(each, merged) for each in mirror.machines]
+    with suppress(OSError):
+        write_machines(out, machines)
+    gone = [each for each in machines if each.state in ENDS and not each.here]
+    ended_early = {worker for each in gone for worker in each.workers} - {*merged, *own}
+    ordered = [each for each in ordered if each["id"] not in ended_early or _has_left(each)]
+    notices = [_describe_end(each) for each in gone if not _is_in(each, ordered)]
+
+    faults = [*outcome["faults"]]
+    if 0 < len(outcome["merged_among"]) < least:
+        for worker in sorted({*range(workers)} - {*merged} - {each["id"] for each in ordered}):
+            what = "was not there when the others were merged"
+            faults.append({"worker": worker, "at_s": None, "what": what})
+    has_failed = not (outcome["interrupted"] or all(map(_has_left, own.values())))
+    if merged and own.keys().isdisjoint(merged) and has_failed:
+        faults.append(_missed_the_merge(machines))
+    return outcome | {
+        **combine_results(ordered, out),
+        "faults": faults,
+        "notices": notices,
+        "machines": [msgspec.to_builtins(each.as_machine()) for each in machines],
+    }
+
+
+def _wait_for_results(outcome: Outcome, out: Path, mirror: Mirror) -> None:
+    """Wait until the workers that were merged with ours have published their results, for as long
+    as their machines are there."""
+    merged = {*outcome["merged_among"]}
+    phase = max((each.get("phase", 1) for each in outcome["results"]), default=1)
+    end_s = time.perf_counter() + RESULTS_S
+    while time.perf_counter() < end_s:
+        lacking = {me for me in merged if not _is_complete(RunFolder(out).worker(me).result, phase)}
+        there = [each for each in mirror.machines if each.state not in ENDS and not each.here]
+        if not any(lacking.intersection(each.workers) for each in there):
+            return
+        time.sleep(0.1)
+
+
+def _is_complete(file: Path, phase: int) -> bool:
+    """Return whether a worker has published its final result of this phase, which includes its
+    statistics."""
+    if not file.exists():
+        return False
+    result = read_stored(file, "result")
+    is_final = bool(result.get("stats") and result.get("merged_among"))
+    return is_final and result.get("phase", 1) == phase
+
+
+def _published_results(out: Path, workers: int, merged: Sequence[int]) -> dict[int, WorkerResult]:
+    """Return the results of the latest training, except those of workers that were refused."""
+    files = {me: RunFolder(out).worker(me).result for me in range(workers)}
+    found = {me: read_stored(file, "result") for me, file in files.items() if file.exists()}
+    phase = max((each.get("phase", 1) for each in found.values()), default=1)
+    return {
+        me: result
+        for me, result in found.items()
+        if result.get("phase", 1) == phase and (result.get("steps") or me in merged)
+    }
+
+
+def _at_the_end(machine: Member, merged: Sequence[int]) -> Member:
+    """Return a machine in its final state, which it may not have told yet."""
+    state = machine.state
+    if state in ("training", "merging", "silent") and {*machine.workers} & {*merged}:
+        state = "done"
+    elif state == "silent" and merged:
+        state = "lost"
+    return msgspec.structs.replace(machine, state=state)
+
+
+def _has_left(result: WorkerResult) -> bool:
+    return result.get("ended") == "left"
+
+
+def _is_in(machine: Member, results: Sequence[WorkerResult]) -> bool:
+    """Return whether the results say already that this machine has left."""
+    left = [each["id"] for each in results if _has_left(each)]
+    return machine.state == "left" and machine.workers[0] in left
+
+
+def _describe_end(machine: Member) -> str:
+    """Return a sentence such as "berlin (worker 1) was lost at step 120"."""
+    when = f"at step {machine.step}" if machine.visits else "before its first step"
+    text = f"{machine.label} {ENDS[machine.state]} {when}"
+    return f"{text}: {machine.why}" if machine.why else text
+
+
+def _missed_the_merge(machines: Sequence[Member]) -> Fault:
+    names = " or ".join(each.name for each in machines if each.state == "done") or "their machines"
+    what = f"the others were merged without this machine, so it has no model. Ask {names} for it"
+    return {"worker": None, "at_s": None, "what": what}

@@ -1,0 +1,328 @@
+"""One machine's connections to the rendezvous servers of a run.
+
+A run has several servers: one on each machine, and perhaps a relay. Any of them may be lost, or out
+of reach for some machines. So a machine sends its two messages, one with its files and one with its
+status, to several servers, and reads those of other machines from all of these.
+
+Large texts that rarely change are *documents*. They are stored under their digest, and only read on
+request.
+
+Messages and documents are encrypted with the run's token, because a relay belongs to anybody.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from decent.files.machines import Member
+from decent.transport.rendezvous_server import (
+    ANSWER_S,
+    STATUS,
+    Leaving,
+    RendezvousClient,
+    Request,
+    Response,
+)
+
+if TYPE_CHECKING:
+    from cryptography.fernet import Fernet
+
+Place = tuple[str, int]
+"""a host and a port"""
+SYNC_S = 0.25
+"""between two requests to the first server that answers"""
+BACKUP_S = 1.0
+"""the same for the others"""
+MOST_SERVERS = 5
+"""that are used at the same time, with this machine's own"""
+SEARCH_S, LONG_SEARCH_S = 1.0, 15.0
+"""between two attempts to reach an address: at first or if it has ever answered, and later"""
+ATTEMPTS = 30
+"""after which the search is slower"""
+ALL_KNOWN = 1 << 62
+"""the count of a client that wants no texts"""
+
+
+class Message(msgspec.Struct, omit_defaults=True):
+    """What the `sender` tells the other machines. Its status has no `files`."""
+
+    sender: Member
+    files: dict[int, dict[str, str]] | None = None
+    """the published files of its workers, by worker and name"""
+    absent: list[Member] = []
+    """machines that have taken part before"""
+
+
+@dataclass(eq=False)
+class Link:
+    """The connection to the server at `place`, and what it has exchanged."""
+
+    place: Place
+    rank: int = -1
+    """servers with a lower one are preferred, so that all machines choose the same"""
+    client: RendezvousClient | None = None
+    server: str = ""
+    """the id of the server, once it has answered"""
+    answers: bool = False
+    """whether it has answered the latest request"""
+    is_used: bool = False
+    """whether it carries messages; another link may lead to the same server"""
+    refused: bool = False
+    """whether the run has another token there"""
+    occupied_s: float = 0.0
+    """since when another machine has one of our workers there; 0 if none has"""
+    count: int = 0
+    """that of the latest response"""
+    files: Message | None = None
+    status: Message | None = None
+    documents: set[str] = field(default_factory=set)
+    """`files`, `status` and these digests are what the server has of this machine"""
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def forget(self) -> None:
+        """Note that the server has lost all texts."""
+        self.count = 0
+        self.files = None
+        self.status = None
+        self.documents.clear()
+
+
+class Servers:
+    """The servers of the run `name`, for the machine and folder at `location`.
+
+    `on_message(message, is_new)` is called for each message of another machine, in any thread. The
+    message is None if it has another token. It `is_new` if it was sent a moment ago. The owner sets
+    the attributes that say what is sent.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        token: str,
+        location: str,
+        on_message: Callable[[Message | None, bool], None],
+    ) -> None:
+        self.workers: tuple[int, ...] = ()
+        """those that this machine claims"""
+        self.run = ""
+        """see `Request`"""
+        self.files: Message | None = None
+        self.status: Message | None = None
+        self.documents: dict[str, str] = {}
+        """by digest"""
+        self._name = name
+        self._token = token
+        self._location = location
+        self._on_message = on_message
+        self._links: dict[Place, Link] = {}
+        self._threads: dict[Place, threading.Thread] = {}
+        self._closing = threading.Event()
+        self._lock = threading.Lock()
+
+    @property
+    def in_use(self) -> list[Link]:
+        """The links that carry messages now, in the order in which they were added."""
+        return [link for link in self._links.copy().values() if link.is_used]
+
+    def link_to(self, place: Place) -> Link:
+        """Return the link to the server at `place`."""
+        return self._links.setdefault(place, Link(place))
+
+    def keep_in_touch(self, place: Place, rank: int = -1) -> None:
+        """Exchange messages with the server at `place` from now on, whenever it answers. See `Link`
+        for the `rank`."""
+        with self._lock:
+            if place not in self._threads and not self._closing.is_set():
+                link = self.link_to(place)
+                link.rank = rank
+                thread = threading.Thread(target=self._serve, args=[link], daemon=True)
+                self._threads[place] = thread
+                thread.start()
+
+    def close(self, leaving: Leaving = "") -> None:
+        """Stop. If `leaving` is given (see `Request`), send it with the latest messages."""
+        self._closing.set()
+        for link in self.in_use if leaving else []:
+            self.exchange(link, leaving)
+        for link in self._links.copy().values():
+            if link.client is not None:
+                with link.lock:
+                    link.client.close()
+                    link.client = None
+
+    def _serve(self, link: Link) -> None:
+        failures = 0
+        wait_s = 0.0
+        while not self._closing.wait(wait_s):
+            wait_s = BACKUP_S
+            if not (link.is_used or self._is_wanted(link)):
+                continue
+            if (link.answers or accepts_connections(link.place)) and self.exchange(link):
+                failures = 0
+                wait_s = SYNC_S if link in self.in_use[:1] else BACKUP_S
+            else:
+                failures += 1
+                wait_s = SEARCH_S if link.server or failures < ATTEMPTS else LONG_SEARCH_S
+
+    def _is_wanted(self, link: Link) -> bool:
+        """Return whether a link leads to a further server, and there is room for it."""
+        others = [each for each in self.in_use if each is not link]
+        if link.server and any(each.server == link.server for each in others):
+            return False
+        return link.rank < 0 or sum(each.rank <= link.rank for each in others) < MOST_SERVERS
+
+    # one exchange
+
+    def exchange(self, link: Link, leaving: Leaving = "") -> Response | None:
+        """Send a server what has changed, and handle the new messages of others. Returns None if it
+        does not answer."""
+        with link.lock:
+            if self._closing.is_set() and not leaving:
+                return None
+            response = self._exchange_texts(link, leaving)
+            link.answers = response is not None
+            with self._lock:
+                link.is_used = link.answers and not link.refused and self._is_wanted(link)
+            return response
+
+    def _exchange_texts(self, link: Link, leaving: Leaving) -> Response | None:
+        files = self.files
+        status = self.status
+        text = "" if files is link.files else self._seal_message(files)
+        request = Request(
+            self._name, self.workers, self._location, self.run, text, link.count, leaving
+        )
+        response = self._ask(link, request)
+        if response is None:
+            return None
+        link.refused = response.refused
+        link.occupied_s = (link.occupied_s or time.perf_counter()) if response.occupied_by else 0.0
+        if response.refused or response.occupied_by:
+            return response
+        if link.count > response.count or (link.count and link.server != response.server):
+            link.forget()
+            return response
+        for each in response.texts:
+            self._on_message(self._open_message(each), link.count > 0 and link.answers)
+        link.server = response.server
+        link.count = response.count
+        link.files = files
+        self._store_documents(link)
+        if status is not link.status:
+            text = self._seal_message(status)
+            location = self._location + STATUS
+            if self._ask(link, Request(self._name, (), location, self.run, text, ALL_KNOWN)):
+                link.status = status
+        return response
+
+    def _ask(self, link: Link, request: Request) -> Response | None:
+        try:
+            link.client = link.client or RendezvousClient(*link.place, self._token)
+        except OSError:  # an unknown host
+            return None
+        return link.client.ask(request)
+
+    def claim(self, workers: Sequence[int]) -> bool:
+        """Claim these workers at all servers, unless another machine has one of them."""
+        self.workers = tuple(workers)
+        links = sorted(self.in_use, key=lambda link: link.server)  # the same order at all machines
+        for position, link in enumerate(links):
+            response = self.exchange(link)
+            if response is not None and response.occupied_by:
+                for claimed in links[:position]:
+                    self.exchange(claimed, "free")
+                self.workers = ()
+                link.occupied_s = 0.0
+                return False
+        return True
+
+    # documents
+
+    def add_document(self, text: str) -> str:
+        """Store a document at the servers, and return its digest."""
+        digest = self._digest(text)
+        self.documents[digest] = text
+        return digest
+
+    def fetch_document(self, digest: str) -> str | None:
+        """Return the document with this digest; None if no server has it."""
+        for link in self.in_use:
+            with link.lock:
+                response = self._ask(link, Request(f"{self._name}/{digest}", (), ""))
+            for sealed in response.texts if response else []:
+                text = self._open(sealed)
+                if text is not None and self._digest(text) == digest:
+                    return text
+        return None
+
+    def _store_documents(self, link: Link) -> None:
+        """Send a server the documents that it lacks."""
+        for digest, text in self.documents.copy().items():
+            if digest in link.documents:
+                continue
+            request = Request(f"{self._name}/{digest}", (), "document", since=ALL_KNOWN)
+            response = self._ask(link, request)
+            if response is not None and not response.count:
+                request.text = self._seal(text)
+                response = self._ask(link, request)
+            if response is not None:
+                link.documents.add(digest)
+
+    def _digest(self, text: str) -> str:
+        return hashlib.sha256(f"{self._token}\n{text}".encode()).hexdigest()[:32]
+
+    # encryption
+
+    def _seal_message(self, message: Message | None) -> str:
+        return "" if message is None else self._seal(msgspec.json.encode(message).decode())
+
+    def _open_message(self, sealed: str) -> Message | None:
+        text = self._open(sealed)
+        with suppress(msgspec.DecodeError):  # of another version
+            return None if text is None else msgspec.json.decode(text, type=Message)
+        return None
+
+    def _seal(self, text: str) -> str:
+        return self._cipher().encrypt(text.encode()).decode()
+
+    def _open(self, sealed: str) -> str | None:
+        """Return the text in a sealed one; None if it was written with another token."""
+        from cryptography.fernet import InvalidToken
+
+        try:
+            return self._cipher().decrypt(sealed).decode()
+        except (InvalidToken, ValueError):
+            return None
+
+    def _cipher(self) -> Fernet:
+        from cryptography.fernet import Fernet  # late, as runs on one machine do not need it
+
+        digest = hashlib.sha256(f"{self._name}\n{self._token}".encode()).digest()
+        return Fernet(base64.urlsafe_b64encode(digest))
+
+
+def accepts_connections(place: Place) -> bool:
+    """Return whether something listens at `place`. A ZeroMQ socket would keep on trying."""
+    try:
+        socket.create_connection((place[0].strip("[]"), place[1]), ANSWER_S).close()
+    except (OSError, UnicodeError):
+        return False
+    return True
+
+
+def places_in(addresses: Sequence[str]) -> list[Place]:
+    """Return host and port of those `addresses` that are a valid HOST:PORT."""
+    parts = (address.rpartition(":") for address in addresses)
+    return [
+        (host, int(port)) for host, _, port in parts if port.isdecimal() and 0 < int(port) < 1 << 16
+    ]

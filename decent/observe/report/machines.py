@@ -1,0 +1,75 @@
+"""The part of a report about the machines of a run: a table, and plots of when each took part."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from decent.observe import machines, style
+from decent.observe.report import markup
+from decent.observe.report.measures import Plot, Runs
+from decent.observe.report.runs import Run
+
+ENDS = {"left": "o", "stopped": "s", "lost": "X", "failed": "v", "removed": "P"}
+"""the markers of the ways in which a machine goes before the end"""
+
+
+def machines_section(run: Run) -> str:
+    """Return the table of the machines; empty if the run has only one."""
+    if not run.machines:
+        return ""
+    work = machines.describe_total_work(run.machines)
+    sentence = markup.html_paragraph(f"{work}.", "bold") if work else ""
+    return sentence + markup.html_table(machines.machines_table(run.machines))
+
+
+def _colour(position: int) -> str:
+    return style.CYCLE[position % len(style.CYCLE)]
+
+
+def plot_visits(runs: Runs) -> Plot | None:
+    """Return the plot of the steps during which each machine of one run took part."""
+    shown = runs[0].machines
+    if len(runs) > 1 or not any(each.visits for each in shown):
+        return None
+
+    def draw(axes: Any) -> None:
+        ends: dict[str, list[tuple[int, int]]] = {}
+        for row, machine in enumerate(shown):
+            for visit in machine.visits:
+                axes.barh(row, visit.last - visit.first, 0.5, visit.first, color=_colour(row))
+                end = machine.state if visit is machine.visits[-1] else visit.end
+                if end in ENDS:
+                    ends.setdefault(end, []).append((visit.last, row))
+        for how, points in ends.items():
+            axes.plot(*zip(*points, strict=True), ENDS[how], color=style.BLACK, label=how, ms=7)
+        axes.set_yticks(range(len(shown)), [each.name for each in shown])
+        axes.invert_yaxis()
+        style.finish(axes, x="the run's step", y="", legend=False)
+        if ends:
+            axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=len(ENDS))
+
+    caption = "Each bar is a time in which a machine trained."
+    return Plot("Who took part when", caption, draw, 1.4 + 0.3 * len(shown))
+
+
+def plot_losses(runs: Runs) -> Plot | None:
+    """Return the plot of the training loss of each machine of one run."""
+    shown = runs[0].machines
+    if len(runs) > 1 or sum(len(each.losses) > 1 for each in shown) < 2:
+        return None
+
+    def draw(axes: Any) -> None:
+        for row, machine in enumerate(shown):
+            lines = [
+                [point for point in machine.losses if visit.first <= point[0] <= visit.last]
+                for visit in machine.visits
+            ]
+            for number, points in enumerate(filter(None, lines)):
+                label = (
+                    "" if number else f"\N{ZERO WIDTH SPACE}{machine.name}"
+                )  # it may begin with _
+                axes.plot(*zip(*points, strict=True), color=_colour(row), label=label)
+        style.finish(axes, x="the run's step", y="loss")
+
+    caption = "Means of ten batches. A machine whose loss stays apart may have other data."
+    return Plot("Training loss of each machine", caption, draw)

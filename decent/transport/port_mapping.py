@@ -1,0 +1,59 @@
+"""Lets the router of a home forward a port to this machine, for as long as a run needs it.
+
+The lease is short and is renewed. So the port closes by itself if this process is killed, and opens
+again after the router has restarted.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+
+from decent.transport.routers import Declined, NatPmpRouter, NoAnswer, Router, UpnpRouter
+
+LEASE_S = 300
+RENEW_S = 60.0
+
+
+class PortMapping:
+    """The `router` forwards `outer`, a host and port, to `port` of this machine until `close`.
+
+    Raises NoAnswer and Declined.
+    """
+
+    def __init__(self, router: Router, port: int, outer_port: int) -> None:
+        self.outer = router.forward(port, outer_port, LEASE_S)
+        self.protocol = router.protocol
+        self._router = router
+        self._port = port
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._renew, name="port mapping", daemon=True)
+        self._thread.start()
+
+    def _renew(self) -> None:
+        while not self._closing.wait(RENEW_S):
+            with suppress(NoAnswer, Declined):
+                self.outer = self._router.forward(self._port, self.outer[1], LEASE_S)
+
+    def close(self) -> None:
+        self._closing.set()
+        self._thread.join()
+        with suppress(NoAnswer, Declined):
+            self._router.remove(self._port, self.outer[1])
+
+
+def map_port(gateway: str, own: str, port: int) -> PortMapping:
+    """Ask the router at `gateway` to forward the same port, if possible, to `port` at the address
+    `own`.
+
+    Raises Declined if it refuses, and NoAnswer if it speaks neither protocol.
+    """
+    problem: NoAnswer | Declined = NoAnswer()
+    for router in (NatPmpRouter(gateway), UpnpRouter(gateway, own)):
+        try:
+            return PortMapping(router, port, port)
+        except Declined as error:
+            problem = error
+        except NoAnswer:
+            continue
+    raise problem

@@ -1,0 +1,276 @@
+"""Machines of an invited run come and go. Here all are threads, with real workers, and a relay."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from decent import observe
+from decent.errors import ConfigError, RuntimeFault
+from decent.files.machines import read_machines
+from decent.inputs.script import Script
+from decent.launcher.friends import join, participant, removal
+from decent.launcher.friends.entrance import Entrance
+from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.participant import Participant
+from decent.launcher.rendezvous import RendezvousAddress
+from decent.observe.audit.render import audit_run
+from decent.transport.local_network import LocalNetwork
+from decent.transport.rendezvous_server import RendezvousServer
+from launcher.averaging import both_ways, config_with, until
+from launcher.jobs import PATIENCE_S, Statuses
+
+pytestmark = pytest.mark.slow
+SCRIPT = """
+import os, sys, time, torch, decent
+
+class Notes(dict):
+    def state_dict(self):
+        return {"odd": (lambda: 0) if os.path.exists(sys.argv[1] + ".odd") else 0}
+
+    def load_state_dict(self, state): ...
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+with decent.Gossip(model, optimizer) as gossip:
+    gossip.keep(notes=Notes())
+    print("begins", gossip.steps, model.weight.item())
+    while not os.path.exists(sys.argv[1]):
+        optimizer.zero_grad()
+        (-model.weight.sum()).backward()  # so the weight tells how far the model has been trained
+        optimizer.step()
+        gossip.step()
+        time.sleep(0 if os.path.exists(sys.argv[1] + ".fast") else 0.02)
+"""
+
+
+class Machine:
+    """A command that runs in a thread."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.future: Future[Any]
+        self._status: dict[str, Any] = {}
+        self._interrupts = False
+
+    def on_status(self, statuses: Statuses) -> None:
+        self._status = dict(statuses[0])
+        if self._interrupts:
+            self._interrupts = False
+            raise KeyboardInterrupt
+
+    @property
+    def step(self) -> int:
+        return int(self._status.get("step", 0))
+
+    def trains(self, steps: int = 30) -> None:
+        """Wait until it has made so many further steps."""
+
+        def is_at(step: int) -> bool:
+            assert not self.future.done(), self.future.result()
+            return self._status.get("state") == "training" and self.step >= step
+
+        until(lambda: is_at(1), "the first step")
+        goal = self.step + steps
+        until(lambda: is_at(goal), f"step {goal}")
+
+    def interrupt(self) -> None:
+        self._interrupts = True
+
+    def stop(self) -> int:
+        """Press Ctrl-C, and return the last step."""
+        self.interrupt()
+        assert self.outcome["interrupted"]
+        return self.step
+
+    def kill(self) -> None:
+        os.kill(self._status["pid"], signal.SIGKILL)
+        assert self.outcome["faults"]
+
+    @property
+    def outcome(self) -> dict[str, Any]:
+        return dict(self.future.result(PATIENCE_S))
+
+    @property
+    def log(self) -> str:
+        [file] = self.folder.glob("workers/*/log.txt")
+        return file.read_text()
+
+    @property
+    def beginning(self) -> tuple[int, float]:
+        """The step and the weight with which its latest process has begun."""
+        step, weight = self.log.rpartition("begins ")[2].split()[:2]
+        return int(step), float(weight)
+
+
+class Run:
+    """An invited run with a relay, whose machine "a" invites."""
+
+    def __init__(self, home: Path, place: RendezvousAddress) -> None:
+        self.home = home
+        self.code = Code((f"{place.host}:{place.port}",), "ours", "secret")
+        self.machines: list[Machine] = []
+        self._threads = ThreadPoolExecutor()
+        (home / "script.py").write_text(SCRIPT)
+        self.configure("all", places=2)
+
+    def configure(self, averaging: str, places: int, **settings: Any) -> None:
+        script = Script(file=str(self.home / "script.py"), arguments=(str(self.home / "enough"),))
+        settings |= {"topology__name": "complete", "runtime__min_workers": 1}
+        self.config = config_with(averaging, 1 + places, **settings).running(script)
+        self._offer = msgspec.structs.replace(Offer.of(self.config), has_relay=True)
+
+    def start(self, name: str, wait_for: int = 0) -> Machine:
+        machine = Machine(self.home / name)
+        runtime = msgspec.structs.replace(self.config.runtime, machine=name)
+        config = msgspec.structs.replace(self.config, runtime=runtime)
+
+        def take_part() -> Any:
+            with closing(Entrance(self.code.token)) as entrance:
+                arguments = config.script.arguments
+                parts = self.code, self._offer, entrance, LocalNetwork([]), arguments
+                taking_part = Participant(*parts, invites=name == "a", wait_for=wait_for)
+                return taking_part.launch(config, machine.folder, on_status=machine.on_status)
+
+        machine.future = self._threads.submit(take_part)
+        self.machines.append(machine)
+        return machine
+
+    def merge(self, *machines: Machine) -> None:
+        """End the training; check that these machines get one model, without a fault."""
+        for each in machines:
+            each.trains(100)
+        (self.home / "enough").touch()
+        for each in machines:
+            assert len(each.outcome["merged_among"]) == len(machines)
+            assert (
+                observe.summarise(self.config, self.config.make_topology(), each.outcome)["faults"]
+                == []
+            )
+            assert audit_run(each.folder).findings == []
+        assert len({(each.folder / "merged.safetensors").read_bytes() for each in machines}) == 1
+
+
+@pytest.fixture
+def run(tmp_path: Path, place: RendezvousAddress, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
+    monkeypatch.setattr(participant, "GATHER_S", 3.0)
+    made = Run(tmp_path, place)
+    with closing(RendezvousServer(place.host, place.port, made.code.token)):
+        yield made
+        (tmp_path / "enough").touch()
+        for machine in made.machines:
+            machine.interrupt()
+            machine.future.exception(PATIENCE_S)
+
+
+@both_ways
+def test_the_newest_model_counts_whoever_returns_first(run: Run, averaging: str) -> None:
+    """The machine that invited stops early and returns first. A newcomer joins it, at the place
+    that has never been used, before the newest model is back."""
+    run.configure(averaging, places=2)
+    a, b = run.start("a", wait_for=1), run.start("b")
+    b.trains()
+    assert b.beginning == (0, 0.0)
+    early = a.stop()
+    (run.home / "enough.fast").touch()
+    b.trains(10_000)  # more than the others can make before it is back
+    late = b.stop()
+    (run.home / "enough.fast").unlink()
+
+    a = run.start("a")
+    a.trains(1)
+    assert a.beginning[0] == early
+    c = run.start("c")
+    c.trains(1)
+    b = run.start("b")
+    b.trains()
+    step, weight = b.beginning
+    assert step == late
+    assert weight > 9
+    run.merge(a, b, c)
+    for each in (a, c):
+        assert each.beginning[0] >= late
+        assert each.beginning[1] == pytest.approx(weight, rel=0.1)
+    assert [each["name"] for each in c.outcome["machines"]] == ["a", "b", "c"]
+    assert c.outcome["notices"] == []
+
+
+def test_a_killed_machine_continues_from_its_latest_checkpoint(run: Run) -> None:
+    """Nobody joins meanwhile, or after the end; both are told why."""
+    run.configure("all", places=1, runtime__checkpoint_s=0.5)
+    a = run.start("a")
+    a.trains(100)
+    a.kill()
+    with pytest.raises(join.NobodyThere, match="a has its newest model"):
+        join.find_run(run.code, LocalNetwork([]))
+    a = run.start("a")
+    run.merge(a)
+    assert a.beginning[0] >= 50
+    assert not [*a.folder.glob("workers/0/checkpoints/*")]
+    with pytest.raises(RuntimeFault, match="has ended, and a received the merged model"):
+        join.find_run(run.code, LocalNetwork([]))
+
+
+def test_a_state_that_cannot_be_stored_does_not_end_the_training(run: Run) -> None:
+    (run.home / "enough.odd").touch()
+    run.configure("all", places=1, runtime__checkpoint_s=0.1)
+    a = run.start("a")
+    run.merge(a)
+    assert a.log.count("no checkpoints are taken") == 1
+
+
+def test_places_are_limited_and_a_machine_can_be_removed(run: Run) -> None:
+    """Two that join at the same time get different places. The removed one cannot return."""
+    a = run.start("a")
+    b, c = run.start("b"), run.start("c")
+    for each in (b, c):
+        each.trains()
+    with pytest.raises(ConfigError, match="places for other machines are taken"):
+        run.start("d").future.result(PATIENCE_S)
+    with pytest.raises(ConfigError, match="only the machine that has invited"):
+        removal.ask_to_remove(b.folder, "c")
+    with pytest.raises(ConfigError, match="Choose from b, c"):
+        removal.ask_to_remove(a.folder, "nobody")
+
+    removal.ask_to_remove(a.folder, "c")
+    with pytest.raises(RuntimeFault, match="has removed this machine"):
+        c.future.result(PATIENCE_S)
+    with pytest.raises(RuntimeFault, match="has removed this machine"):
+        run.start("c").future.result(PATIENCE_S)
+    d = run.start("d")
+    run.merge(a, b, d)
+    states = {each.name: each.state for each in read_machines(b.folder)}
+    assert states == {"a": "done", "b": "done", "c": "removed", "d": "done"}
+
+
+def test_a_removed_machine_that_stays_is_ignored(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(removal.Removals, "has_removed_own", lambda removals: False)
+    a, b = run.start("a", wait_for=1), run.start("b")
+    b.trains()
+    until(lambda: len(read_machines(a.folder)) == 2, "the machine is known")
+    removal.ask_to_remove(a.folder, "b")
+    run.merge(a)
+    assert "b (worker 1) was removed from the run" in a.outcome["notices"][0]
+
+
+def test_the_others_learn_why_a_machine_has_gone(run: Run) -> None:
+    a, b, c = run.start("a", wait_for=2), run.start("b"), run.start("c")
+    for each in (b, c):
+        each.trains()
+    b.stop()
+    c.kill()
+    run.merge(a)
+    summary = observe.summarise(run.config, run.config.make_topology(), a.outcome)
+    stopped, failed = sorted(summary["notices"])
+    assert "was stopped by Ctrl-C" in stopped
+    assert "failed at step" in failed
+    assert "SIGKILL" in failed

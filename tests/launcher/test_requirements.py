@@ -1,0 +1,140 @@
+"""A machine that joins learns what it lacks, before any code runs."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from packaging.requirements import Requirement
+
+from decent import config as configs
+from decent.errors import ConfigError
+from decent.launcher.friends.invitation import Offer
+from decent.launcher.friends.requirements import Data, Library, Requirements
+from launcher.test_project import write
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def requirements_of(files: dict[str, str], *arguments: str) -> Requirements:
+    write(Path(), files)
+    config = configs.load({"script": {"file": "train.py", "arguments": arguments}})
+    return Offer.of(config).requirements
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("import os, decent, numpy.linalg as la", {"numpy": True}),
+        ("from sklearn import svm\nimport PIL.Image", {"sklearn": True, "PIL": True}),
+        ("import helper", {"scipy": True}),
+        ("try:\n    import helper\nexcept ImportError:\n    pass", {"scipy": False}),
+        ("def main():\n    import numpy", {"numpy": False}),
+        ("if False:\n    import not_installed_anywhere", {}),
+    ],
+)
+def test_the_libraries_are_those_that_the_code_imports(
+    source: str, expected: dict[str, bool]
+) -> None:
+    found = requirements_of({"train.py": source, "helper.py": "import scipy"})
+    assert {each.module: each.required for each in found.libraries} == expected | {"torch": True}
+    assert found.check([], []) == []
+
+
+def test_names_and_versions_are_those_of_pip() -> None:
+    found = requirements_of({"train.py": "import sklearn, PIL, zmq, numpy"})
+    listed = [sys.executable, "-m", "pip", "list", "--format=freeze"]
+    installed = subprocess.run(listed, capture_output=True, text=True, check=True).stdout.lower()
+    assert len(found.libraries) == 5
+    for each in found.libraries:
+        assert f"\n{each.distribution}=={each.version}".lower() in installed
+
+
+def test_a_library_from_elsewhere_is_not_taken_from_an_index(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    write(Path("site"), {"private_tools.py": ""})
+    monkeypatch.syspath_prepend(Path("site").resolve())
+    found = requirements_of({"train.py": "import private_tools"})
+    Path("site/private_tools.py").unlink()
+    monkeypatch.syspath_prepend(Path().resolve())  # which also empties the caches
+    with pytest.raises(ConfigError, match="for private_tools") as error:
+        found.check([], [])
+    assert "pip" not in str(error.value)
+
+
+def test_one_command_installs_all_that_is_missing() -> None:
+    missing = [Library("absent_a", True, "absent-a", "1.2"), Library("absent_b", False, "b", "3")]
+    with pytest.raises(ConfigError, match=r"-m pip install absent-a==1\.2 b==3$"):
+        Requirements(missing).check([], [])
+    [warning] = Requirements(missing[1:]).check([], [])
+    assert warning.endswith("pip install b==3")
+
+
+def test_another_version_is_named_unless_it_is_a_patch() -> None:
+    major, minor, _ = np.__version__.split(".", 2)
+    assert (
+        Requirements([Library("numpy", True, "numpy", f"{major}.{minor}.99")]).check([], []) == []
+    )
+    [warning] = Requirements([Library("numpy", True, "numpy", "1.0.0")]).check([], [])
+    assert f"numpy {np.__version__} instead of 1.0.0" in warning
+
+
+odd = st.text() | st.sampled_from(["--index-url=x", "a; rm", "git+https://x", "a\n", "1", "a"])
+
+
+@given(odd, odd)
+def test_the_command_has_only_names_and_versions(distribution: str, version: str) -> None:
+    with pytest.raises(ConfigError) as error:
+        Requirements([Library("absent", True, distribution, version)]).check([], [])
+    for word in shlex.split(error.value.remedy.partition("pip install ")[2]):
+        assert not word.startswith("-")
+        assert Requirement(word).url is None
+
+
+OPTION = "parser.add_argument('-d', '--data', default=Path('photos'))"
+
+
+@pytest.mark.parametrize(
+    ("source", "arguments", "expected"),
+    [
+        ("open('a.txt'); save('new.pt'); x = ['empty', 'train.py', '.', '']", [], [Data("a.txt")]),
+        (OPTION, [], [Data("photos", "--data")]),
+        (OPTION, ["--data", "a.txt"], [Data("a.txt", "--data")]),
+        (OPTION, ["--data=a.txt", "photos/"], [Data("a.txt", "--data"), Data("photos/")]),
+        ("x = 'a' * 9, '" + "b" * 300 + "', '\\0'", ["--epochs", "3"], []),
+    ],
+)
+def test_the_data_are_the_paths_that_exist(
+    source: str, arguments: list[str], expected: list[Data]
+) -> None:
+    Path("empty").mkdir()
+    files = {"train.py": source, "a.txt": "text", "photos/1.png": ""}
+    assert requirements_of(files, *arguments).data == expected
+
+
+def test_missing_data_are_named_unless_the_friend_names_its_own() -> None:
+    needs = Requirements(data=[Data("photos", "--data")])
+    Path("mine").mkdir()
+    assert "'photos'" in needs.check([], [])[0]
+    assert "-- --data PATH" in needs.check([], [])[0]
+    assert needs.check(["--data", "mine"], []) == needs.check(["--data=mine"], []) == []
+    assert "'mien'" in needs.check(["--data", "mien"], [])[0]
+
+
+def test_a_friend_has_to_name_the_model_and_the_data_to_finetune() -> None:
+    task = {"name": "finetune", "options": {"model": "gpt2", "data": "chats.jsonl"}}
+    needs = Offer.of(configs.load({"task": task})).requirements
+    assert {"peft", "transformers"} <= {each.module for each in needs.libraries if each.required}
+    with pytest.raises(ConfigError, match=r"model = 'gpt2'.*--set model=PATH$"):
+        needs.check([], ["data=mine.jsonl"])
+    assert needs.check([], ["data=mine.jsonl", "task.options.model=gpt2"]) == []
