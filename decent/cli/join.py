@@ -126,13 +126,19 @@ def join(
 
 
 def _ask_nearby(network: LocalNetwork, own: Options, yes: bool) -> Code:
-    """Return the code of a run in the local network, once a person there has agreed."""
+    """Return the code of a run in the local network, once a person there has agreed. If there
+    is none, return that of a run which this machine has not finished."""
     import socket
 
     from decent.launcher.friends import folders
     from decent.launcher.friends.invitation import Code
     from decent.transport.door import knock
 
+    if network.is_open:
+        time.sleep(BROWSE_S)
+    interrupted = None if network.announcements else folders.latest_joined_run(own.out)
+    if interrupted is not None:
+        return interrupted
     chosen = _choose_run(network)
     for folder in folders.folders_of_friend(chosen.run, own.out):  # it was let in before
         code = folders.read_code(folder)
@@ -160,8 +166,6 @@ def _choose_run(network: LocalNetwork) -> Announcement:
     """List the runs of the local network; return the first machine of the chosen one."""
     from decent.transport.local_network import NO_DISCOVERY
 
-    if network.is_open:
-        time.sleep(BROWSE_S)
     runs: dict[str, list[Announcement]] = {}
     for each in network.announcements:
         runs.setdefault(each.run, []).append(each)

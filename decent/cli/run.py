@@ -77,8 +77,9 @@ def plan_to_take_part(
     if out is None or not isdir(out) or not resuming.was_begun_here(out, workers[0]):
         return make_plan(target, options, script, scripts=True)
     plan = make_plan(target, replace(options, out=None), script, scripts=True)
-    resuming.check_same_run(out, plan.config)
-    return replace(plan, out=out, resumes=True)
+    config = resuming.with_stored_method(out, plan.config)
+    resuming.check_same_run(out, config)
+    return replace(plan, config=config, topology=config.make_topology(), out=out, resumes=True)
 
 
 def plan_to_resume(folder: Path, options: Options) -> Plan:

@@ -39,6 +39,8 @@ CHANGEABLE = ("runtime.", "simulation.", "work.until")
 """tables and keys of the configuration that may change before a run resumes"""
 FIXED = ("runtime.chunk_kib", "runtime.ledger")
 """settings in these tables that must not change"""
+METHOD_KEYS = ("averaging", "dynamics.name", "exchange.codec", "schedule.name", "topology.name")
+"""keys whose defaults have changed between releases"""
 NOT_STORED = ("script", "chunk_kib", "spans", "returning", "damaged", "shared_name")
 """fields of `Run` that `run.json` does not have"""
 
@@ -346,6 +348,20 @@ def was_begun_here(out: Path, worker: int) -> bool:
     """Return whether `out` is the folder of a run in which this machine runs `worker`."""
     files = RunFolder(out)
     return files.identity.is_file() or files.worker(worker).terms.is_file()
+
+
+def with_stored_method(out: Path, config: Config) -> Config:
+    """Return `config` with the way to average of the run in `out`, unless the user has chosen one.
+
+    An earlier release had other defaults, and its command has to continue its run.
+    """
+    path = RunFolder(out).identity
+    if not path.is_file() or read_json(path, dict[str, Any]).get(formats.KEY) == formats.FORMAT:
+        return config
+    stored = read_configuration(out)
+    names = {key.partition(".")[0] for key in config.defaulted if key in METHOD_KEYS}
+    parts = {name: getattr(stored, name) for name in names}
+    return msgspec.structs.replace(config, **parts, defaulted=stored.defaulted)
 
 
 def check_same_run(out: Path, config: Config) -> None:

@@ -178,6 +178,8 @@ def headline(summary: Summary) -> str:
     what = summary["task"]
     if script:
         what = printable(" ".join([Path(script[0]).name, *script[1:]]))
+    if len(known_workers(summary)) < topology["n"]:
+        workers = f"up to {workers}"
     if summary["merge"] == "apart":
         return f"{what} · {workers}, not merged"
     if topology["n"] > 1:

@@ -68,12 +68,25 @@ def folders_of_friend(run: str, also: Path | None = None) -> list[Path]:
     return sorted(steps, key=lambda folder: -steps[folder])
 
 
+def latest_joined_run(also: Path | None = None) -> Code | None:
+    """Return the code of the run that this machine has joined last, unless that has ended."""
+    folder = next((each for each in invited_folders(also) if not has_invited(each)), None)
+    return None if folder is None or _has_ended(folder) else read_code(folder)
+
+
+def _has_ended(folder: Path) -> bool:
+    return any(each.state == "done" for each in read_machines(folder))
+
+
 def unfinished_runs(config: Config, offer: Offer) -> Iterator[Path]:
     """Yield the folders of unfinished runs that began here with these settings and sources."""
     for folder in invited_folders():
         with suppress(OSError, InputError):
-            has_ended = any(each.state == "done" for each in read_machines(folder))
-            if has_invited(folder) and not has_ended and read_offer(folder).files == offer.files:
+            if (
+                has_invited(folder)
+                and not _has_ended(folder)
+                and read_offer(folder).files == offer.files
+            ):
                 check_same_run(folder, config)
                 yield folder
 

@@ -87,7 +87,7 @@ class Reception:
         write_atomic(self._file(number), f"{newcomer.name} at {newcomer.host}".encode())
         terminal.typed_text()  # what was typed before is no answer to this
         self._typed = ""
-        how = "run: " + shell.quote("decent", "invite", str(self._out), "--accept", number)
+        how = "run:\n  " + shell.quote("decent", "invite", str(self._out), "--accept", number)
         if terminal.has_keyboard():
             word = "y" if len(self._shown) == 1 else "the number"
             how = f"type {word} and Enter (n: no), or {how}"

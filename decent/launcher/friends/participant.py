@@ -362,7 +362,8 @@ class _Visit:
     def _reachable_config(self) -> Config:
         """Return the configuration with the address at which this machine's workers listen."""
         participant = self._participant
-        reached = [link.place[0] for link in self.mirror.servers.in_use][1:]
+        links = self.mirror.servers.in_use
+        reached = [link.place[0] for link in links if link.server != self._own.server]
         if participant.offer.has_relay:
             reached.append(places_in(participant.code.addresses)[0][0])
         own = [outer_address(), *(each.host for each in participant.entrance.own)]

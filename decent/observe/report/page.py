@@ -201,7 +201,8 @@ def _audit_paragraph(run: Run) -> str:
     except InputError as error:
         return markup.html_paragraph(f"The audit is not possible: {error}", "yellow")
     result = f"is accounted for ({summarise(report)})."
+    models = "the models of this machine" if run.machines else "the models"
     if report.balanced:
-        return markup.html_paragraph(f"Every change to the models {result}", "dim")
-    text = f"Not every change to the models {result} For details, run: {command}"
+        return markup.html_paragraph(f"Every change to {models} {result}", "dim")
+    text = f"Not every change to {models} {result} For details, run: {command}"
     return markup.html_paragraph(text, "red")

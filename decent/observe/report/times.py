@@ -207,7 +207,7 @@ def plot_events(runs: Runs) -> Plot | None:
             colour = style.CYCLE[(k + 1) % len(style.CYCLE)]
             axes.plot(times, ids, MARKERS[k % len(MARKERS)], color=colour, label=label[:40])
         axes.invert_yaxis()
-        axes.yaxis.get_major_locator().set_params(integer=True)
+        axes.yaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
         style.finish(axes, x="seconds", y="worker", legend=False)
         axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=2)
 
