@@ -274,3 +274,32 @@ def test_the_others_learn_why_a_machine_has_gone(run: Run) -> None:
     assert "was stopped by Ctrl-C" in stopped
     assert "failed at step" in failed
     assert "SIGKILL" in failed
+
+
+SLOW_FRIEND = """
+import sys, time, numpy, torch, decent
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+with decent.Gossip(model, optimizer, steps=200) as gossip:
+    for _ in range(gossip.steps, 200):
+        optimizer.zero_grad()
+        model.weight.sum().backward()
+        optimizer.step()
+        gossip.step()
+        time.sleep(1.0 if gossip.world.me else 0.02)
+    gossip.merge()
+    print("the mean is", gossip.mean(numpy.ones(1)))
+"""
+
+
+def test_a_slow_friend_with_a_plain_loop_keeps_nobody_waiting(run: Run) -> None:
+    """It gets the merged model, and the script of the machine that has invited runs to its end."""
+    (run.home / "script.py").write_text(SLOW_FRIEND)
+    run.configure("all", places=1, runtime__dead_s=8)
+    a, b = run.start("a", wait_for=1), run.start("b")
+    for each in (a, b):
+        assert (each.outcome["merged_among"], each.outcome["faults"]) == ([0, 1], [])
+    assert b.step < 100
+    assert (b.folder / "merged.safetensors").exists()
+    assert "the mean is [1.]" in a.log

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -98,3 +99,24 @@ def test_a_newcomer_leaves_the_place_of_the_newest_model_free() -> None:
     newcomer = Member(name="", id="new")
     assert free_places(range(1, 5), newcomer, gone, present) == [3, 2, 1]
     assert free_places(range(1, 5), gone[0], gone[1:], present)[0] == 1
+
+
+@pytest.mark.parametrize(
+    ("worker", "step", "others", "ends"),
+    [
+        (1, 10, [(0, "merging", 100)], True),
+        (1, 10, [(2, "merging", 100)], True),
+        (1, 95, [(0, "merging", 100)], False),  # nearly done
+        (1, 10, [(0, "merging", 50)], False),  # the other one had a smaller plan
+        (1, 10, [(0, "training", 10), (2, "merging", 100)], False),
+        (0, 10, [(1, "merging", 100)], False),
+    ],
+)
+def test_only_slow_friends_end_early(
+    worker: int, step: int, others: list[tuple], ends: bool
+) -> None:
+    own = Member(name="", id="", workers=[worker], state="training", step=step, steps_per_s=1.0)
+    present = [
+        Member(name="", id="", workers=[me], state=state, step=at) for me, state, at in others
+    ]
+    assert succession.keeps_others_waiting(own, 100, present, trained_s=10.0) == ends

@@ -131,6 +131,8 @@ class _Visit:
             self._last_run = read_run_file(out).name
         self._line = ""  # as it is in the folder
         self._agreement: Agreement | None = None
+        self._began_s = time.perf_counter()
+        self._has_finished = False  # early, for the sake of the others
 
         code = participant.code
         known = read_machines(out)
@@ -254,7 +256,7 @@ class _Visit:
                 own.model_step = 0
             for worker in self._files.existing_workers():
                 kept = [worker.first_model, *([worker.terms] if worker.me in own.workers else [])]
-                for path in {*worker.published} - {*kept}:
+                for path in {*worker.published, worker.finish} - {*kept}:
                     digests.remove_with_digest(path)
             if places.is_displaced(self.mirror.servers):
                 self.mirror.servers.workers = ()
@@ -384,7 +386,24 @@ class _Visit:
         self.mirror.update(statuses)
         with suppress(OSError):  # a full disk does not end the training
             self._poll()
+            self._finish_if_late(statuses[0])
         self._on_status(statuses)
+
+    def _finish_if_late(self, status: Status) -> None:
+        """End the training if the others would wait long for this machine, as `decent finish` does.
+        That only happens to a loop that cannot skip steps."""
+        method = status.get("method")
+        planned = status.get("steps")
+        if self._has_finished or not (method and planned):
+            return
+        trained_s = time.perf_counter() - self._began_s
+        is_late = succession.keeps_others_waiting(
+            self._own, planned, self._roster.present, trained_s
+        )
+        if is_late and self._config.shares_progress_with(method["averaging"]):
+            self._has_finished = True
+            _tell("the others have made all steps, so this machine does not make the rest of them")
+            self._files.worker(status["worker"]).finish.touch()
 
 
 def _machine_tag(code: Code) -> str:

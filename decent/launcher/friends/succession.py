@@ -16,6 +16,8 @@ from decent.files.machines import Member
 
 FEW_STEPS, SMALL_SHARE = 10, 0.01
 """A checkpoint that is ahead by no more than one of these is not worth the others' restart."""
+SHORT_WAIT_S, SHORT_WAIT_SHARE = 15.0, 0.05
+"""Others wait for a slow machine for this time, or for this share of its training's time."""
 SPLIT_S = 15.0
 """after which the older of two generations stops, even if it seems to be ahead"""
 
@@ -84,6 +86,20 @@ def reason_of_end(others: Sequence[Member], present: Sequence[Member]) -> str:
     if done and not training:
         return f"this run has ended, and {_names(done)} received the merged model"
     return ""
+
+
+def keeps_others_waiting(
+    own: Member, planned: int, present: Sequence[Member], trained_s: float
+) -> bool:
+    """Return whether another machine has made the `planned` steps, and `own`, which has trained for
+    `trained_s`, would need long for the rest. The machine that has invited is always waited for."""
+    if own.state != "training" or not own.steps_per_s:
+        return False
+    if any(0 in each.workers and each.state != "merging" for each in (own, *present)):
+        return False
+    is_complete = any(each.state == "merging" and each.step >= planned for each in present)
+    left_s = (planned - own.step) / own.steps_per_s
+    return is_complete and left_s > max(SHORT_WAIT_S, SHORT_WAIT_SHARE * trained_s)
 
 
 def _step(machine: Member) -> int:

@@ -35,6 +35,7 @@ from decent.model.arithmetic import arithmetic_environment
 from decent.model.buffers import Replica
 from decent.model.inventory import inspect_model
 from decent.model.modules import unfrozen
+from decent.runtime.shared.contacts import Contact, Contacts
 from decent.runtime.training import phases, seeding, tracker
 from decent.runtime.training.checkpointer import Checkpointer, Stateful
 from decent.runtime.training.first_batch import FirstBatch
@@ -53,6 +54,7 @@ from decent.worker.continuous.step_size import largest_factor
 Vector = np.ndarray[Any, Any]
 LEAVE_S = 60.0
 """how long a worker that leaves may take for its last exchanges"""
+ENDED_EARLY = "the run has ended before its script"
 REPORT_S = 0.2
 """the time between two reports to the launcher, at least"""
 
@@ -364,6 +366,8 @@ class Gossip:
         )
         self.merge()
         self.close()
+        if self.world.folder is not None:  # further means and trainings of others do without it
+            Contacts(self.world.folder).publish(self.world.me, Contact(gone=ENDED_EARLY))
         raise SystemExit(0)
 
     def _leave_run(self) -> None:
