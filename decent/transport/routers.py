@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from ipaddress import IPv4Address
 from typing import Any, Protocol
@@ -14,8 +14,10 @@ from urllib.parse import urlsplit
 
 from decent.errors import DecentError
 
+DELAY_S = 1
+"""how long a router may delay its answer to a search by UPnP"""
 SEARCH_S = 2
-"""how long a router may take to answer a search by UPnP"""
+"""how long that answer is waited for"""
 REQUEST_S = 2
 """the same for a request"""
 PORT_IN_USE, ONLY_PERMANENT = 718, 725
@@ -137,25 +139,32 @@ class UpnpRouter:
         from async_upnp_client.aiohttp import AiohttpRequester
         from async_upnp_client.client_factory import UpnpFactory
         from async_upnp_client.profiles.igd import IgdDevice
-        from async_upnp_client.search import async_search
+
+        location = await self._search(IgdDevice.DEVICE_TYPES)
+        factory = UpnpFactory(AiohttpRequester(REQUEST_S), non_strict=True)
+        return IgdDevice(await factory.async_create_device(location), None)
+
+    async def _search(self, kinds: Sequence[str]) -> str:
+        """Return the URL of the router's description, if it is a device of one of these kinds."""
+        from async_upnp_client.search import SsdpSearchListener
 
         locations: asyncio.Queue[str] = asyncio.Queue()
 
-        async def on_answer(headers: Any) -> None:
+        def on_answer(headers: Any) -> None:
             location = headers.get("location", "")
             if urlsplit(location).hostname == self._gateway:  # other devices get no request
                 locations.put_nowait(location)
 
-        searches = [
-            asyncio.create_task(async_search(on_answer, SEARCH_S, kind, source=(self._own, 0)))
-            for kind in IgdDevice.DEVICE_TYPES
-        ]
-        try:
-            location = await asyncio.wait_for(locations.get(), SEARCH_S)
-        finally:
-            await asyncio.gather(*searches, return_exceptions=True)  # they close their sockets
-        factory = UpnpFactory(AiohttpRequester(REQUEST_S), non_strict=True)
-        return IgdDevice(await factory.async_create_device(location), None)
+        with ExitStack() as stack:
+            for kind in kinds:
+                listener = SsdpSearchListener(
+                    callback=on_answer, source=(self._own, 0), timeout=DELAY_S, search_target=kind
+                )
+                await listener.async_start()
+                stack.callback(listener.async_stop)
+                for _ in range(2):  # a datagram may be lost
+                    listener.async_search()
+            return await asyncio.wait_for(locations.get(), SEARCH_S)
 
 
 class _AnyHost(IPv4Address):

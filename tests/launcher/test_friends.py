@@ -35,20 +35,20 @@ parser.add_argument("--note")
 steps = parser.parse_args().steps
 
 fixed = torch.Generator().manual_seed(0)
-inner, outer = torch.randn(24, 64, generator=fixed) / 6, torch.randn(64, 8, generator=fixed)
-test = torch.randn(20_000, 24, generator=fixed)
+inner, outer = torch.randn(200, 64, generator=fixed) / 50, torch.randn(64, 8, generator=fixed)
+test = torch.randn(20_000, 200, generator=fixed)
 
 def loss_on(x):
     return torch.nn.functional.cross_entropy(model(x), ((x @ inner).tanh() @ outer).argmax(1))
 
-model = torch.nn.Sequential(torch.nn.Linear(24, 256), torch.nn.GELU(), torch.nn.Linear(256, 8))
+model = torch.nn.Sequential(torch.nn.Linear(200, 64), torch.nn.GELU(), torch.nn.Linear(64, 8))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
 with decent.Gossip(model, optimizer, steps=steps) as gossip:
     gossip.keep(scheduler=scheduler)
     print("begins at step", gossip.steps)
     for step in gossip.range():
-        loss = loss_on(torch.randn(8, 24))
+        loss = loss_on(torch.randn(8, 200))
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
