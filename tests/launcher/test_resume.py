@@ -96,6 +96,7 @@ def test_a_run_whose_processes_were_all_killed_resumes(
     out = tmp_path / "out"
     steps = 300
     settings = [f"steps={steps}", "runtime.chunk_kib=8", PACED]
+    settings.append("work.shared=false")  # every step is counted below, also on a busy machine
     given = options_for(averaging) + [part for setting in settings for part in ("--set", setting)]
     process = run(tmp_path, "-n", "4", "-o", "out", "--checkpoint-every", "40", *given)
     for again in range(1, times + 1):
