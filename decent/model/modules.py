@@ -30,7 +30,8 @@ def plain_name(model: nn.Module, name: str) -> str:
         is_parallel = isinstance(module, (DataParallel, DistributedDataParallel))
         if part not in WRAPPERS and not (part == PARALLEL and is_parallel):
             kept.append(part)
-        module = module._modules.get(part) if module is not None else None
+        children = {} if module is None else module._modules
+        module = children[part] if part in children else None  # noqa: SIM401 (no `get` in TorchScript)
     return ".".join(kept)
 
 

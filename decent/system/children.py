@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from decent.system import FAST_PATHS
-from decent.system.fork_server import THREADS, ForkedChild
+from decent.system.fork_server import ForkedChild, worker_variables
 from decent.system.spawn import Spawned
 
 
@@ -19,7 +19,7 @@ class SpawnedChild:
     """A new interpreter, with the attributes of a `ForkedChild`."""
 
     def __init__(self, main: Callable[..., None], *arguments: Any) -> None:
-        spawned = Spawned(main, arguments, {THREADS: "1"}, own_group=True)
+        spawned = Spawned(main, arguments, worker_variables(), own_group=True)
         self._process = spawned.process
         self.pid = spawned.process.pid
         self.pipe: Connection = spawned.channel

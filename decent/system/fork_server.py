@@ -34,12 +34,22 @@ SOCKETS = "DECENT_SOCKETS"
 """environment variable that names this folder to the fork server, which removes it (see `warm`)"""
 THREADS = "OMP_NUM_THREADS"
 """environment variable from which torch takes its number of threads"""
+HASH_SEED = "PYTHONHASHSEED"
 UNKNOWN = 255
 """stands for the exit code of a process if the fork server has ended"""
 EXIT_CODE_S = 2.0
 """how long to wait for the exit code of a process that has ended"""
 _lock = threading.Lock()
 """held for calls of multiprocessing that may collect ended processes: it does so in any thread"""
+
+
+def worker_variables() -> dict[str, str]:
+    """Return the environment variables with which the interpreter of a worker starts.
+
+    It has one thread, because a fork has none of its parent's. Unless the user has chosen a seed
+    for hashes, all have the same, so that a `set` of texts has one order on all machines.
+    """
+    return {THREADS: "1", HASH_SEED: os.environ.get(HASH_SEED) or "0"}
 
 
 def prepare() -> None:
@@ -61,7 +71,7 @@ def prepare() -> None:
         resource_tracker.ensure_running()  # before signals are blocked, as its start unblocks them
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         ours = dict(os.environ)
-        os.environ.update({SOCKETS: sockets, THREADS: "1"})  # a fork has none of its threads
+        os.environ.update({SOCKETS: sockets, **worker_variables()})
         try:
             forkserver.ensure_running()
         finally:

@@ -155,3 +155,48 @@ def test_a_slow_trainer_ends_with_the_fast_one(job: Job) -> None:
     assert outcome["faults"] == []
     assert [result["steps"] for result in outcome["results"]] == [100, 100]
     assert outcome["results"][1]["own_steps"] < 50
+
+
+AVERAGES = """
+import os, sys, torch, decent
+from lightning.pytorch import LightningModule, Trainer, callbacks
+from torch.utils.data import DataLoader, TensorDataset
+from decent.integrations.lightning import Gossip
+
+class Model(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+    def training_step(self, batch, _):
+        return (self.layer(batch[0]) - batch[0].sum(1, keepdim=True)).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.02)
+
+averaging = callbacks.StochasticWeightAveraging(0.02, swa_epoch_start=2)
+if sys.argv[1] == "WeightAveraging":
+    averaging = callbacks.WeightAveraging()
+trainer = Trainer(
+    max_epochs=5, accelerator="cpu", devices=1, logger=False, enable_checkpointing=False,
+    enable_progress_bar=False, callbacks=[Gossip(), averaging],
+)
+module = Model()
+trainer.fit(module, decent.shard(DataLoader(TensorDataset(torch.randn(160, 4)), batch_size=8)))
+file = f"{os.environ['DECENT_RUN']}/../{decent.world().me}"
+torch.save(module.state_dict(), f"{file}.pt")
+trainer.save_checkpoint(f"{file}.ckpt", weights_only=True)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "callback",
+    ["WeightAveraging", pytest.param("StochasticWeightAveraging", marks=pytest.mark.exhaustive)],
+)
+def test_averaged_weights_are_merged(job: Job, callback: str) -> None:
+    """The module and a later checkpoint of Lightning have the merged model, at every worker."""
+    assert job.run(config(2), AVERAGES, [callback])["faults"] == []
+    merged = load_state(job.folder / "run/merged.safetensors")
+    for me in (0, 1):
+        saved = torch.load(job.folder / f"{me}.ckpt", weights_only=False)["state_dict"]
+        for held in (torch.load(job.folder / f"{me}.pt"), saved):
+            assert all(torch.equal(held[name], tensor) for name, tensor in merged.items())

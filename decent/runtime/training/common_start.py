@@ -16,9 +16,9 @@ from __future__ import annotations
 import hashlib
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NotRequired, TypedDict
+from typing import NamedTuple, NotRequired, TypedDict
 
 import torch
 from torch import Tensor, nn
@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from decent.errors import ModelError
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
+from decent.learning.disagreement import Setup, compare_setups
 from decent.model import buffers
 from decent.model.inventory import Inventory
 from decent.model.memory import digest_tensors, local_part
@@ -61,20 +62,35 @@ class FirstModel(TypedDict):
     parameters: str
     """digest of all learnable parameters"""
     fixed: dict[str, FixedTensor]
+    setup: NotRequired[Setup]
+    """missing in files of earlier releases"""
 
 
-def must_adopt(
-    world: World, inventory: Inventory, shared: SharedState, meanwhile: Callable[[], None]
-) -> bool:
-    """Compare the initial model with that of worker 0, and copy the tensors that do not learn.
+class Comparison(NamedTuple):
+    """How a worker differs from worker 0."""
 
-    Return whether the learnable parameters have to be replaced too. Waits for worker 0 as long as
-    for any peer, and calls `meanwhile` repeatedly. Raises ModelError if worker 0 has another model.
+    adopts: bool = False
+    """whether its learnable parameters have to be replaced"""
+    warnings: Sequence[str] = ()
+
+
+def compare_with_first(
+    world: World,
+    inventory: Inventory,
+    setup: Setup,
+    shared: SharedState,
+    meanwhile: Callable[[], None],
+) -> Comparison:
+    """Compare the initial model and the `setup` with those of worker 0, and copy the tensors that
+    do not learn.
+
+    Waits for worker 0 as long as for any peer, and calls `meanwhile` repeatedly. Raises ModelError
+    if worker 0 has another model.
     """
     model = inventory.model
     is_script = world.config.script.is_set
     if world.span is not None or not (is_script or inventory.stored_once.unchanged()):
-        return False
+        return Comparison()
     assert world.folder is not None
     path = RunFolder(world.folder).worker(0).first_model
     own_model = buffers.describe_tensors(model, world.config.merge)
@@ -82,19 +98,20 @@ def must_adopt(
     if world.me == 0 and not world.rejoins:
         fixed = _describe_fixed_tensors(model, world)
         own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
-        write_stored(path, {**own})
-        return False
+        write_stored(path, {**own, "setup": setup})
+        return Comparison()
     if world.rejoins:
         first = read_json(path) if path.is_file() else None
     else:
         first = _wait_for_first(world.folder, world, meanwhile)
     if first is None:
-        return False
+        return Comparison()
     _check_same_model(own_model, first["model"], world.me)
     rounded = {name for name, kind in own_model.items() if kind != first["model"][name]}
     _copy_fixed(model, world, first["fixed"], rounded)
     same = first["parameters"] == own_parameters
-    return bool(is_script and world.config.init == "common" and not same and not world.rejoins)
+    adopts = is_script and world.config.init == "common" and not same and not world.rejoins
+    return Comparison(adopts, [*compare_setups(setup, first.get("setup", setup), world.me)])
 
 
 def _fixed_tensors(model: nn.Module, world: World) -> dict[str, Tensor]:

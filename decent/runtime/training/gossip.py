@@ -230,6 +230,9 @@ class Gossip:
             self._while_waiting,
             self._group.access,
         )
+        if session.warnings:
+            print(*session.warnings, sep="\n", flush=True)
+            self._result.note(notices=session.warnings)
         self._report_status(state="starting", communicator=session.pid)
         is_shared = world.config.shares_progress_with(method.names["averaging"])
         knows_all = len(self.topology.neighbours(world.me)) == self.topology.n - 1

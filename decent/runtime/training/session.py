@@ -25,6 +25,7 @@ from decent.dynamics import system_on, with_schedule
 from decent.dynamics.outer import ANCHOR
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.files.records import Status
+from decent.learning import disagreement
 from decent.learning.optimizer import check_step_size
 from decent.model.inventory import Inventory
 from decent.model.run_adapters import has_adapters, merge_adapters
@@ -292,8 +293,14 @@ class PeerSession(Session):
         self.wait_ms = self._lock.wait_ms
         self.notes = self._hooks.notes
 
-        adopts = common_start.must_adopt(world, inventory, shared, meanwhile)
-        self._spec = spec = replace(spec, adopts=adopts)
+        setup = disagreement.describe_setup(optimizers)
+        comparison = common_start.compare_with_first(world, inventory, setup, shared, meanwhile)
+        self.warnings = [
+            *comparison.warnings,
+            *disagreement.find_outside_parameters(inventory, optimizers),
+        ]
+        """about ways in which the workers do not train the same"""
+        self._spec = spec = replace(spec, adopts=comparison.adopts)
         shared.state[1:] = spec.dynamics.initial(shared.state[0])[1:]
         shared.begin(steps)
         self._communicator = CommunicatorProcess(spec, shared, meanwhile, world.lock)

@@ -1,0 +1,95 @@
+"""Notices workers that run one script, but do not train the same thing.
+
+That may be intended, so it only causes warnings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, TypedDict
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decent.model.inventory import Inventory
+
+NOT_COMPARED = "params", "param_names", "foreach", "fused", "capturable", "differentiable"
+"""keys of an optimizer's groups that are no hyperparameters; some depend on the device"""
+MOST_SHOWN = 3
+
+
+class Setup(TypedDict):
+    """What should be equal at all workers when they create their `Gossip`."""
+
+    hashes: int
+    """depends on PYTHONHASHSEED"""
+    optimizers: list[str]
+    """their types"""
+    hyperparameters: dict[str, str]
+    """by names such as "lr", or "lr of group 2" """
+
+
+def describe_setup(optimizers: Sequence[Optimizer]) -> Setup:
+    """Return the setup of this worker."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    found = {}
+    for number, group in enumerate(groups, 1):
+        where = f" of group {number}" if len(groups) > 1 else ""
+        for name, text in _hyperparameters(group):
+            found[name + where] = text
+    types = [type(each).__name__ for each in optimizers]
+    return {"hashes": hash("decent"), "optimizers": types, "hyperparameters": found}
+
+
+def _hyperparameters(group: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the names and values of the numbers in a group. A scheduler may have changed its rate
+    already, but keeps the first one."""
+    values = {**group, "lr": group.get("initial_lr", group.get("lr"))}
+    values.pop("initial_lr", None)
+    for name, value in values.items():
+        parts = value if isinstance(value, tuple | list) else [value]
+        if name not in NOT_COMPARED and all(map(_is_number, parts)):
+            yield name, ", ".join(f"{float(each):.6g}" for each in parts)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
+
+
+def compare_setups(own: Setup, first: Setup, me: int) -> Iterator[str]:
+    """Yield a warning for each way in which worker `me` differs from the `first`."""
+    if own["hashes"] != first["hashes"]:
+        yield (
+            f"worker {me} has another PYTHONHASHSEED than worker 0, so a set, such as one of "
+            "labels, has another order there. Unset it on all machines"
+        )
+    ours = own["hyperparameters"]
+    theirs = first["hyperparameters"]
+    differences = [
+        f"{name} is {value} there, and {theirs[name]} at worker 0"
+        for name, value in ours.items()
+        if theirs.get(name, value) != value
+    ]
+    if own["optimizers"] != first["optimizers"]:
+        kinds = (" and ".join(each["optimizers"]) for each in (own, first))
+        differences = ["it is {} there, and {} at worker 0".format(*kinds)]
+    if differences:
+        yield (
+            f"the optimizer of worker {me} differs: {'; '.join(differences[:MOST_SHOWN])}. All "
+            "workers train one model, so its result belongs to neither setting alone"
+        )
+
+
+def find_outside_parameters(inventory: Inventory, optimizers: Sequence[Optimizer]) -> Iterator[str]:
+    """Yield a warning if the optimizers train parameters that are not in the model."""
+    inside = {id(each) for each in (*inventory.model.parameters(), *inventory.learnable.values())}
+    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+    trained = (each for group in groups for each in group["params"] if each.requires_grad)
+    shapes = [str([*each.shape]) for each in trained if id(each) not in inside]
+    if shapes:
+        listed = ", ".join(shapes[:MOST_SHOWN]) + (", …" if len(shapes) > MOST_SHOWN else "")
+        yield (
+            f"the optimizer trains parameters that are not in the model (of shape {listed}). They "
+            "are neither averaged nor saved, so each worker has its own. To share them, give "
+            "Gossip one module that has all, such as an nn.ModuleDict"
+        )
