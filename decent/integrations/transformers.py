@@ -31,6 +31,7 @@ from torch.utils.data import IterableDataset
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
 from decent.runtime.training import gossip
+from decent.runtime.training.sharding import shard
 from decent.runtime.world import here
 
 try:
@@ -252,6 +253,38 @@ class Gossip(TrainerCallback):
         assert self.gossip is not None
         self.gossip.merge()
         self.gossip.close()
+
+
+class _Attached(Gossip):
+    """The callback of a script that knows nothing of decent, and so expects its own folder."""
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Leave the output folder as it is."""
+
+
+def attach(trainer: Any) -> None:
+    """Let a Trainer take part in this process's run, unless it has the callback already.
+
+    It gets this worker's share of the data. As under torchrun, only the first worker of a machine
+    writes files.
+    """
+    if any(isinstance(each, Gossip) for each in trainer.callback_handler.callbacks):
+        return
+    world = here()
+    args = trainer.args
+    trainer.add_callback(_Attached())
+    told = f"worker {world.me}: attached to {type(trainer).__name__}"
+    if trainer.train_dataset is not None:
+        trainer.train_dataset = shard(trainer.train_dataset)
+        told += ", with this worker's share of its data"
+    print(f"{told}. After train(), it has the merged model", flush=True)
+    if args.load_best_model_at_end:
+        args.load_best_model_at_end = False
+        print("load_best_model_at_end is ignored: the result is the merged model", flush=True)
+    if world.me != min(world.here, default=0):
+        args.save_strategy = type(args.save_strategy)("no")
+        type(args).should_save = False
+        trainer.is_world_process_zero = lambda: False
 
 
 def _skip_steps(args: Any, state: Any, control: Any, skipped: int) -> None:

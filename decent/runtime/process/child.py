@@ -27,6 +27,7 @@ from decent.learning import Trainer
 from decent.learning.held_out import compares_models
 from decent.runtime import world
 from decent.runtime.process import communicator_main
+from decent.runtime.process.attaching import attach_to_trainers
 from decent.runtime.process.comparison import ModelComparison
 from decent.runtime.process.environment import set_environment
 from decent.runtime.process.input_warnings import collecting_warnings
@@ -155,6 +156,7 @@ def _run_as_main(here: World) -> None:
     seeding.seed_script(here.config, here.me)
     be_main_process()
     preparing.replace_in_libraries()
+    attach_to_trainers(here)
     with _explained_ranks(here):
         run_main(here.config.script)
 

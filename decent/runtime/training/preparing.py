@@ -11,15 +11,12 @@ they take for a single process, so they are replaced when their modules are impo
 
 from __future__ import annotations
 
-import importlib.machinery
 import itertools
 import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
-from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -29,6 +26,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
 from decent.inputs.script import IN_WORKER
 from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.imports import after_import
 from decent.runtime.world import World, here
 from decent.system.locks import PathLock
 
@@ -148,26 +146,7 @@ def _first_of_process_group() -> Iterator[None]:
 
 def replace_in_libraries() -> None:
     """Let the methods in REPLACED do the same as `first`, once their modules are imported."""
-    sys.meta_path.insert(0, _Replacer())
-
-
-class _Replacer(MetaPathFinder):
-    """Finds the modules in REPLACED like Python itself, and changes them after they were loaded."""
-
-    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        if name not in REPLACED:
-            return None
-        spec = importlib.machinery.PathFinder.find_spec(name, path, target)
-        if spec is None or spec.loader is None:
-            return None
-        load = spec.loader.exec_module
-
-        def load_and_replace(module: ModuleType) -> None:
-            load(module)
-            _replace_methods(module, *REPLACED[name])
-
-        spec.loader.exec_module = load_and_replace  # type: ignore[method-assign]
-        return spec
+    after_import(REPLACED, lambda module: _replace_methods(module, *REPLACED[module.__name__]))
 
 
 def _replace_methods(module: ModuleType, class_name: str, *methods: str) -> None:

@@ -1,0 +1,38 @@
+"""Changes a library when a script imports it, so that no worker imports what it does not need."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+from typing import Any
+
+
+def after_import(names: Collection[str], change: Callable[[ModuleType], None]) -> None:
+    """Call `change` with each of the modules `names`, once it has been imported."""
+    sys.meta_path.insert(0, _Finder(names, change))
+
+
+class _Finder(MetaPathFinder):
+    """Finds some modules like Python itself, and changes them after they were loaded."""
+
+    def __init__(self, names: Collection[str], change: Callable[[ModuleType], None]) -> None:
+        self._names = names
+        self._change = change
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        if name not in self._names:
+            return None
+        spec = PathFinder.find_spec(name, path, target)
+        if spec is None or spec.loader is None:
+            return None
+        load = spec.loader.exec_module
+
+        def load_and_change(module: ModuleType) -> None:
+            load(module)
+            self._change(module)
+
+        spec.loader.exec_module = load_and_change  # type: ignore[method-assign]
+        return spec
