@@ -126,8 +126,10 @@ def join(
 
 
 def _ask_nearby(network: LocalNetwork, own: Options, yes: bool) -> Code:
-    """Return the code of a run in the local network, once a person there has agreed. If there
-    is none, return that of a run which this machine has not finished."""
+    """Return the code of a run in the local network, once a person there has agreed.
+
+    If no run is announced, return the code of this machine's latest unfinished run.
+    """
     import socket
 
     from decent.launcher.friends import folders
@@ -172,7 +174,7 @@ def _choose_run(network: LocalNetwork) -> Announcement:
     if not runs:
         why = "no run was found in the local network"
         if not network.is_open:
-            why = f"the local network is not searched: there is none, or {NO_DISCOVERY} is set"
+            why = f"no local network was found, or {NO_DISCOVERY} turns the search off"
         remedy = "ask for the line `decent join CODE`, which `decent launch --invite` prints"
         raise ConfigError(why, remedy=remedy)
     click.echo("Runs in this network:\n", err=True)

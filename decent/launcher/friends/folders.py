@@ -124,7 +124,7 @@ def set_aside(out: Path, worker: int) -> None:
 
 class Stored(NamedTuple):
     """The checkpoints from which a machine's workers can resume, by worker, and the run's step
-    there; None if there are none."""
+    there. Without checkpoints, the step is None."""
 
     spans: dict[int, Span]
     step: int | None

@@ -1,5 +1,5 @@
-"""What every machine of an invited run does: it takes a place, finds out from whose model the run
-continues (see `succession`), and trains. If it meets a newer model, it does all that again."""
+"""Runs one machine of an invited run: takes a place, chooses the model to continue with (see
+`succession`), and trains. If another machine brings a newer model, it starts again."""
 
 from __future__ import annotations
 

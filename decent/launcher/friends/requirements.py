@@ -1,4 +1,4 @@
-"""What a run needs on each machine next to its source files: libraries and data.
+"""Lists and checks the libraries and the data that a run needs on each machine.
 
 The machine that invites lists them. One that joins compares the list with what it has, before any
 of the code runs, and without importing anything.
