@@ -247,14 +247,14 @@ def _make_plan(
     from decent.launcher.friends.invitation import received_tables
 
     offer = found.offer
-    words = [*found.terms.arguments, *arguments]
     if arguments and not offer.has_script:
         raise click.UsageError("this run has no script that takes arguments")
     digest = hashlib.sha256(repr(sorted(offer.files.items())).encode()).hexdigest()
     folder = (SCRIPTS / digest[:12]).resolve()
     offer.store(folder)
+    words = [*offer.arguments_in(folder, found.terms.arguments), *arguments]
     if offer.has_code:
-        _show_files(offer, words)
+        _show_files(offer, [*found.terms.arguments, *arguments])
         click.echo(f"\nAll of it is in {folder}", err=True)
     _check_requirements(found, own, arguments)
     if offer.has_code:
@@ -295,6 +295,9 @@ def _show_files(offer: Offer, arguments: Sequence[str]) -> None:
     click.echo("This run trains with the code of another person:\n", err=True)
     for name, data in offer.files.items():
         click.echo(f"  {len(data):>7} bytes  {printable(name)}", err=True)
+    for kind in ("module", "command"):
+        if f"script.{kind}" in offer.names:
+            click.echo(f"\n  {kind}: {printable(offer.names[f'script.{kind}'])}", err=True)
     if arguments:
         click.echo(f"\n  arguments: {printable(shlex.join(arguments))}", err=True)
     click.echo("", err=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -30,8 +31,9 @@ LAUNCHER_ONLY = ("--hosts", "--engine", "-n", "--workers", "--until")
 
 
 class ScriptCommand(click.Command):
-    """A command that can run a script. Its options may stand anywhere before `SCRIPT.py` or
-    `-m MODULE`; all words after these are the script's arguments, and are put in `ctx.meta`."""
+    """A command that can run a script. Its options may stand anywhere before `SCRIPT.py`,
+    `-m MODULE` or `COMMAND`; all words after these are the script's arguments, and are put in
+    `ctx.meta`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = self._words_up_to_script(args)
@@ -47,9 +49,27 @@ class ScriptCommand(click.Command):
         for position, word in words:
             if word in with_value:
                 position, _ = next(words, (position, ""))
-            if word in options.MODULE or (word.endswith(".py") and word[0] != "-"):
+            if word in options.MODULE or _is_program(word, args[position:]):
                 return position
         return len(args)
+
+
+def _is_program(word: str, later: Sequence[str] = ()) -> bool:
+    """Return whether a word of the command line, which the `later` ones follow, is a script or a
+    command."""
+    if not word or word.startswith("-") or word.endswith(".toml"):
+        return False
+    if word.endswith(".py"):
+        return True
+    from decent.inputs.finder import included_files
+    from decent.inputs.script import PYTHON, is_command
+
+    if word in included_files("launch") or PYTHON.fullmatch(word):
+        return False
+    if Path(word).is_file():
+        return word.endswith(".sh")
+    has_argument = bool(later) and not later[0].startswith("-") and not later[0].endswith(".py")
+    return is_command(word) or has_argument or shutil.which(word) is not None
 
 
 @click.command(cls=ScriptCommand, short_help="Train a model with several workers.")
@@ -109,14 +129,16 @@ def launch(
 ) -> None:
     """Train with real processes, one for each worker.
 
-    Give the name of an included configuration, a configuration file, or your own script that uses
-    decent.Gossip, or combine them in this order. By default the task is `digits`, and all workers
-    average together. Options go before the script; everything after it is passed to the script.
+    Give the name of an included configuration, a configuration file, or a script or command that
+    trains, or combine them in this order. A script needs no change if it uses the Trainer of
+    transformers, Accelerate or Lightning. By default the task is `digits`, and all workers average
+    together. Options go before the script; everything after it is passed to the script.
 
     \b
       decent launch
       decent launch digits -n 4 --set topology.rate=0.1 --compare
       decent launch -n 4 train.py --epochs 3
+      decent launch -n 2 trl sft --config sft.yaml
       decent launch -n 4 --averaging pairs train.py
       decent launch run.toml -m package.train --epochs 3
       decent launch --resume runs/digits-20260101-120000
@@ -230,12 +252,17 @@ def config_and_script(
     targets: tuple[str, ...], module: str | None, arguments: tuple[str, ...]
 ) -> tuple[options.Target, Script]:
     """Return the configuration (a name, a file or both) and the script of a command line."""
-    from decent.inputs.script import NONE, Script
+    from decent.inputs.script import NONE, PYTHON, Script
 
-    file = next((each for each in targets if each.endswith(".py")), None)
-    target = options.target_of([each for each in targets if each != file])
+    words = [each for each in targets if not PYTHON.fullmatch(each)]
+    file = next((each for each in words if each.endswith(".py")), None)
+    script = NONE
+    if file or module:
+        script = Script(file=file, module=module, arguments=arguments)
+    elif words and _is_program(words[-1], arguments):
+        script = Script(command=words[-1], arguments=arguments)
+    target = options.target_of([each for each in words if each not in (file, script.command)])
     if "--set" in arguments:
-        message = f"--set after {file or module} is an argument of the script"
+        message = f"--set after {script.program} is an argument of the script"
         click.echo(f"decent: warning: {message}, not an option of decent", err=True)
-    script = Script(file=file, module=module, arguments=arguments) if file or module else NONE
     return target, script

@@ -297,7 +297,9 @@ run = option_group(
 """The options that `launch` and `simulate` share."""
 MODULE = "-m", "--module"
 processes = option_group(
-    click.argument("targets", nargs=-1, metavar="[NAME] [CONFIG.toml] [SCRIPT.py [ARGS]...]"),
+    click.argument(
+        "targets", nargs=-1, metavar="[NAME] [CONFIG.toml] [SCRIPT.py|COMMAND [ARGS]...]"
+    ),
     click.option(
         *MODULE,
         "module",

@@ -144,6 +144,8 @@ class WorkerResult(TypedDict, total=False):
     """the share of the data of `decent.shard` that the run has trained on"""
     data_planned: float
     """the share that the planned steps of all workers have"""
+    data: list[int]
+    """the samples that `decent.shard` has divided, and their fingerprint"""
     loss: float | None
     metrics: dict[str, float]
     merged: dict[str, float]

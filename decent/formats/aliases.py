@@ -102,6 +102,7 @@ MODULES: dict[str, str] = {
     "decent.launcher.expert_training": "decent.experts.launch.parallel",
     "decent.launcher.invitation": "decent.launcher.friends.invitation",
     "decent.launcher.join": "decent.launcher.friends.join",
+    "decent.launcher.project": "decent.runtime.shared.project",
     "decent.launcher.training_settings": "decent.experts.launch.training_settings",
     "decent.learning.adapter_config": "decent.merging.adapter_config",
     "decent.learning.adapter_merge": "decent.merging.adapter_merge",

@@ -1,7 +1,7 @@
 """A script of the user's own, as a configuration names it.
 
     [script]
-    file = "train.py"            # or module = "package.train"
+    file = "train.py"            # or module = "package.train", or command = "trl"
     arguments = ["--epochs", "3"]
 
 A script brings its own model, data and optimizer, so some keys cannot be used with one.
@@ -9,7 +9,10 @@ A script brings its own model, data and optimizer, so some keys cannot be used w
 
 from __future__ import annotations
 
+import re
+import shutil
 import sys
+from importlib import metadata
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
@@ -22,23 +25,33 @@ IN_WORKER = "DECENT_RUN"
 """the environment variable that tells the program of a worker which run folder it belongs to"""
 NOT_FOR_SCRIPTS = ("task", "optimizer", "batch_size", "method", "simulation")
 """keys that describe decent's own training loop"""
+KINDS = ("file", "module", "command")
+PYTHON = re.compile(r"python[\d.]*")
+LINES_TO_ADD = """\
+  gossip = decent.Gossip(model, optimizer)  # before the loop, and import decent
+  gossip.step()                             # after optimizer.step()
+  gossip.merge()                            # after the loop"""
 
 
 class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The program that every worker runs, if `file` or `module` is set."""
+    """The program that every worker runs, if `file`, `module` or `command` is set."""
 
     file: str | None = None
     """The Python script that every worker runs. The path is relative to the configuration's
     folder."""
     module: str | None = None
     """A Python module to run instead of a file, as `python -m` does."""
+    command: str | None = None
+    """A command of an installed Python package to run instead of a file, such as "trl"."""
     arguments: tuple[str, ...] = ()
     """Arguments of the script, which it finds in `sys.argv`."""
 
     def __post_init__(self) -> None:
-        if self.file is not None and self.module is not None:
-            message = "script.file and script.module are both set"
-            raise ConfigError(message, remedy="remove one", key="script.module", value=self.module)
+        keys = [f"script.{kind}" for kind in KINDS if getattr(self, kind) is not None]
+        if len(keys) > 1:
+            message = f"{keys[0]} and {keys[1]} are both set"
+            value = self.module or self.command
+            raise ConfigError(message, remedy="remove one", key=keys[1], value=value)
         if self.arguments and not self.is_set:
             raise ConfigError(
                 "script.arguments is set, but there is no script",
@@ -50,35 +63,68 @@ class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     @property
     def is_set(self) -> bool:
         """Whether there is a script."""
-        return self.file is not None or self.module is not None
+        return any(getattr(self, kind) is not None for kind in KINDS)
+
+    @property
+    def program(self) -> str:
+        """The file, module or command."""
+        return self.file or self.module or self.command or ""
+
+    @property
+    def package(self) -> str:
+        """The top-level package of the module or command; empty for a file."""
+        module = self.module or ""
+        if self.command is not None:
+            module = find_command(self.command).module
+        return module.partition(".")[0]
 
     @property
     def words(self) -> list[str]:
         """The script and its arguments as they are written after `decent launch`."""
-        if self.file is not None:
-            return [self.file, *self.arguments]
         if self.module is not None:
             return ["-m", self.module, *self.arguments]
-        return []
+        return [self.program, *self.arguments] if self.is_set else []
 
     @property
     def name(self) -> str:
         """The name of a run of this script."""
         if self.file:
             return Path(self.file).stem
-        return (self.module or "").rpartition(".")[2]
+        return self.program.rpartition(".")[2]
 
     def check(self) -> None:
-        """Raise ConfigError if the file or module does not exist. Nothing is imported."""
+        """Raise ConfigError if the program does not exist. Nothing is imported."""
         if self.file is not None and not Path(self.file).is_file():
             raise ConfigError(f"{self.file}: no such file", remedy="check the path of the script")
-        package = (self.module or "").partition(".")[0]
-        if package and PathFinder.find_spec(package, [str(Path.cwd()), *sys.path]) is None:
+        package = self.package
+        if self.module and PathFinder.find_spec(package, [str(Path.cwd()), *sys.path]) is None:
             remedy = "start decent in the folder that contains it, or install it"
             raise ConfigError(f"-m {self.module}: no module {package!r}", remedy=remedy)
 
 
 NONE = Script()
+
+
+def is_command(word: str) -> bool:
+    """Return whether a package in this Python environment has installed this command."""
+    return bool(metadata.entry_points(group="console_scripts", name=word))
+
+
+def find_command(name: str) -> metadata.EntryPoint:
+    """Return the function of a command. Raises ConfigError if this environment does not have it."""
+    for entry in metadata.entry_points(group="console_scripts", name=name):
+        return entry
+    elsewhere = shutil.which(name)
+    if elsewhere is not None:
+        raise ConfigError(
+            f"{elsewhere} is not a command of a Python package in {sys.prefix}",
+            remedy="install decent in the environment of that command, and start it from there. "
+            "In place of a shell script, launch the Python script that it starts",
+        )
+    raise ConfigError(
+        f"{name} is neither a configuration nor an installed command",
+        remedy=f"check the name, or install its package in {sys.prefix}",
+    )
 
 
 def with_steps_unknown(tables: dict[str, Any]) -> dict[str, Any]:
@@ -103,5 +149,5 @@ def without_unused_tables(tables: dict[str, Any]) -> dict[str, Any]:
 
 
 def _names_script(table: Any) -> bool:
-    """Return whether the table `script` of a configuration names a file or a module."""
-    return isinstance(table, dict) and bool(table.get("file") or table.get("module"))
+    """Return whether the table `script` of a configuration names a program."""
+    return isinstance(table, dict) and any(table.get(kind) for kind in KINDS)

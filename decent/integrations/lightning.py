@@ -21,26 +21,23 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from torch.optim.swa_utils import AveragedModel
-
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
+from decent.integrations.lightning_callbacks import (
+    Evaluations,
+    move_behind_averaging,
+    replace_averages,
+)
 from decent.runtime.training import gossip
 
 try:
-    from lightning.pytorch import Callback, LightningModule, Trainer, callbacks
+    from lightning.pytorch import Callback, LightningModule, Trainer
 except ImportError:
     remedy = install_hint("lightning")
     raise MissingExtra("lightning is not installed", remedy=remedy) from None
 
-WEIGHT_AVERAGING = tuple(
-    getattr(callbacks, name)
-    for name in ("StochasticWeightAveraging", "WeightAveraging")
-    if hasattr(callbacks, name)  # older versions have only the first
-)
 
-
-class Gossip(Callback):
+class Gossip(Evaluations, Callback):
     """A callback with the options of `decent.Gossip`.
 
     `gossip` is the `decent.Gossip` of this worker, and None before training begins.
@@ -57,7 +54,7 @@ class Gossip(Callback):
         self.gossip: gossip.Gossip | None = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._follow_weight_averaging(trainer)
+        move_behind_averaging(self, trainer)
         self._before = trainer.global_step
         planned = trainer.max_steps - self._before if trainer.max_steps > 0 else None
         options = {"steps": planned, **self._options}
@@ -69,19 +66,6 @@ class Gossip(Callback):
             self.gossip.keep(loops=trainer.fit_loop)
         except ConfigError:  # a checkpoint of an earlier version does not have them
             self._loops_restored = False
-
-    def _follow_weight_averaging(self, trainer: Any) -> None:
-        """Move callbacks that average weights in front of this one. They put their averages into
-        the module at the end of training, and these are what is merged."""
-        position = trainer.callbacks.index(self)
-        before = trainer.callbacks[:position]
-        after = trainer.callbacks[position:]
-        averaging = [each for each in after if isinstance(each, WEIGHT_AVERAGING)]
-        trainer.callbacks = [
-            *before,
-            *averaging,
-            *(each for each in after if each not in averaging),
-        ]
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         assert self.gossip is not None
@@ -127,25 +111,11 @@ class Gossip(Callback):
         if is_over or (has_skipped and self.gossip.steps >= self._planned):
             trainer.should_stop = True
 
-    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Record the results of a validation for the summary."""
-        if self.gossip is None or trainer.sanity_checking:
-            return
-        self.gossip.log(**trainer.callback_metrics)
-
-    def on_test_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self.on_validation_end(trainer, pl_module)
-
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         assert self.gossip is not None
         self.gossip.merge()
         self.gossip.close()
-        for callback in trainer.callbacks:  # type: ignore[attr-defined]
-            average = getattr(callback, "_average_model", None)
-            if isinstance(callback, WEIGHT_AVERAGING) and average is not None:
-                # Later validations and checkpoints use it in place of the module.
-                module = average.module if isinstance(average, AveragedModel) else average
-                module.load_state_dict(pl_module.state_dict())
+        replace_averages(trainer, pl_module)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Merge if nothing was left to train after a restart: on_train_end is not called then."""

@@ -31,7 +31,6 @@ from torch.utils.data import IterableDataset
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
 from decent.runtime.training import gossip
-from decent.runtime.training.sharding import shard
 from decent.runtime.world import here
 
 try:
@@ -120,7 +119,23 @@ class ContinuedSampler:
         return len(self._sampler)
 
 
-class Gossip(TrainerCallback):
+class Evaluations(TrainerCallback):
+    """Records the results of the Trainer's evaluations for the summary."""
+
+    gossip: gossip.Gossip | None = None
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        if self.gossip is None:
+            return
+        results = {
+            name: value
+            for name, value in given["metrics"].items()
+            if isinstance(value, int | float) and not name.endswith(NOT_RESULTS)
+        }
+        self.gossip.log(**results)
+
+
+class Gossip(Evaluations):
     """A callback with the options of `decent.Gossip`.
 
     `gossip` is the `decent.Gossip` of this worker, and None before training begins.
@@ -234,20 +249,9 @@ class Gossip(TrainerCallback):
         before = self.gossip.steps
         skipped = self.gossip.catch_up() - before
         if skipped:
-            _skip_steps(args, state, control, skipped)
+            skip_steps(args, state, control, skipped)
         if self.gossip.done:
             control.should_training_stop = True
-
-    def on_evaluate(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Record the results of an evaluation for the summary."""
-        if self.gossip is None:
-            return
-        results = {
-            name: value
-            for name, value in given["metrics"].items()
-            if isinstance(value, int | float) and not name.endswith(NOT_RESULTS)
-        }
-        self.gossip.log(**results)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         assert self.gossip is not None
@@ -255,39 +259,7 @@ class Gossip(TrainerCallback):
         self.gossip.close()
 
 
-class _Attached(Gossip):
-    """The callback of a script that knows nothing of decent, and so expects its own folder."""
-
-    def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Leave the output folder as it is."""
-
-
-def attach(trainer: Any) -> None:
-    """Let a Trainer take part in this process's run, unless it has the callback already.
-
-    It gets this worker's share of the data. As under torchrun, only the first worker of a machine
-    writes files.
-    """
-    if any(isinstance(each, Gossip) for each in trainer.callback_handler.callbacks):
-        return
-    world = here()
-    args = trainer.args
-    trainer.add_callback(_Attached())
-    told = f"worker {world.me}: attached to {type(trainer).__name__}"
-    if trainer.train_dataset is not None:
-        trainer.train_dataset = shard(trainer.train_dataset)
-        told += ", with this worker's share of its data"
-    print(f"{told}. After train(), it has the merged model", flush=True)
-    if args.load_best_model_at_end:
-        args.load_best_model_at_end = False
-        print("load_best_model_at_end is ignored: the result is the merged model", flush=True)
-    if world.me != min(world.here, default=0):
-        args.save_strategy = type(args.save_strategy)("no")
-        type(args).should_save = False
-        trainer.is_world_process_zero = lambda: False
-
-
-def _skip_steps(args: Any, state: Any, control: Any, skipped: int) -> None:
+def skip_steps(args: Any, state: Any, control: Any, skipped: int) -> None:
     """Let the Trainer continue so many steps later, and do now what was due in between."""
     before = state.global_step
     state.global_step += skipped

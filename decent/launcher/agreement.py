@@ -34,8 +34,8 @@ from decent.files.writing import read_json, write_json
 from decent.formats import FORMAT
 from decent.inputs import script
 from decent.inputs.trust import is_reference
-from decent.launcher.project import find_modules
 from decent.launcher.resume import digest_of, flatten_settings
+from decent.runtime.shared.project import find_modules
 from decent.system import shell
 from decent.worker.wire import frames
 

@@ -425,8 +425,8 @@ def check_trusted(out: Path, config: Config) -> None:
     the folder `out` and the run began there."""
     if belongs_to_user(out) and _began_in(out):
         return
-    script = config.script.file or config.script.module
-    if script is not None and not trust.is_trusted(script):
+    script = config.script.program
+    if script and not trust.is_trusted(script):
         trust.refuse(script, out, f" ({' '.join(config.script.words)})")
     tables = msgspec.to_builtins(config)
     trust.check([tables[name] for name in NAMED], out)

@@ -39,12 +39,27 @@ def fingerprint(data: Any) -> int:
 
 def _words_of_row(data: Any, row: int) -> Iterator[str]:
     if type(data) is Subset:
+        yield str(int(data.indices[row]))
         yield from _words_of_row(data.dataset, data.indices[row])
+    elif type(data).__module__ == "datasets.arrow_dataset":  # as it is stored, and not decoded
+        for value in data.with_format("arrow")[row].to_pylist()[0].values():
+            yield from _words_of_cell(value)
     elif type(data) is TensorDataset:
         for tensor in data.tensors:
             yield from _rounded_numbers(tensor[row])
     elif type(data) in (list, tuple, Tensor, np.ndarray):
         yield from _rounded_numbers(data[row])
+
+
+def _words_of_cell(value: Any) -> Iterator[str]:
+    """Yield the words for a cell of a table. Tokens of a conversation all begin alike."""
+    if isinstance(value, str) and " " in value and not {"/", "\\"} & {*value}:
+        yield value
+    elif isinstance(value, list):
+        yield str(len(value))
+        yield from _rounded_numbers(value[:: max(1, len(value) // VALUES)])
+    else:
+        yield from _rounded_numbers(value)
 
 
 def _rounded_numbers(value: Any) -> Iterator[str]:

@@ -86,10 +86,18 @@ class ResultWriter:
 
     def measure(self, **metrics: float) -> None:
         """Add measures of the merged model if there is one, otherwise of the worker's own model."""
-        if self.ended == "merged":
+        self.record(metrics, self.ended == "merged")
+
+    def record(self, metrics: Mapping[str, float], is_merged: bool) -> None:
+        """Add measures of the merged model, or of the worker's own."""
+        if is_merged:
             self._merged_metrics.update(metrics)
         else:
             self._metrics.update(metrics)
+
+    def add_notice(self, text: str) -> None:
+        """Add a warning for the summary, unless it has this one."""
+        self.note(notices=[*dict.fromkeys([*self._result.get("notices", []), text])])
 
     def begin_merge(self, model: nn.Module, steps: int, save: bool = True) -> None:
         """Note that the merge begins, and `save` this worker's own `model`. Raises ModelError the

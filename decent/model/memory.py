@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -31,6 +31,28 @@ def digest_tensors(*tensors: Tensor) -> bytes:
     """Return a digest of the bits of these tensors, 16 bytes."""
     flat = (tensor.detach().cpu().contiguous().reshape(-1) for tensor in tensors)
     return digests.digest_of(each.view(torch.uint8).numpy().data for each in flat)
+
+
+class SomeValues:
+    """Remembers a few values of each of these `tensors`."""
+
+    COUNT = 16
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._tensors = tensors
+        self._values = [*map(self._values_of, tensors)]
+
+    def _values_of(self, tensor: Tensor) -> Tensor:
+        flat = local_part(tensor).detach().reshape(-1)
+        return flat[:: max(1, len(flat) // self.COUNT)].to("cpu", copy=True)
+
+    def have_changed(self) -> bool:
+        """Return whether any of them is another now. Another type or device is no change."""
+        for tensor, before in zip(self._tensors, self._values, strict=True):
+            now = self._values_of(tensor)
+            if not torch.equal(now, before.to(now.dtype)):
+                return True
+        return False
 
 
 def memory_view(tensor: Tensor) -> tuple[object, ...]:

@@ -25,6 +25,7 @@ import os
 import platform
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import metadata
+from itertools import combinations
 from pathlib import Path
 from statistics import fmean
 from typing import Any, cast
@@ -45,6 +46,7 @@ from decent.files.records import (
     WorkerSummary,
 )
 from decent.files.writing import read_stored
+from decent.inputs.script import LINES_TO_ADD
 from decent.merge import sets
 from decent.observe import changes, contribution
 from decent.observe.formatting import format_count, format_workers
@@ -280,7 +282,8 @@ def _wrong_end(result: WorkerResult, apart: bool) -> str:
         model = "its model is saved, but not merged"
     no_steps = "" if steps else "never called gossip.step()"
     ends = {
-        "none": "did not create a decent.Gossip, so it trained alone and was not merged",
+        "none": "did not create a decent.Gossip, and used no trainer that decent attaches to, so "
+        f"it trained alone and was not merged. Add these lines:\n{LINES_TO_ADD}",
         "unsaid": f"exited {after} without cleaning up, as os._exit() does; {model}",
         "training": f"ended {after} without calling gossip.merge(); {model}",
         "merging": f"left gossip.merge() {after}, before the merge was complete; {model}",
@@ -368,6 +371,7 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
         text for each in _reported_results(outcome) for text in each.get("notices", [])
     )
     found += _warn_of_unseen_data(_reported_results(outcome))
+    found += _warn_of_other_split(_reported_results(outcome))
     found += changes.warn_of_changes(_reported_results(outcome))
     stats = [each["stats"] for each in _reported_results(outcome) if each.get("stats")]
     if len(stats) > 1 and not apart and not any(map(_completed_exchanges, stats)):
@@ -409,6 +413,20 @@ def _warn_of_unseen_data(results: list[WorkerResult]) -> list[str]:
                 f"{each['id']}, because it ended early, or workers were slow, absent or had other "
                 "data. Workers take over each other's share if decent.shard gets the DataLoader of "
                 "a loop over epochs, and Gossip the planned steps"
+            ]
+    return []
+
+
+def _warn_of_other_split(results: list[WorkerResult]) -> list[str]:
+    """Return a warning if workers have divided equally many samples, but not the same ones."""
+    known = [(each["id"], *each["data"]) for each in results if "data" in each]
+    for (one, samples, ours), (other, as_many, theirs) in combinations(known, 2):
+        if samples == as_many and ours != theirs:
+            return [
+                f"workers {one} and {other} have {samples} samples each, but not the same. If they "
+                "have split one data set at random, each has trained on test data of the other: "
+                "give the split a fixed seed. If the data differ on purpose, --set "
+                "work.data=private"
             ]
     return []
 

@@ -75,6 +75,8 @@ class World:
     """the lock on this worker's files, which its communicator has to hold too"""
     rank: int = 0
     """the number of this process among those that train the worker (see `worker_group`)"""
+    before_gossip: Callable[[World], None] = lambda world: None
+    """is called before a Gossip is created"""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "n", self.n or self.config.workers or 1)
@@ -88,6 +90,11 @@ class World:
     def steps(self) -> int | None:
         """The planned number of local steps, if the configuration of a script has it."""
         return self.config.planned if self.config.script.is_set else None
+
+    @property
+    def is_training(self) -> bool:
+        """True from the creation of a Gossip until it is merged and closed."""
+        return bool(self.phases) and not self.phases[-1].ended
 
     def asked_to_leave(self) -> bool:
         """Return whether `decent leave` has asked this worker to leave the run. Each request counts
@@ -108,8 +115,9 @@ class World:
         Raises ConfigError if the run has another that has not ended, because peers, files and the
         summary know one model for each worker at a time.
         """
+        self.before_gossip(self)
         if self.folder is not None and self.phases:
-            if not self.phases[-1].ended:
+            if self.is_training:
                 raise ConfigError(
                     f"a second Gossip in worker {self.me} of a run, before the first has ended",
                     remedy="to train several models in turn, call merge() and close() of the first "

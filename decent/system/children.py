@@ -89,6 +89,26 @@ def _kill_with_descendants(pid: int) -> None:
                 kill(pid, signal.SIGKILL)
 
 
+def signal_descendant(pid: int, number: int) -> bool:
+    """Send a signal to `pid` if it is a living descendant of this process, and return whether it
+    was sent. Windows has no such signals."""
+    import psutil
+
+    if sys.platform != "win32":
+        for process in psutil.Process().children(recursive=True):
+            with suppress(psutil.Error):
+                if process.pid == pid and process.status() != psutil.STATUS_ZOMBIE:
+                    process.send_signal(number)
+                    return True
+    return False
+
+
+def after_fork(function: Callable[[], None]) -> None:
+    """Call `function` in each process that this one forks."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=function)
+
+
 class Parent:
     """The process that has started this one."""
 

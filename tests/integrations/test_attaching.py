@@ -1,9 +1,11 @@
-"""A script that knows nothing of decent trains together, if it uses the Trainer of transformers."""
+"""Scripts that know nothing of decent train together, if they use a trainer that it knows."""
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -11,44 +13,243 @@ from launcher.conftest import job as job
 from launcher.jobs import Job, config
 from safetensors.torch import load_file
 
+from decent.errors import ConfigError
+from decent.observe.summary import find_warnings
 from decent.runtime.process import attaching
 
-UNCHANGED = """
-import sys, torch
+SAMPLES = 101
+MODEL = f"""
+import os, sys, time
+ME = int(os.environ["RANK"])
+import torch
+from safetensors.torch import save_file
+
+out, pause_s, *more = sys.argv[1:]
+data = [{{"x": torch.tensor([1.0 * k])}} for k in range({SAMPLES})]
+
+def loss_of(linear, x):
+    if linear.training:
+        print("samples", *map(int, x))
+        time.sleep(float(pause_s) * (1 + 5 * ME))
+        if ME and os.path.exists("fail") and len(seen) > 12:
+            os.remove("fail")
+            os._exit(1)
+        seen.append(x)
+    return (torch.nn.functional.linear(x / 100, linear.weight, linear.bias) - 1).square().mean()
+
+seen = []
+"""
+"""Worker 1 is six times slower."""
+TRANSFORMERS = """
 from transformers import Trainer, TrainingArguments
 
 class Model(torch.nn.Linear):
-    def forward(self, x):
-        if self.training:
-            print("samples", *map(int, x))
-        return {"loss": super().forward(x / 41).square().mean()}
+    def forward(self, x, return_loss=True):
+        return {"loss": loss_of(self, x)}
 
 args = TrainingArguments(
-    sys.argv[1], num_train_epochs=2, per_device_train_batch_size=4, learning_rate=0.01,
-    save_steps=5, report_to=[], disable_tqdm=True, use_cpu=True,
+    out, num_train_epochs=2, per_device_train_batch_size=2, gradient_accumulation_steps=3,
+    learning_rate=0.01, save_steps=10, eval_strategy="epoch", report_to=[], disable_tqdm=True,
+    use_cpu=True, max_steps=int(more[-1]) if more else -1,
 )
-data = [{"x": torch.tensor([1.0 * k])} for k in range(41)]
-trainer = Trainer(Model(1, 1), args, train_dataset=data)
+trainer = Trainer(Model(1, 1), args, train_dataset=data, eval_dataset=data[:4])
 trainer.train()
-trainer.save_model(sys.argv[1])
-trainer.save_state()
+trainer.save_model(out)
+assert os.path.exists(f"{out}/model.safetensors")
+print("rate", trainer.lr_scheduler.get_last_lr()[0] / 0.01)
 """
+ACCELERATE = """
+from accelerate import Accelerator
+from torch.utils.data import DataLoader
+
+accelerator = Accelerator(gradient_accumulation_steps=3)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+loader = DataLoader(data, batch_size=2, shuffle=True)
+limit = int(more[-1]) if more else 2 * 17
+scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, limit)
+model, optimizer, loader, test, scheduler = accelerator.prepare(
+    model, optimizer, loader, DataLoader(data, batch_size=50), scheduler
+)
+steps = 0
+for epoch in range(2):
+    model.train()
+    for batch in loader:
+        with accelerator.accumulate(model):
+            accelerator.backward(loss_of(model, batch["x"]))
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+        if accelerator.sync_gradients:
+            steps += 1
+        if steps >= limit:
+            break
+    model.eval()
+    assert sum(len(batch["x"]) for batch in test) == len(data)
+    if accelerator.is_main_process and epoch == 1:
+        os.makedirs(out)
+        save_file(model.state_dict(), f"{out}/model.safetensors")
+accelerator.wait_for_everyone()
+assert os.path.exists(f"{out}/model.safetensors")
+print("rate", scheduler.get_last_lr()[0] / 0.01)
+"""
+LIGHTNING = """
+import pytorch_lightning as pl
+from torch.utils.data import DataLoader
+
+class Module(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1, 1))
+        self.bias = torch.nn.Parameter(torch.zeros(1))
+
+    def training_step(self, batch):
+        return loss_of(self, batch["x"])
+
+    def validation_step(self, batch):
+        self.log("eval_loss", loss_of(self, batch["x"]), batch_size=1)
+
+    def on_validation_end(self):
+        print("validated")
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), lr=0.01)
+        steps = self.trainer.estimated_stepping_batches
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, steps)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+trainer = pl.Trainer(
+    max_epochs=2, max_steps=int(more[-1]) if more else -1, accumulate_grad_batches=3, devices=2,
+    strategy="ddp", default_root_dir=out, enable_progress_bar=False, num_sanity_val_steps=0,
+)
+trainer.fit(Module(), DataLoader(data, batch_size=2, shuffle=True), DataLoader(data[:4]))
+if not ME:
+    checkpoint = torch.load(trainer.checkpoint_callback.best_model_path)
+    save_file(checkpoint["state_dict"], f"{out}/model.safetensors")
+print("rate", trainer.optimizers[0].param_groups[0]["lr"] / 0.01)
+"""
+TRAINERS = {"transformers": TRANSFORMERS, "accelerate": ACCELERATE, "lightning": LIGHTNING}
+pytestmark = pytest.mark.usefixtures("in_own_folder")
 
 
-@pytest.mark.slow
-def test_each_sample_is_read_once_and_the_folder_has_the_merged_model(job: Job) -> None:
+@pytest.fixture
+def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def samples_of(job: Job, worker: int) -> list[int]:
+    lines = [line.split()[1:] for line in job.said(worker) if line.startswith("samples")]
+    return [int(sample) for line in lines for sample in line]
+
+
+def train(job: Job, script: str, *arguments: str, **settings: Any) -> dict[str, Any]:
+    """Run two workers, and check that the script's own folder has the merged model."""
     out = job.folder / "out"
-    outcome = job.run(config(2), UNCHANGED, [str(out)])
-    assert (outcome["faults"], outcome["merged_among"]) == ([], [0, 1])
-    lines = [line for me in (0, 1) for line in job.said(me) if line.startswith("samples")]
-    assert Counter(int(k) for line in lines for k in line.split()[1:]) == dict.fromkeys(
-        range(41), 2
-    )
-    assert "attached to Trainer" in job.log(0)
+    outcome = job.run(config(2, **settings), MODEL + script, [str(out), *arguments])
+    assert (outcome["faults"], outcome["merged_among"]) == ([], [0, 1]), job.log(0) + job.log(1)
+    assert "attached to" in job.log(0)
     merged = load_file(job.folder / "run/merged.safetensors")
     saved = load_file(out / "model.safetensors")
     assert all(torch.equal(saved[name], tensor) for name, tensor in merged.items())
-    assert not [*out.glob("worker-*")]
+    return outcome
+
+
+def final_rate(job: Job, worker: int) -> float:
+    """Return the last learning rate, as a share of the first."""
+    return next(float(line[5:]) for line in job.said(worker) if line.startswith("rate "))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_unequal_workers_read_each_sample_once_in_an_epoch(job: Job, trainer: str) -> None:
+    outcome = train(job, TRAINERS[trainer], "0.04")
+    fast, slow = samples_of(job, 0), samples_of(job, 1)
+    assert Counter(fast + slow) == dict.fromkeys(range(SAMPLES), 2)
+    assert len(fast) > 1.3 * len(slow)
+    assert max(final_rate(job, 0), final_rate(job, 1)) < 0.07
+    assert find_warnings(outcome) == []
+    if trainer != "accelerate":
+        assert "eval_loss" in outcome["merged"]
+    if trainer == "transformers":
+        state = json.loads((job.folder / "out/checkpoint-34/trainer_state.json").read_text())
+        assert state["epoch"] == 2
+    if trainer == "lightning":
+        assert job.said(0).count("validated") in (2, 3)  # samples taken over may need a pass
+        assert len([*job.folder.glob("out/lightning_logs/*")]) == 1
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_the_fastest_worker_makes_the_given_steps(job: Job, trainer: str) -> None:
+    outcome = train(job, TRAINERS[trainer], "0.05", "--max_steps", "30")
+    fast, slow = (each["own_steps"] for each in outcome["results"])
+    assert fast == 30 > slow
+    assert max(final_rate(job, 0), final_rate(job, 1)) < 0.07
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_workers_in_pairs_have_fixed_shares(job: Job, trainer: str) -> None:
+    train(job, TRAINERS[trainer], "0.005", averaging="pairs")
+    read = Counter(samples_of(job, 0) + samples_of(job, 1))
+    assert read.keys() == {*range(SAMPLES)}
+    assert read.total() == 2 * (SAMPLES + 1)
+    assert max(final_rate(job, 0), final_rate(job, 1)) < 0.07
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_a_worker_that_dies_continues_from_its_checkpoint(job: Job, trainer: str) -> None:
+    Path("fail").touch()
+    script = TRAINERS[trainer]
+    settings = {"runtime__checkpoint_every": 2, "runtime__restarts": 1}
+    outcome = train(job, script, "0.02", **settings)
+    assert len(outcome["restarts"]) == 1
+    read = Counter(samples_of(job, 0) + samples_of(job, 1))
+    assert min(read[sample] for sample in range(SAMPLES)) == 2
+    assert read.total() < 2 * SAMPLES + 30
+
+
+OTHER_LOOPS = {
+    "a sampler of its own": ACCELERATE.replace(
+        "shuffle=True", "sampler=torch.utils.data.SubsetRandomSampler(range(len(data)))"
+    ),
+    "epochs that cannot be counted": ACCELERATE.replace("in range(2)", "in iter([0, 1])")
+    .replace("if steps >= limit", "if False")
+    .replace("    if accelerator.is_main_process and epoch == 1:", "if not ME:"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", OTHER_LOOPS)
+def test_other_loops_with_accelerate_save_the_merged_model(job: Job, loop: str) -> None:
+    train(job, OTHER_LOOPS[loop], "0")
+    read = Counter(samples_of(job, 0) + samples_of(job, 1))
+    assert read.keys() == {*range(SAMPLES)}
+    assert read.total() <= 2 * (SAMPLES + 1)
+
+
+PLAIN = """
+import torch
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(3):
+    optimizer.step()
+    print("stepped")
+"""
+
+
+def test_a_loop_that_decent_cannot_attach_to_is_stopped_at_its_first_step(job: Job) -> None:
+    with pytest.raises(ConfigError, match=r"(?s)decent\.Gossip\(model.*step\(\).*merge\(\)"):
+        job.run(config(2), PLAIN)
+    assert "stepped" not in job.said(0)
+
+
+def test_a_script_may_train_before_it_imports_its_use_of_decent(job: Job) -> None:
+    later = "import decent\ndef join(*given):\n    with decent.Gossip(*given) as own: own.step()"
+    (job.folder / "later.py").write_text(later)
+    outcome = job.run(config(2), f"{PLAIN}\nimport later\nlater.join(model, optimizer)")
+    assert outcome["merged_among"] == [0, 1]
 
 
 @pytest.mark.parametrize(
@@ -70,4 +271,4 @@ def test_a_script_that_uses_decent_is_left_alone(
     helper.__file__ = str(tmp_path / "helper.py")
     monkeypatch.setitem(attaching.sys.modules, "helper", helper)
     monkeypatch.syspath_prepend(tmp_path.resolve())
-    assert attaching._script_uses_decent() == uses
+    assert attaching.script_uses_decent() == uses

@@ -12,7 +12,7 @@ from cli.conftest import decent
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.launcher.capacity import check_capacity, memory_mb, open_files, starting_s
-from decent.runtime.process.child import send_status
+from decent.runtime.process.reports import send_status
 from decent.system import resources
 from decent.topology import family
 from decent.topology.links import with_links

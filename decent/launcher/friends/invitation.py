@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import string
 import sys
 import zlib
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any
 
@@ -20,11 +21,13 @@ import msgspec
 
 from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile
+from decent.files import text_files
 from decent.files.writing import write_atomic
 from decent.inputs import trust
+from decent.inputs.script import KINDS
 from decent.launcher.agreement import INHERITED, must_agree
-from decent.launcher.friends.requirements import Requirements
-from decent.launcher.project import find_modules, find_references
+from decent.launcher.friends.requirements import Requirements, option_values
+from decent.runtime.shared.project import find_modules, find_references
 
 ALPHABET = string.digits + string.ascii_letters
 """characters of a code: neither a shell nor a chat changes them, and one click selects them all"""
@@ -34,8 +37,10 @@ MAX_BYTES = 1_000_000
 """of the source files that an invitation sends"""
 PATHS = "script.file", "topology.name"
 """settings that are paths"""
-NAMES = (*PATHS, "script.module", *(f"{table}.name" for table in NAMED))
+NAMES = (*PATHS, "script.module", "script.command", *(f"{table}.name" for table in NAMED))
 """settings that can name source files"""
+SETTINGS_FILES = (".yaml", ".yml", ".toml", ".py")
+SECRET = re.compile(r"""(hub_token|hf_token|api_key|password)["']?\s*[:=]\s*["']?[\w-]{8}""")
 START_EACH = "copy the files to all machines and start `decent worker` on each"
 
 
@@ -111,6 +116,8 @@ class Offer(msgspec.Struct, frozen=True):
     """whether the machines meet at a relay"""
     maps_port: bool = False
     """whether they ask their routers for a port"""
+    arguments: dict[str, str] = {}
+    """arguments of the script that name files, such as {"./sft.yaml": "sft.yaml"}"""
 
     @classmethod
     def of(cls, config: Config) -> Offer:
@@ -129,8 +136,9 @@ class Offer(msgspec.Struct, frozen=True):
         if config.script.file is not None:
             names["script.file"] = project.add(Path(config.script.file))
         if config.script.module is not None:
-            _check_found(config.script.module, modules)
             names["script.module"] = config.script.module
+        if config.script.command is not None:
+            names["script.command"] = config.script.command
         for key, reference in find_references(config).items():
             place, _, attribute = reference.rpartition(":")
             if place.endswith(".py"):
@@ -142,14 +150,22 @@ class Offer(msgspec.Struct, frozen=True):
             project.add(module)
         if Path(config.topology.name).is_file():
             names["topology.name"] = project.add(Path(config.topology.name))
+        arguments = {
+            path: project.add(Path(path)) for path in _settings_files(config.script.arguments)
+        }
         project.check_size()
-        requirements = Requirements.of(config, project.files)
-        return cls(project.files, names, config.runtime.min_workers, requirements=requirements)
+        return cls(
+            project.files,
+            names,
+            config.runtime.min_workers,
+            requirements=Requirements.of(config, project.files),
+            arguments=arguments,
+        )
 
     @property
     def has_script(self) -> bool:
         """Tell whether the run trains a script. Otherwise it trains a task."""
-        return not self.names.keys().isdisjoint({"script.file", "script.module"})
+        return not self.names.keys().isdisjoint(f"script.{kind}" for kind in KINDS)
 
     @property
     def has_code(self) -> bool:
@@ -160,7 +176,9 @@ class Offer(msgspec.Struct, frozen=True):
         """Write the files in `folder`. Raises DamagedFile for a path that leads out of it, and if a
         file is missing."""
         named = {self.names[key] for key in PATHS if key in self.names}
-        if named - self.files.keys() or (self.names and not self.files):
+        named.update(self.arguments.values())
+        is_installed = self.names.keys() <= {"script.module", "script.command"}
+        if named - self.files.keys() or not (self.files or is_installed):
             raise DamagedFile("this run names source files that it does not send")
         for name, data in self.files.items():
             path = PurePosixPath(name)
@@ -179,6 +197,16 @@ class Offer(msgspec.Struct, frozen=True):
             for key, name in self.names.items()
             if key in NAMES
         }
+
+    def arguments_in(self, folder: Path, arguments: Sequence[str]) -> list[str]:
+        """Return the script's `arguments`, after the files were stored in `folder`."""
+        found = []
+        for word in arguments:
+            path = word.partition("=")[2] if word.startswith("-") else word
+            if path in self.arguments:
+                word = word.removesuffix(path) + str(folder / self.arguments[path])
+            found.append(word)
+        return found
 
     def allow_code(self, folder: Path) -> None:
         """Let this process, and those that it starts, import and run the code that was stored in
@@ -226,6 +254,39 @@ class _Project:
                 f"at most {MAX_BYTES / 1e6:g} MB. The largest is {largest}",
                 remedy=f"read data from other files, or {START_EACH}",
             )
+
+
+def _settings_files(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield the arguments of a script that name a file with its settings, and not with its data.
+
+    Raises ConfigError if one has a password.
+    """
+    for option, value in option_values(arguments):
+        path = Path(value)
+        is_json_settings = path.suffix == ".json" and ("config" in option or not option)
+        if (path.suffix in SETTINGS_FILES or is_json_settings) and path.is_file():
+            text = text_files.read(path) if path.stat().st_size <= MAX_BYTES else "["
+            if path.suffix == ".json" and not _is_table_of_settings(text):
+                continue
+            secret = SECRET.search(text)
+            if secret is not None:
+                raise ConfigError(
+                    f"an invitation would send {value} to others, and it has a {secret[1]}",
+                    remedy="remove it from the file, and use an environment variable such as "
+                    "HF_TOKEN",
+                )
+            yield value
+
+
+def _is_table_of_settings(text: str) -> bool:
+    """Return whether JSON is a short table without long lists, as settings are."""
+    try:
+        values = msgspec.json.decode(text, type=dict[str, Any]).values()
+    except msgspec.DecodeError:
+        return False
+    return len(text) < 20_000 and not any(
+        isinstance(each, list) and len(str(each)) > 500 for each in values
+    )
 
 
 def _check_found(module: str, modules: Container[str]) -> None:

@@ -22,11 +22,13 @@ from decent.config import Config
 from decent.errors import ConfigError
 from decent.extras import EXTRAS
 from decent.launcher.agreement import OWN_FILES
-from decent.launcher.project import find_libraries, parse_source
+from decent.runtime.shared.project import find_libraries, parse_source
 from decent.system import shell
 
 PIN = re.compile(r"[A-Za-z0-9][\w.-]*==[0-9][\w.!]*", re.ASCII)
 """a requirement that is safe to print in a command"""
+SETTING = re.compile(r"""[:=] *["']?([^\s"',#]+)""")
+"""a value in a file of YAML, TOML or JSON"""
 NOT_DATA = {"", ".", "..", "runs"}
 
 
@@ -106,7 +108,7 @@ class Requirements(msgspec.Struct, frozen=True):
         return [*found, *self._check_data(arguments), *self._check_settings(settings)]
 
     def _check_data(self, arguments: Sequence[str]) -> Iterator[str]:
-        own = dict(_option_values(arguments))
+        own = dict(option_values(arguments))
         for each in self.data:
             path = own.get(each.option, each.path) if each.option else each.path
             is_remote = path.replace("\\", "/").startswith("//")  # Windows would log in there
@@ -193,7 +195,7 @@ def _how_to_install(libraries: Sequence[Library]) -> str:
 # data
 
 
-def _option_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+def option_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield (option, value) for the words of a command line. A value may have no option."""
     for before, word in pairwise(["", *arguments]):
         if word.startswith("-"):
@@ -206,7 +208,7 @@ def _option_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterator[Data]:
     """Yield the texts in the sources and the arguments that are paths of data here."""
-    given = [Data(value, option) for option, value in _option_values(arguments)]
+    given = [Data(value, option) for option, value in option_values(arguments)]
     replaced = {each.option for each in given} - {""}
     written = [
         each
@@ -215,9 +217,15 @@ def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterat
         for each in _texts_in(parse_source(source))
         if each.option not in replaced
     ]
+    written += [
+        Data(value)
+        for name, source in sources.items()
+        if not name.endswith(".py")
+        for value in SETTING.findall(source.decode(errors="replace"))
+    ]
     code = {part for name in sources for part in (name, name.partition("/")[0])}
     for each in (*given, *written):
-        if each.path.strip("/") not in code | NOT_DATA and _has_content(each.path):
+        if Path(each.path).as_posix().strip("/") not in code | NOT_DATA and _has_content(each.path):
             yield each
 
 

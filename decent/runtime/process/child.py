@@ -20,17 +20,18 @@ import torch
 from decent.config import Config
 from decent.errors import ConfigError, DecentError, InputError, RuntimeFault, describe_exception
 from decent.files import streams
-from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import IN_WORKER
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
 from decent.runtime import world
-from decent.runtime.process import communicator_main
+from decent.runtime.process import communicator_main, reports
 from decent.runtime.process.attaching import attach_to_trainers
 from decent.runtime.process.comparison import ModelComparison
+from decent.runtime.process.descendants import share_world
 from decent.runtime.process.environment import set_environment
 from decent.runtime.process.input_warnings import collecting_warnings
+from decent.runtime.process.launchers import replace_launchers
 from decent.runtime.process.program import be_main_process, end_program, run_main, show_error
 from decent.runtime.process.ranks import other_ranks
 from decent.runtime.shared.assignment import Assignment
@@ -39,18 +40,12 @@ from decent.runtime.training import preparing, seeding
 from decent.runtime.training.gossip import Gossip
 from decent.runtime.world import World
 from decent.system import helper
-from decent.system.channel import has_room
 from decent.system.files import BINARY, NO_LINKS
 from decent.system.locks import FamilyLock
 from decent.system.tuning import set_blas_threads
 
-SUPERVISOR_ENDED = "the launcher has ended, so this worker stops too"
 LOG_LOCK_S = 30.0
 """how long to wait for an earlier process of this worker to end"""
-IMPORTANT = {"result", "error"}
-"""keys of a status that has to arrive, even if the supervisor does not read now"""
-AWAITED = "ready"
-"""a state that has to arrive too: the supervisor lets a worker begin only after it"""
 NO_PROCESS_GROUP = "MASTER_ADDR expected", "process group has not been initialized"
 """parts of torch's errors in a script that takes this run for one of torchrun"""
 
@@ -156,7 +151,8 @@ def _run_as_main(here: World) -> None:
     seeding.seed_script(here.config, here.me)
     be_main_process()
     preparing.replace_in_libraries()
-    attach_to_trainers(here)
+    attach_to_trainers()
+    replace_launchers()
     with _explained_ranks(here):
         run_main(here.config.script)
 
@@ -182,39 +178,16 @@ def _explained_ranks(here: World) -> Iterator[None]:
 
 def main(assignment: Assignment, pipe: Connection) -> None:
     """Run a worker that reports over `pipe`."""
-
-    pid = os.getpid()
-
-    def report(status: Status) -> None:
-        if os.getpid() != pid:
-            return  # a process that the script has forked
-        try:
-            send_status(pipe, status)
-        except OSError:
-            raise RuntimeFault(SUPERVISOR_ENDED) from None
-
-    def wait_for_start() -> None:
-        try:
-            pipe.recv()
-        except (EOFError, OSError):
-            raise RuntimeFault(SUPERVISOR_ENDED) from None
-
     multiprocessing.set_start_method(None, force=True)  # the script may choose another
     folder = assignment["folder"]
     os.environ[IN_WORKER] = str(folder)  # so that `decent.run` refuses to start a run in it
     lock = _redirect_output(RunFolder(folder).worker(assignment["me"]).log)
-    here = World(**assignment, report=report, wait_for_start=wait_for_start, lock=lock)
+    here = reports.connected(World(**assignment, lock=lock), pipe)
     if here.n > 1 and not here.config.apart:
         helper.fork_early(communicator_main.main)
+    if here.config.script.is_set and here.ranks == 1:
+        here = share_world(here, assignment, pipe)
     sys.exit(run(here))
-
-
-def send_status(pipe: Connection, status: Status) -> None:
-    """Send a status to the supervisor. If it does not read now, because it is suspended or starts
-    further workers, wait for it with an important status, and drop any other."""
-    important = IMPORTANT & status.keys() or status.get("state") == AWAITED
-    if important or has_room(pipe):
-        pipe.send(status)
 
 
 def _redirect_output(log: Path) -> FamilyLock:

@@ -23,6 +23,7 @@ from decent.inputs.script import IN_WORKER
 from decent.runtime.world import World
 
 LIBRARIES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
+RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
@@ -40,12 +41,8 @@ def set_environment(world: World) -> None:
 
 def _torchrun_variables(rank: int, size: int, here: Sequence[int]) -> dict[str, str]:
     """Return the variables for `rank` of `size`; `here` are the ranks on this machine."""
-    return {
-        "RANK": str(rank),
-        "LOCAL_RANK": str(here.index(rank)),
-        "WORLD_SIZE": str(size),
-        "LOCAL_WORLD_SIZE": str(len(here)),
-    }
+    values = rank, here.index(rank), size, len(here)
+    return dict(zip(RANK_VARIABLES, map(str, values), strict=True))
 
 
 class _HidesRanks(MetaPathFinder):

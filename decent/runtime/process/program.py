@@ -1,4 +1,5 @@
-"""Run a training script as a program of its own, like `python SCRIPT.py` or `python -m MODULE`.
+"""Run a training script as a program of its own, like `python SCRIPT.py`, `python -m MODULE` or a
+command that a package has installed.
 
 A worker is a fork of a server process, in which Python itself runs no program. So this module does
 what Python does around one: the script is the module `__main__` until the process ends, an error
@@ -18,7 +19,7 @@ from multiprocessing import process
 from pathlib import Path
 from types import ModuleType
 
-from decent.inputs.script import Script
+from decent.inputs.script import Script, find_command
 from decent.runtime.shared.processes import Stop
 
 
@@ -29,8 +30,10 @@ def run_main(script: Script) -> None:
     """
     main = ModuleType("__main__")
     sys.modules["__main__"] = main
-    sys.argv = [script.file or str(script.module), *script.arguments]
-    if script.file is None:
+    sys.argv = [script.program, *script.arguments]
+    if script.command is not None:
+        sys.exit(find_command(script.command).load()())
+    elif script.file is None:
         sys.path.insert(0, str(Path.cwd()))
         runpy._run_module_as_main(str(script.module))  # type: ignore[attr-defined]
     else:

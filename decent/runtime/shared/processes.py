@@ -46,6 +46,9 @@ class Stop:
         self.asked = False
         self.patient = False
         self.leave = False
+        self.listens = False
+        self.pass_on: Callable[[int], bool] = lambda number: False
+        """sends a signal to another process that trains, and returns whether there is one"""
         self._kept = False
         self._heard_s = -math.inf
         self._pid = os.getpid()
@@ -54,6 +57,7 @@ class Stop:
     def listen(self) -> None:
         """Install the signal handler, even if the shell that started us has ignored or blocked the
         signals."""
+        self.listens = True
         self._pid = os.getpid()
         for number in SIGNALS:
             signal.signal(number, self._on_signal)
@@ -100,6 +104,8 @@ class Stop:
         if os.getpid() != self._pid:  # a process that the script has forked
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
+            return
+        if self.pass_on(number):
             return
         now_s = time.perf_counter()
         if not self._kept and now_s < self._heard_s + SAME_S:

@@ -34,6 +34,7 @@ from decent.merge import Merge
 from decent.model.arithmetic import arithmetic_environment
 from decent.model.buffers import Replica
 from decent.model.inventory import inspect_model
+from decent.model.memory import SomeValues
 from decent.model.modules import unfrozen
 from decent.runtime.shared.contacts import Contact, Contacts
 from decent.runtime.training import phases, seeding, tracker
@@ -55,6 +56,10 @@ Vector = np.ndarray[Any, Any]
 LEAVE_S = 60.0
 """how long a worker that leaves may take for its last exchanges"""
 ENDED_EARLY = "the run has ended before its script"
+CHANGED_AFTER_MERGE = (
+    "the script has changed the parameters after the merge, for example by loading a checkpoint. "
+    "So its later results are shown as those of a worker's own model"
+)
 REPORT_S = 0.2
 """the time between two reports to the launcher, at least"""
 
@@ -92,6 +97,7 @@ class Gossip:
     """None before training and after the first step"""
     _merged_on_exit = False
     """whether the end of the `with` block has merged"""
+    _merged_values: SomeValues | None = None
     _reported_s = -math.inf
 
     def __init__(
@@ -344,6 +350,14 @@ class Gossip:
         self._progress.skip()
         return self.steps
 
+    def continue_at(self, step: int) -> None:
+        """Begin at this step of the run, because the script has loaded a checkpoint of its own.
+
+        Call it before the first step. Schedulers have to be at that step already.
+        """
+        if step > self.steps:
+            self._progress.begin(step, self._own_steps)
+
     @property
     def done(self) -> bool:
         """True after the planned steps, at the deadline, or if a user has asked to finish."""
@@ -457,17 +471,20 @@ class Gossip:
         """Record results for the summary.
 
         Before `merge()` they are results of this worker's model, and afterwards of the merged one,
-        also after `close()` or the end of the `with` block. Raises ModelError once the next Gossip
-        of a run was created.
+        also after `close()` or the end of the `with` block, unless the script has changed the
+        parameters since. Raises ModelError once the next Gossip of a run was created.
         """
         if self.world.folder is not None and self._phase is not self.world.phases[-1]:
             raise ModelError(
                 "log() was called on a Gossip after the next one was created",
                 remedy="record its results before that",
             )
-        merged = self._result.ended == "merged"
-        self._result.measure(**self._metrics.log(self.steps, merged, metrics))
-        if merged or self._closed:
+        is_over = self._result.ended == "merged"
+        merged = is_over and not (self._merged_values and self._merged_values.have_changed())
+        if is_over and not merged:
+            self._result.add_notice(CHANGED_AFTER_MERGE)
+        self._result.record(self._metrics.log(self.steps, merged, metrics), merged)
+        if is_over or self._closed:
             self._write_result()
 
     def note(self, **fields: Any) -> None:
@@ -533,7 +550,7 @@ class Gossip:
             if self._session.merged_weight is not None:  # 0 if this model was left out
                 weight = self._session.merged_weight
                 self._result.note(weight=weight)
-            self._result.note(**self._progress.data_seen())
+            self._result.note(**self._progress.data_seen(), **self._progress.data_identity())
             if not self._apart:
                 if self.world.ranks > 1:
                     batches = None
@@ -544,6 +561,7 @@ class Gossip:
                     self._mean_of_one,
                     self._session.factors_off,
                 )
+        self._merged_values = SomeValues(self._learnable)
         self._group.let_continue()
         self._group.broadcast(self.merged_among)
         self._write_result()  # not only in close(): some scripts end with os._exit()

@@ -11,10 +11,10 @@ they take for a single process, so they are replaced when their modules are impo
 
 from __future__ import annotations
 
-import itertools
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
@@ -41,7 +41,11 @@ REPLACED = {
 }
 """methods of other libraries that do the same as `first`: module → class and methods"""
 
-_calls = itertools.count()
+END = "end"
+"""stands for a call in `prepared.json` once the script has ended"""
+
+_calls = Counter[int]()
+"""the calls of this process, by the number of trainings before them"""
 _outcomes: dict[str, bool] = {}
 """whether each call of this process has succeeded, by its number"""
 
@@ -73,9 +77,23 @@ def first() -> Iterator[None]:
 
 
 @contextmanager
+def after_first() -> Iterator[None]:
+    """Do the same as `first`, but also after a training: then all workers come here again. During a
+    training, nothing waits."""
+    world = here()
+    if world.folder is None or world.is_training:
+        yield
+    else:
+        with _in_order(world.folder, world):
+            yield
+
+
+@contextmanager
 def _in_order(folder: Path, world: World) -> Iterator[None]:
     """Let the first worker run the block before the others."""
-    call = str(next(_calls))
+    trainings = len(world.phases)
+    _calls[trainings] += 1
+    call = f"{trainings}.{_calls[trainings]}"
     workers = world.here or range(world.n)
     earlier = [each for each in workers if each < world.me or (each == world.me and world.rank)]
     _wait_for_one(folder, world, earlier, call)
@@ -84,16 +102,27 @@ def _in_order(folder: Path, world: World) -> Iterator[None]:
         yield
         succeeded = True
     finally:
-        _outcomes[call] = succeeded
         if not world.rank:
-            write_stored(RunFolder(folder).worker(world.me).prepared, {"calls": _outcomes})
+            _publish(folder, world.me, call, succeeded)
+
+
+def note_end() -> None:
+    """Tell workers that wait in `after_first` that this one's script has ended."""
+    world = here()
+    if world.folder is not None:
+        _publish(world.folder, world.me, END, False)
+
+
+def _publish(folder: Path, me: int, call: str, succeeded: bool) -> None:
+    _outcomes[call] = succeeded
+    write_stored(RunFolder(folder).worker(me).prepared, {"calls": _outcomes})
 
 
 def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str) -> None:
     """Wait until one of these workers has succeeded with this call, or all have failed."""
     logged_s = time.perf_counter()
     while True:
-        outcomes = [_has_succeeded(folder, worker, call) for worker in workers]
+        outcomes = [_has_succeeded(folder, worker, call, len(world.phases)) for worker in workers]
         if True in outcomes or None not in outcomes:
             return
         if time.perf_counter() > logged_s + LOG_S:
@@ -104,16 +133,18 @@ def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str)
         time.sleep(POLL_S)
 
 
-def _has_succeeded(folder: Path, worker: int, call: str) -> bool | None:
-    """Return whether a worker has succeeded with this call; None if it has not finished it."""
+def _has_succeeded(folder: Path, worker: int, call: str, trainings: int) -> bool | None:
+    """Return whether a worker has succeeded with this call, which comes after so many `trainings`;
+    None if it may yet finish it."""
     files = RunFolder(folder).worker(worker)
     try:
-        found: bool | None = read_json(files.prepared)["calls"].get(call)
+        outcomes: dict[str, bool] = read_json(files.prepared)["calls"]
     except (OSError, DamagedFile):
-        found = None
-    if found is None and (Contacts(folder).find(worker).gone or files.result.exists()):
-        return False
-    return found
+        outcomes = {}
+    contact = Contacts(folder).find(worker)
+    is_past = END in outcomes or contact.phase > max(1, trainings)
+    is_past |= not trainings and files.result.exists()
+    return outcomes.get(call, False if contact.gone or is_past else None)
 
 
 @contextmanager

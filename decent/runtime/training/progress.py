@@ -134,7 +134,11 @@ class RunProgress:
             self._has_stepped = True
             self._choose_division()
         before = self.step
-        self._exact += 1.0 if self._division is None else self._division.on_step(self._exact)
+        advance = 1.0 if self._division is None else self._division.on_step(self._exact)
+        stride = self._world.readers.stride
+        self._exact += advance if self._is_paced else stride
+        if stride != 1 and self.planned:  # the steps count the work of all
+            self._exact = min(self._exact, self.planned)
         self._move_schedulers(self.step - before - 1)
 
     def find_target(self) -> None:
@@ -195,7 +199,9 @@ class RunProgress:
 
     def _move_schedulers(self, by: int) -> None:
         # After the planned steps, a worker may yet inherit samples. Some schedulers would refuse.
-        last = (self.planned or 0) - 1 if self._is_paced else None
+        last = (
+            (self.planned or 0) - 1 if self._is_paced or self._world.readers.stride != 1 else None
+        )
         self._schedulers.follow(self.step, by, last)
 
     # the data
@@ -284,11 +290,20 @@ class RunProgress:
             seen = sum(min(each.read, each.share) for each in readings)
             if seen >= share.samples and not (share.read() or own.batch):
                 return {}  # no share is missing, but the script may not have read all of its own
-        planned = own.planned * own.batch / share.own if own.planned and own.batch else 1.0
+        own_steps = own.planned / self._world.readers.stride
+        planned = own_steps * own.batch / share.own if own.planned and own.batch else 1.0
         return {
             "data_seen": min(1.0, max(0, seen) / share.samples),
             "data_planned": min(1.0, planned),
         }
+
+    def data_identity(self) -> dict[str, list[int]]:
+        """Return the field `data` of this worker's result, unless the user has said whether the
+        workers have the same."""
+        share = self._world.readers.training_share()
+        if share is None or self._world.config.work.data != "auto":
+            return {}
+        return {"data": [share.samples, share.fingerprint]}
 
     # the communicator
 

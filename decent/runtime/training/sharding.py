@@ -144,11 +144,11 @@ def _shard_stream(data: Iterable[Any], world: World) -> Every:
     kind = SizedEvery if isinstance(data, Sized) else Every
     share = kind(data, world.me, world.n)
     if world.folder is not None:
-        share.reader = world.readers.add(partial(_length_or_none, share))
+        share.reader = world.readers.add(partial(length_or_none, share))
     return share
 
 
-def _length_or_none(data: Any) -> int | None:
+def length_or_none(data: Any) -> int | None:
     """Return the length of a stream or loader, or None if it has none."""
     try:
         return len(data)
@@ -264,7 +264,7 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
         stream.in_loader = True
         share = Loader(stream, **settings)
         if stream.reader is not None:
-            stream.reader.length = partial(_length_or_none, share)
+            stream.reader.length = partial(length_or_none, share)
         share.reader = stream.reader
         return share
     if world.n == 1 and not _can_replace_sampler(loader):
@@ -274,7 +274,7 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
         _check_size(len(data), world)
         share = Loader(data, sampler=_sampler_of_share(loader, world), **settings)
     if world.folder is not None:
-        share.reader = world.readers.add(partial(_length_or_none, share))
+        share.reader = world.readers.add(partial(length_or_none, share))
         if isinstance(share.sampler, Epochs):
             share.sampler.reader = share.reader
         if isinstance(share.sampler, Epochs | EveryIndex):

@@ -56,6 +56,8 @@ def _find_imports(config: Config, always: bool) -> tuple[dict[str, Path], set[st
         starts.append((_imported_names(script, "", always), script.parent))
     if config.script.module is not None:
         starts.append(([config.script.module, f"{config.script.module}.__main__"], here))
+    if config.script.command is not None:
+        starts.append(([config.script.package], here))
     for reference in find_references(config).values():
         place = reference.rpartition(":")[0]
         is_file = place.endswith(".py")

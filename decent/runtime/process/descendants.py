@@ -1,0 +1,85 @@
+"""Let a process that a script starts with `multiprocessing` train in the place of the worker.
+
+Unless the worker trains itself, each such process gets a `World` of its own, and can report to the
+supervisor. The one that creates a Gossip notes that in shared memory, so that it gets the signals.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache, partial
+from multiprocessing import sharedctypes, spawn
+from multiprocessing.connection import Connection
+from typing import Any
+
+from decent.runtime import world
+from decent.runtime.process import reports
+from decent.runtime.process.attaching import attach_to_trainers
+from decent.runtime.shared.assignment import Assignment
+from decent.runtime.shared.processes import Stop
+from decent.runtime.world import Phase, World
+from decent.system import children
+from decent.system.channel import Channel
+
+TRAININGS, TRAINER = 0, 1
+"""places in the shared memory: how many Gossips were created, and the process of the latest"""
+
+
+def share_world(here: World, assignment: Assignment, pipe: Connection) -> World:
+    """Pass the place of this worker on to its child processes. Return `here` with what it needs for
+    that."""
+    shared = sharedctypes.RawArray("q", 2)
+    connection = cache(lambda: socket.socket(fileno=socket.dup(pipe.fileno())))
+    prepare = spawn.get_preparation_data
+
+    def prepare_with_world(name: str) -> dict[str, Any]:
+        if world.here().is_training:
+            return prepare(name)
+        return {**prepare(name), "decent": _Call(_begin_spawned, assignment, connection(), shared)}
+
+    spawn.get_preparation_data = prepare_with_world
+    children.after_fork(partial(_begin_forked, pipe))
+    here.stop.pass_on = partial(_pass_signal_on, shared)
+    return replace(here, before_gossip=partial(_take_over, shared))
+
+
+class _Call:
+    """Calls a function in the process that unpickles it."""
+
+    def __init__(self, function: Callable[..., None], *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def _begin_spawned(assignment: Assignment, connection: socket.socket, shared: Any) -> None:
+    here = World(**assignment, before_gossip=partial(_take_over, shared))
+    world.set_current(reports.connected(here, Channel(connection)))
+    attach_to_trainers()
+
+
+def _begin_forked(pipe: Connection) -> None:
+    here = world.here()
+    if not here.is_training:
+        world.set_current(reports.connected(replace(here, lock=None, stop=Stop()), pipe))
+
+
+def _take_over(shared: Any, here: World) -> None:
+    """Make this process the one that trains, and let it know the trainings of the others."""
+    while len(here.phases) < shared[TRAININGS]:
+        here.phases.append(Phase(len(here.phases) + 1, ended=True))
+    shared[TRAININGS] = len(here.phases) + 1
+    shared[TRAINER] = os.getpid()
+    if not here.stop.listens and threading.current_thread() is threading.main_thread():
+        here.stop.listen()
+
+
+def _pass_signal_on(shared: Any, number: int) -> bool:
+    """Send a signal to the process that trains, if that is another one. Return whether it was."""
+    trainer = shared[TRAINER]
+    return trainer not in (0, os.getpid()) and children.signal_descendant(trainer, number)

@@ -1,0 +1,169 @@
+"""Run in this worker's own process the programs that its command starts.
+
+A command such as `trl sft` does not train. It starts a script, with Python, torchrun or `accelerate
+launch`, and waits for it. decent takes the place of these launchers, so the script runs here.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import chdir, suppress
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from decent.inputs.script import PYTHON, Script
+from decent.runtime.process.attaching import script_uses_decent
+from decent.runtime.process.environment import RANK_VARIABLES
+from decent.runtime.process.program import run_main
+from decent.runtime.shared.imports import after_import
+from decent.runtime.world import here
+
+LAUNCHERS = (("torchrun",), ("accelerate", "launch"), ("accelerate-launch",))
+TRAINS = re.compile(rb"\bGossip\b|Trainer\(|\bAccelerator\(")
+"""what shows that a file is a script for training"""
+PLAIN_OPTIONS = {"check", "cwd", "env", "text", "universal_newlines", "encoding"}
+"""those options of `subprocess.run` with which no other process is necessary"""
+
+
+def replace_launchers() -> None:
+    """Replace the functions that start a program and wait for it."""
+    after_import(("torch.distributed.run", "accelerate.commands.launch"), _replace_launcher)
+    system: Any = os
+    module: Any = subprocess
+    module.run = partial(_run, subprocess.run)
+    module.call = partial(_call, subprocess.call)
+    system.execvpe = partial(_execute, os.execvpe)
+
+
+def _replace_launcher(module: ModuleType) -> None:
+    if module.__name__ == "torch.distributed.run":
+        vars(module)["run"] = _torchrun
+    else:
+        vars(module)["launch_command"] = partial(_accelerate_launch, module)
+
+
+def _torchrun(options: Any) -> None:
+    print("decent takes the place of torchrun, whose options are ignored", flush=True)
+    _run_launched(options, {})
+
+
+def _accelerate_launch(module: Any, options: Any) -> None:
+    print(
+        "decent takes the place of accelerate launch; its options for several processes are "
+        "ignored",
+        flush=True,
+    )
+    options, *_ = module._validate_launch_command(options)
+    options.num_machines = 1
+    options.num_processes = 1
+    options.gpu_ids = "all"  # of those that this worker sees
+    _, variables = module.prepare_simple_launcher_cmd_env(options)
+    _run_launched(options, variables)
+
+
+def _run_launched(options: Any, variables: Mapping[str, str]) -> None:
+    """Run the script that the `options` of a launcher name."""
+    name = options.training_script
+    arguments = tuple(options.training_script_args)
+    if options.no_python:
+        script = Script(command=name, arguments=arguments)
+    elif options.module:
+        script = Script(module=name, arguments=arguments)
+    else:
+        script = Script(file=name, arguments=arguments)
+    _run_here(script, variables)
+
+
+def _run(run: Callable[..., Any], *given: Any, **options: Any) -> Any:
+    code = _try_here(given, options)
+    if code is None:
+        return run(*given, **options)
+    done = subprocess.CompletedProcess[bytes](given[0], code)
+    if options.get("check"):
+        done.check_returncode()
+    return done
+
+
+def _call(call: Callable[..., int], *given: Any, **options: Any) -> int:
+    code = _try_here(given, options)
+    return call(*given, **options) if code is None else code
+
+
+def _execute(execute: Callable[..., Any], file: str, words: Sequence[str], variables: Any) -> None:
+    code = _try_here([words], {"env": variables})
+    if code is None:
+        execute(file, words, variables)
+    raise SystemExit(code)
+
+
+def _try_here(given: Sequence[Any], options: Mapping[str, Any]) -> int | None:
+    """Run the program of a call of `subprocess` here if it is the training, and return its exit
+    code. Otherwise return None."""
+    is_plain = PLAIN_OPTIONS.issuperset(name for name, value in options.items() if value)
+    in_main_thread = threading.current_thread() is threading.main_thread()
+    if not (is_plain and in_main_thread and len(given) == 1 and isinstance(given[0], list | tuple)):
+        return None
+    folder = Path(options.get("cwd") or ".")
+    script = script_of([os.fsdecode(word) for word in given[0]])
+    if script is None or not _is_training(script, folder):
+        return None
+    with chdir(folder):
+        try:
+            _run_here(script, options.get("env") or {})
+        except SystemExit as end:
+            if isinstance(end.code, str):
+                raise
+            return end.code or 0
+    return 0
+
+
+def script_of(words: Sequence[str]) -> Script | None:
+    """Return the script or launcher that a command line starts; None for any other program."""
+    name = Path(words[0]).name.removesuffix(".exe") if words else ""
+    if any((name, *words[1 : len(each)]) == each for each in LAUNCHERS):
+        return Script(command=name, arguments=tuple(words[1:]))
+    if not PYTHON.fullmatch(name) or words[0] not in (name, sys.executable):
+        return None
+    match [*words[2:]] if words[1:2] == ["-u"] else [*words[1:]]:
+        case ["-m", module, *arguments]:
+            return Script(module=module, arguments=tuple(arguments))
+        case [file, *arguments] if file.endswith(".py"):
+            return Script(file=file, arguments=tuple(arguments))
+    return None
+
+
+def _is_training(script: Script, folder: Path) -> bool:
+    """Return whether `script` is the one that trains, and not a tool such as pip."""
+    own = here().config.script
+    if here().is_training or script_uses_decent():
+        return False
+    if script.command is not None:
+        return True
+    if script.module is not None:
+        package = script.module.partition(".")[0]
+        return package in ("torch", "accelerate", own.package)
+    if own.command is not None:
+        return True
+    with suppress(OSError):
+        return bool(TRAINS.search((folder / str(script.file)).read_bytes()))
+    return False
+
+
+def _run_here(script: Script, variables: Mapping[str, str]) -> None:
+    """Run a script with these environment variables, and then return to the present one."""
+    print(f"this worker runs {' '.join(script.words)}", flush=True)
+    os.environ.update({k: v for k, v in variables.items() if k not in RANK_VARIABLES})
+    arguments = sys.argv
+    main = sys.modules["__main__"]
+    try:
+        run_main(script)
+    finally:
+        sys.argv = arguments
+        sys.modules["__main__"] = main

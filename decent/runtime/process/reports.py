@@ -1,0 +1,47 @@
+"""How the process of a worker talks to its supervisor."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from multiprocessing.connection import Connection
+
+from decent.errors import RuntimeFault
+from decent.files.records import Status
+from decent.runtime.world import World
+from decent.system.channel import has_room
+
+SUPERVISOR_ENDED = "the launcher has ended, so this worker stops too"
+IMPORTANT = {"result", "error"}
+"""keys of a status that has to arrive, even if the supervisor does not read now"""
+AWAITED = "ready"
+"""a state that has to arrive too: the supervisor lets a worker begin only after it"""
+
+
+def connected(here: World, pipe: Connection) -> World:
+    """Return `here` for a process that reaches the supervisor over `pipe`."""
+    pid = os.getpid()
+
+    def report(status: Status) -> None:
+        if os.getpid() != pid:
+            return  # a process that the script has forked
+        try:
+            send_status(pipe, status)
+        except OSError:
+            raise RuntimeFault(SUPERVISOR_ENDED) from None
+
+    def wait_for_start() -> None:
+        try:
+            pipe.recv()
+        except (EOFError, OSError):
+            raise RuntimeFault(SUPERVISOR_ENDED) from None
+
+    return replace(here, report=report, wait_for_start=wait_for_start)
+
+
+def send_status(pipe: Connection, status: Status) -> None:
+    """Send a status to the supervisor. If it does not read now, because it is suspended or starts
+    further workers, wait for it with an important status, and drop any other."""
+    important = IMPORTANT & status.keys() or status.get("state") == AWAITED
+    if important or has_room(pipe):
+        pipe.send(status)
