@@ -39,7 +39,7 @@ except ImportError:
     remedy = install_hint("transformers")
     raise MissingExtra("transformers is not installed", remedy=remedy) from None
 
-NOT_RESULTS = ("epoch", "_runtime", "_per_second", "_time")
+NOT_RESULTS = ("epoch", "_runtime", "_per_second", "_time", "_num_tokens")
 """endings of the names under which the Trainer reports its progress and speed"""
 
 
@@ -266,7 +266,8 @@ def skip_steps(args: Any, state: Any, control: Any, skipped: int) -> None:
     trainer = _running_trainer()
     if trainer is not None:  # it divides the sums of losses by the steps since these
         trainer._globalstep_last_logged += skipped
-        trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + skipped
+        if hasattr(trainer, "_initial_global_step"):  # older versions have none
+            trainer._initial_global_step += skipped
 
     def was_due(strategy: str, every: int) -> bool:
         return strategy == "steps" and every > 0 and before // every < state.global_step // every

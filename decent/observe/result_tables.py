@@ -113,7 +113,7 @@ def describe_work(summary: Summary) -> str:
     has_own_table = bool(machines.machines_of(summary))
     if made != [each["steps"] for each in shown] and not has_own_table:
         counts = ", ".join(str(each or 0) for each in made)
-        parts.append(f"slower workers skip steps; the steps really made were {counts}")
+        parts.append(f"the steps that each worker has made itself were {counts}")
     seen = summary.get("data_seen")
     if seen is not None:
         parts.append(f"the run has trained on {100 * seen:.0f} % of the data")

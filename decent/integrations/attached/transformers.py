@@ -33,13 +33,22 @@ def train(original: Callable[..., Any], trainer: Any, *arguments: Any, **options
         if _can_divide(loader) and not trainer.args.auto_find_batch_size:
             callback = _Divided(trainer, loader)
             callback.replace_methods(changes)
-            trainer.add_callback(callback)
-        else:
-            if trainer.train_dataset is not None:
-                own = shard(trainer.train_dataset)
-                changes.enter_context(patch.object(trainer, "train_dataset", own))
-            trainer.add_callback(_FixedShares(trainer))
+            present.insert(1, callback)  # before the progress bar, which shows its step
+            return _with_mean_loss(original(trainer, *arguments, **options), trainer, callback)
+        if trainer.train_dataset is not None:
+            own = shard(trainer.train_dataset)
+            changes.enter_context(patch.object(trainer, "train_dataset", own))
+        trainer.add_callback(_FixedShares(trainer))
         return original(trainer, *arguments, **options)
+
+
+def _with_mean_loss(output: Any, trainer: Any, callback: _Divided) -> Any:
+    """Return the `output` of `train`. Older Trainers divide the sum of this worker's losses by the
+    steps of all workers, which is corrected."""
+    if hasattr(trainer, "_initial_global_step") or not callback.own_steps:
+        return output
+    loss = output.training_loss * output.global_step / callback.own_steps
+    return output._replace(training_loss=loss, metrics=output.metrics | {"train_loss": loss})
 
 
 def _can_divide(loader: Any) -> bool:
@@ -123,6 +132,7 @@ class _Divided(callbacks.Evaluations):
         self._share = Share(loader.base_dataloader)
         self._training: Training
         self._batches_in_step = 1
+        self.own_steps = 0
 
     def replace_methods(self, changes: ExitStack) -> None:
         """Let the Trainer read this worker's batches, until `changes` is closed."""
@@ -175,6 +185,7 @@ class _Divided(callbacks.Evaluations):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         training = self._training
+        self.own_steps += 1
         is_stopped = control.should_training_stop and state.global_step < state.max_steps
         training.step(state.log_history[-1].get("loss") if state.log_history else None)
         step = training.gossip.steps
