@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +13,7 @@ from decent.cli.options import FILE
 
 if TYPE_CHECKING:
     from decent.merging.adapter_merge import MergedLayers, Rank
+    from decent.merging.file_merge import MergedFile
 
 
 @click.command(short_help="Merge model files into one.")
@@ -96,35 +97,37 @@ def merge(
         check_folder(out)
     else:
         check_file(out)
-    from decent.merging import merge_inputs  # late: the checks above work without torch
+    from decent.merging import folder_merge  # late: the checks above work without torch
     from decent.merging.file_merge import merge_models
 
-    def file(path: Path) -> Path:
-        return merge_inputs.model_in_folder(path) if path.is_dir() else path
+    def merge_files(files: Sequence[Path], target: Path, start: Path | None) -> MergedFile:
+        return merge_models(files, target, numbers, operator, start, wanted_rank)
 
-    files = [file(path) for path in models]
-    target = out / merge_inputs.file_name(files[0]) if folders else out
     with explaining_write_errors(out):
-        start = None if base is None else file(base)
-        done = merge_models(files, target, numbers, operator, start, wanted_rank)
-        copied = merge_inputs.copy_companion_files(models[0], out) if folders else []
-    merged = sum(1 for weight in numbers if weight)
-    click.echo(f"{target}: {merged} models merged, {target.stat().st_size / 1e6:.1f} MB")
-    if done.layers is not None:
-        for line in _describe_adapter_merge(done.layers):
-            click.echo(line)
-        if done.layers.config is not None and not folders:
-            click.echo(f"use the merged adapter with {done.layers.config.path}")
+        if folders:
+            files, copied, warnings = folder_merge.merge_folders(models, out, base, merge_files)
+        else:
+            given = [*map(folder_merge.model_file, models)]
+            files = {out: merge_files(given, out, base and folder_merge.model_file(base))}
+            copied, warnings = [], []
+    count = sum(1 for weight in numbers if weight)
+    for target, done in files.items():
+        click.echo(f"{target}: {count} models merged, {target.stat().st_size / 1e6:.1f} MB")
+        if done.layers is not None:
+            for line in _describe_adapter_merge(done.layers):
+                click.echo(line)
+            if done.layers.config is not None and not folders:
+                click.echo(f"use the merged adapter with {done.layers.config.path}")
+        warnings += done.warnings
+        if done.differing:
+            names = ", ".join(done.differing[:3])
+            if len(done.differing) > 3:
+                names += ", …"
+            warnings.append(
+                f"these integer tensors differ, and were taken from the first model: {names}"
+            )
     if copied:
         click.echo(f"copied from {models[0]}: {', '.join(copied)}")
-    warnings = done.warnings
-    if done.differing:
-        names = ", ".join(done.differing[:3])
-        if len(done.differing) > 3:
-            names += ", …"
-        warnings.append(
-            f"these integer tensors differ, and were taken from the first model: {names}"
-        )
     for message in warnings:
         click.echo(f"decent: warning: {message}", err=True)
 

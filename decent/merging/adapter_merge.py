@@ -212,6 +212,19 @@ def find_layers(models: Sequence[MergeInput]) -> list[Layer]:
     return [Layer(a, b) for a, b in pairs.items() if a not in models[0].ties]
 
 
+def copies_of_base(models: Sequence[MergeInput]) -> dict[str, Tensor]:
+    """Return the tensors of the base that only some adapters have. peft saves those of an embedding
+    or a head that has an adapter, although they were not trained."""
+    copies = {}
+    for model in reversed(models):
+        for name in model.names:
+            module, _, _ = name.rpartition(".")
+            is_copy = module.endswith(".base_layer") and f"{module}.weight" in model.names
+            if is_copy and not all(name in each.names for each in models):
+                copies[name] = model.tensor(name)
+    return copies
+
+
 def merge_layers(
     layers: Sequence[Layer],
     models: Sequence[MergeInput],

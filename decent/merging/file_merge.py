@@ -42,7 +42,14 @@ from decent.merging.adapter_config import (
     read_configs,
     write_config,
 )
-from decent.merging.adapter_merge import MergedLayers, Rank, find_layers, merge_layers
+from decent.merging.adapter_merge import (
+    MergedLayers,
+    Rank,
+    copies_of_base,
+    find_layers,
+    merge_layers,
+)
+from decent.merging.meanings import align_meanings
 from decent.merging.merge_inputs import MergeInput, align_names, open_tensors, weight_files
 from decent.model.buffers import Vector, flatten_tensors, restore_tensors, running_mean_of
 from decent.model.model_file import ALIASES, FOR_TRANSFORMERS
@@ -117,6 +124,8 @@ def merge_models(
         models = [MergeInput(path, open_tensors(path, stack)) for path in used]
         align_names(models)
         start = models.pop() if base is not None else None
+        warnings = [*find_other_bases(configs), *align_meanings(models)]
+        merged: dict[str, Tensor] = {}
         ties = models[0].ties
         metadata = models[0].metadata
         layers = None
@@ -127,7 +136,8 @@ def merge_models(
             layers = merge_layers(names, models, used_weights, configs, rank)
             if layers.config is not None:
                 check_config_fits(layers.config, out, configs[0])
-            models = [model.without(layers.tensors) for model in models]
+            merged = layers.tensors | copies_of_base(models)
+            models = [model.without(merged) for model in models]
             start = None  # only other methods than the mean need it
         elif rank is not None:
             message = "--rank is for LoRA adapters, and these models have none"
@@ -147,10 +157,10 @@ def merge_models(
             "decent.method": repr(operator) if isinstance(operator, Joint) else "mean",
         }
         with replacing(out, durable=True) as temporary, temporary.open("wb") as target:
-            _write_safetensors(target, merger, {} if layers is None else layers.tensors, metadata)
+            _write_safetensors(target, merger, merged, metadata)
         if layers is not None and layers.config is not None:
             write_config(layers.config, out)
-        return MergedFile(merger.differing, layers, find_other_bases(configs))
+        return MergedFile(merger.differing, layers, warnings)
 
 
 def _write_safetensors(

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import torch
 from torch import Tensor
 
 from decent.errors import ModelError
@@ -42,6 +43,11 @@ class MergeInput:
             self.metadata = dict(next(iter(files.values())).metadata() or {})
         self.ties = read_aliases(path, self.metadata, files)
         self.names = [*files, *self.ties]
+        self._orders: dict[str, tuple[int, list[int]]] = {}
+
+    def reorder(self, name: str, axis: int, order: list[int]) -> None:
+        """Read a tensor in this `order` along an axis from now on."""
+        self._orders[self.ties.get(name, name)] = axis, order
 
     def rename(self, names: dict[str, str]) -> None:
         """Use new names for all tensors; `names`: name in the file → new name."""
@@ -68,8 +74,12 @@ class MergeInput:
 
     def tensor(self, name: str) -> Tensor:
         """Read a tensor."""
-        stored = self._stored_names[self.ties.get(name, name)]
+        name = self.ties.get(name, name)
+        stored = self._stored_names[name]
         found: Tensor = self._files[stored].get_tensor(stored)
+        if name in self._orders:
+            axis, order = self._orders[name]
+            return found.index_select(axis, torch.tensor(order))
         return found
 
     def kinds(self) -> dict[str, tuple[str, list[int]]]:

@@ -13,12 +13,15 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+FURTHER_FACTORS = ("lora_E", "lora_mid", "lora_diag")
+SAME_PRODUCT = ("dora", "alora")
+"""beginnings of the names of peft's variants of LoRA that use the product B·A as a whole"""
 PARTNERS = {
     r"\blora_(embedding_)?A\b": r"lora_\1B",  # peft, loralib
     r"\blora_a\b": "lora_b",  # torchtune
@@ -54,6 +57,19 @@ def factor_pairs(names: Collection[str]) -> dict[str, str]:
             if partner != name and partner in names:
                 pairs[name] = partner
     return pairs
+
+
+def parameters_of_other_adapters(model: nn.Module) -> Iterator[nn.Parameter]:
+    """Yield the parameters of layers that have factors A and B, but do not compute just B·A: with a
+    further factor between them, as AdaLoRA and LoCon, or with those of several experts."""
+    for module in model.modules():
+        if not (hasattr(module, "lora_A") or hasattr(module, "lora_down")):
+            continue
+        variants = [type(each).__name__ for each in getattr(module, "lora_variant", {}).values()]
+        is_variant = any(not name.lower().startswith(SAME_PRODUCT) for name in variants)
+        has_more = any(hasattr(module, name) for name in FURTHER_FACTORS)
+        if is_variant or has_more or getattr(module, "num_experts", 1) != 1:
+            yield from module.parameters()
 
 
 def mean_change(changes: Sequence[Change], weights: Sequence[float]) -> Change:

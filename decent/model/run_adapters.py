@@ -9,6 +9,8 @@ best approximation of the same rank r follows from small matrices, which are mea
 M·V for 2r columns V, and Mᵀ·U for an orthonormal basis U of M·V. Half of V are the mean factors,
 and half are random (the randomized range finder of Halko, Martinsson & Tropp, SIAM Review 2011).
 Together with the result, each worker sends three to four times as much as for the mean factors.
+
+Adapters that are not one product, such as those of experts, keep the means of their parameters.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def _factor_names(layout: Layout) -> dict[str, str]:
     """
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
     found = {}
-    for a, b in factor_pairs(layout.names).items():
+    for a, b in factor_pairs([k for k in layout.names if k not in layout.no_product]).items():
         rows, *columns = shapes[a]
         if columns and shapes[b][0] == columns[0] < rows:
             found[b] = a

@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from decent.errors import ModelError
+from decent.model.low_rank import parameters_of_other_adapters
 from decent.model.memory import local_part, overlapping_pairs, overlaps_itself
 from decent.model.modules import plain_name
 
@@ -40,6 +41,8 @@ class Layout:
     names: tuple[str, ...]
     shapes: tuple[tuple[int, ...], ...]
     dtype: str  # of the vector
+    no_product: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
+    """parameters of adapters that change a weight in another way than by one product B·A"""
 
     @classmethod
     def of(cls, model: nn.Module) -> Layout:
@@ -61,7 +64,9 @@ class Layout:
                 )
         names = tuple(plain_name(model, name) for name in parameters)
         shapes = tuple(tuple(parameter.shape) for parameter in parameters.values())
-        return cls(names, shapes, _vector_dtype(parameters))
+        others = {id(each) for each in parameters_of_other_adapters(model)}
+        no_product = {plain_name(model, k) for k, each in parameters.items() if id(each) in others}
+        return cls(names, shapes, _vector_dtype(parameters), frozenset(no_product))
 
     @property
     def sizes(self) -> list[int]:
