@@ -12,9 +12,10 @@ from typing import Any
 from decent.errors import MissingExtra
 
 EXTRAS = {
+    "bitsandbytes": ["bitsandbytes"],
     "datasets": ["datasets"],
     "diffusers": ["diffusers"],
-    "finetune": ["peft", "transformers"],
+    "finetune": ["peft", "transformers", "trl"],
     "lightning": ["lightning"],
     "ray": ["ray"],
     "rates": ["clarabel", "cvxpy-base"],

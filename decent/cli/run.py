@@ -27,6 +27,7 @@ from decent.files.records import Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import NONE, Script
 from decent.launcher import resume as resuming
+from decent.observe.adapter import render_answers
 from decent.observe.console import DisplayGuard, make_console
 from decent.system import shell
 
@@ -207,6 +208,9 @@ def print_summary(
     else:
         with DisplayGuard(make_console(stderr=True), "the table of results"):
             print_result(observe.render_results(summary, make_console().width), as_json)
+            answers = render_answers(folder)
+            if answers is not None:
+                print_result(answers, as_json)
     click.echo(err=as_json)
     if summary["merge"] != "apart":
         merged = RunFolder(folder).merged

@@ -7,6 +7,10 @@ from pathlib import Path
 MERGED = "merged.safetensors"
 """the merged model; `merge.sets` makes the names of further ones"""
 ADAPTER = "adapter_model.safetensors"
+PRETRAINED = "pretrained"
+"""a folder with the merged model, if that is a complete one of transformers or diffusers"""
+ANSWERS = "answers.json"
+"""what a language model answers before and after its fine-tuning"""
 ADAPTER_CONFIG = "adapter_config.json"
 """an adapter and its description, by the names that peft gives them"""
 

@@ -9,15 +9,18 @@ because it may be wrong. The text that is returned has "\\n" at the end of each 
 from __future__ import annotations
 
 import codecs
+import io
 import re
 import unicodedata
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple, TextIO
 
 from decent.errors import InputWarning
 
+Opener = Callable[[], AbstractContextManager[BinaryIO]]
 MARKS = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose mark it begins with
@@ -62,6 +65,33 @@ def read(path: Path) -> str:
     if encoding.guessed:
         warnings.warn(f"{path}: {describe_encoding(encoding)}", InputWarning, stacklevel=2)
     return decode(data, encoding)
+
+
+@contextmanager
+def open_text(opener: Opener, name: str) -> Iterator[TextIO]:
+    """Open a text that may be too large for `read`. `opener` opens its bytes, and `name` is for the
+    warning."""
+    with opener() as file:
+        encoding = _encoding_of_file(file)
+    if encoding.guessed:
+        warnings.warn(f"{name}: {describe_encoding(encoding)}", InputWarning, stacklevel=2)
+    with opener() as file:
+        yield io.TextIOWrapper(file, encoding.name, errors="replace")
+
+
+def _encoding_of_file(file: BinaryIO) -> Encoding:
+    """Return the encoding of the first part of a file that is not UTF-8, if there is one."""
+    part = file.read(SAMPLE)
+    if len(part) < SAMPLE or _utf_16(part) or any(map(part.startswith, MARKS)):
+        return encoding_of(part)
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    while part:
+        try:
+            decoder.decode(part)
+        except UnicodeDecodeError:
+            return Encoding(_code_page(part + file.read(SAMPLE)), guessed=True)
+        part = file.read(SAMPLE)
+    return Encoding("utf-8")
 
 
 def decode(data: bytes, encoding: Encoding | None = None) -> str:

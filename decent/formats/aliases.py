@@ -212,6 +212,12 @@ PACKAGES: dict[str, str] = {
 }
 
 NAMES: dict[str, str] = {
+    "decent.tasks.finetune.samples:PIECE": "decent.tasks.finetune.columns:PIECE",
+    "decent.tasks.finetune.samples:cut_text": "decent.tasks.finetune.columns:cut_text",
+    "decent.tasks.finetune.tokens:PLAIN": "decent.tasks.finetune.templates:PLAIN",
+    "decent.tasks.finetune.tokens:format_conversation": (
+        "decent.tasks.finetune.templates:format_conversation"
+    ),
     "decent.chaos.run:Paced": "decent.dev.chaos.task:PacedTask",
     "decent.config:Named": "decent.config:NamedChoice",
     "decent.config:write": "decent.config:write_config",

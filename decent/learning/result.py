@@ -25,13 +25,14 @@ from decent.config import MergeTable
 from decent.errors import DeclaredDead, ModelError, describe_exception
 from decent.files import digests
 from decent.files.records import WorkerResult
-from decent.files.run_folder import MERGED, RunFolder
+from decent.files.run_folder import MERGED, PRETRAINED, RunFolder
 from decent.files.writing import folder_lock, is_disk_full, write_stored
 from decent.merge import average, sets
 from decent.model import peft_models
 from decent.model.buffers import Mean, Replica, merge_buffers
 from decent.model.frozen import FrozenParameters
 from decent.model.model_file import load_metadata, parameter_order, save_run_model
+from decent.model.pretrained import save_as_pretrained
 from decent.model.run_adapters import NEGLIGIBLE
 from decent.model.vector import check_finite, learnable
 from decent.system import files
@@ -252,7 +253,8 @@ def save_merged_model(
 ) -> Path:
     """Save the merged `model` of the workers `among` in the run's folder, and return its path.
 
-    A model with an adapter of peft is saved as peft does, too.
+    A model with an adapter of peft is saved as peft does, too, and one of transformers or diffusers
+    for `from_pretrained`.
     """
     files = RunFolder(folder)
     own = folder / sets.result_file_name(among)
@@ -274,6 +276,8 @@ def save_merged_model(
         merged = _rename_with_digest(own, files.merged)
         if peft_model is not None:
             peft_models.save_adapter(folder, peft_model)
+        else:
+            save_as_pretrained(folder / PRETRAINED, model, merged)
         return merged
 
 

@@ -48,6 +48,10 @@ class Task(Protocol):
         around_update(trainer)  returns a context manager in which the optimizer makes its step
         keep(model, trainer)    saves the merged model; if models are not merged, every worker
                                 calls it with its own
+        expect_samples(count)   is told before `data` how many samples each worker will train on.
+                                The attribute `planned_epochs` replaces the steps of a real run
+        present_result(model, folder)    adds files for people to the folder of a real run; it is
+                                called with the merged model, once on each machine
         alone(config, worker, workers, device)    returns the `Trainer` of a worker whose model is
                                 not merged
         held_out_loss(model, worker, workers)    returns the summed loss of `model` on held-out data

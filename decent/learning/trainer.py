@@ -22,6 +22,7 @@ from itertools import islice
 from typing import Any, Literal
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor, nn
 
 from decent.config import Config
@@ -263,9 +264,22 @@ class Trainer:
             chosen, recipe = split_options(config.optimizer, config.steps)
             own = getattr(task, "optimizer", default_optimizer)
             make = partial(make_optimizer, chosen, own=own)
+        if (
+            hasattr(task, "expect_samples") and config.merge.name != "weighted"
+        ):  # which counts all data
+            task.expect_samples(config.steps * config.batch_size)
         return cls(
             task, worker, workers, config.seed, config.batch_size, config.init, make, recipe, device
         )
+
+    def plan(self, steps: int) -> int:
+        """Return the steps to make: these, unless the task has `planned_epochs`."""
+        epochs = getattr(self.task, "planned_epochs", 0)
+        if epochs:
+            steps = math.ceil(epochs * self.samples / self._batch_size)
+            if self.recipe is not None:
+                self.recipe = replace(self.recipe, steps=steps)
+        return steps
 
 
 def torch_seed(seed: int, *names: str | int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -88,6 +89,30 @@ def test_by_default_all_workers_average_their_adapters(
     assert held_out is not None
     initial, *_, merged = (each["of_workers"] for each in held_out["models"])
     assert all((merged[me] or 9) < (initial[me] or 0) for me in "01")
+
+
+@pytest.mark.slow
+def test_a_complete_model_is_trained_for_epochs_and_opens_with_its_tokenizer(
+    settings: dict[str, Any], tmp_path: Path
+) -> None:
+    from transformers import AutoTokenizer
+
+    recipe = {"optimizer.warmup": 2, "optimizer.decay": 0.5, "optimizer.micro_batch": 2}
+    settings |= {"full": True, "epochs": 3, "lr": 0.003, "sharding": "documents"}
+    result = decent.run("finetune", tmp_path / "run", settings=settings | recipe)
+    assert result.ok, result.summary["faults"]
+    task = load("finetune", **{key: value for key, value in settings.items() if key in TASK})
+    with pytest.warns(decent.errors.InputWarning):
+        windows = len(task.data(0, 2))  # type: ignore[arg-type]
+    assert result.summary["workers"][0]["steps"] == math.ceil(3 * windows / 4)
+    names: dict[str, Any] = {}
+    exec(code_to_load(result.folder), names)
+    loss = task.evaluate(names["model"])["loss"]
+    assert loss == pytest.approx(result.summary["merged"]["loss"], rel=1e-3)
+    assert AutoTokenizer.from_pretrained(result.folder / "pretrained").chat_template
+    answers = json.loads((result.folder / "answers.json").read_text())["answers"]
+    assert len(answers) == 3
+    assert any(each["base"] != each["result"] for each in answers)
 
 
 def test_a_simulation_compares_the_same_models(settings: dict[str, Any], tmp_path: Path) -> None:

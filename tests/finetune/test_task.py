@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,13 +13,14 @@ import pytest
 import torch
 
 from decent import config
-from decent.errors import MissingExtra, TaskError
+from decent.errors import InputWarning, MissingExtra, TaskError
 from decent.learning import Trainer
 from decent.learning.task import built_in_tasks, load
 from decent.model.devices import find_devices
 from decent.model.vector import learnable
 from decent.runtime import world
 from decent.runtime.world import World
+from decent.tasks.finetune import packing
 from decent.tasks.finetune import task as module
 from decent.tasks.finetune.task import Finetune
 
@@ -158,3 +160,78 @@ def test_missing_packages_are_named(
         make(base, texts)
     monkeypatch.setattr(module, "find_spec", lambda name: None)
     assert Finetune.status() != "ready"
+
+
+def save_model(folder: Path, base: Path, kind: str, **sizes: Any) -> Path:
+    """Save a small model of another architecture, with the tokenizer of `base`."""
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    tokenizer.save_pretrained(folder)
+    sizes |= {"vocab_size": len(tokenizer), "hidden_size": 32, "num_hidden_layers": 2}
+    settings = AutoConfig.for_model(kind, initializer_range=0.3, **sizes)
+    AutoModelForCausalLM.from_config(settings).save_pretrained(folder)
+    return folder
+
+
+HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2, "intermediate_size": 32}
+
+
+@pytest.mark.parametrize(
+    ("kind", "sizes", "packs"),
+    [
+        ("qwen2", HEADS, True),
+        ("lfm2", HEADS | {"layer_types": ["conv", "full_attention"]}, False),
+        ("mamba", {}, False),
+        ("bloom", {"n_head": 2}, False),
+    ],
+)
+def test_the_loss_is_that_of_each_text_alone(
+    base: Path, texts: Path, tmp_path: Path, kind: str, sizes: dict[str, Any], packs: bool
+) -> None:
+    task = make(save_model(tmp_path, base, kind, **sizes), texts, full=True, context=256)
+    model = task.model().eval()
+    total = count = 0
+    for _, (ids, counted) in task._tested:
+        given = torch.from_numpy(ids).long()[None]
+        labels = given.masked_fill(~torch.from_numpy(counted), -100)
+        total += model(input_ids=given, labels=labels).loss.item() * counted[1:].sum()
+        count += counted[1:].sum()
+    assert task.evaluate(model)["loss"] == pytest.approx(total / count, rel=1e-4)
+    assert task._packs == packs
+
+
+@pytest.mark.parametrize("option", ["load_in_4bit", "gradient_checkpointing"])
+def test_options_that_save_memory_train_alike(base: Path, texts: Path, option: str) -> None:
+    def train(**options: bool) -> tuple[float, int, int]:
+        """Return the loss, and the bytes of the model and of a step's activations."""
+        trainer = Trainer(make(base, texts, lr=0.01, **options), 0, 1, 0, 4)
+        kept = []
+        with torch.autograd.graph.saved_tensors_hooks(lambda x: kept.append(x) or x, lambda x: x):
+            trainer.step()
+        for _ in range(9):
+            trainer.step()
+        weights = sum(each.nbytes for each in trainer.model.parameters())
+        return trainer.evaluate()["loss"], weights, sum(each.nbytes for each in kept)
+
+    loss, weights, activations = train()
+    own_loss, own_weights, own_activations = train(**{option: True})
+    assert own_loss == pytest.approx(loss, rel=0.02)
+    assert own_weights < weights if option == "load_in_4bit" else own_activations < activations
+
+
+def test_of_large_data_only_what_the_run_needs_is_prepared(
+    base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The rows are mostly a column that is ignored, so the first estimate is too small."""
+    monkeypatch.setattr(packing, "BLOCK", 256)
+    lines = [json.dumps({"text": f"cat {k}", "more": "x" * 500}) for k in range(10_000)]
+    (tmp_path / "a.jsonl").write_text("\n".join(lines))
+    task = make(base, tmp_path, test_tokens=100)
+    task.expect_samples(20)
+    with pytest.warns(InputWarning, match="'more'"):
+        shares = [task.data(worker, 2).tensors[0] for worker in range(2)]
+    assert all(20 <= len(each) < 30 for each in shares)
+    one, other = ({*re.findall(r"\d+", task._tokenizer.decode(x.flatten()))} for x in shares)
+    assert not one & other
+    assert max(map(int, one)) > 9000

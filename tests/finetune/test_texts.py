@@ -13,17 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.errors import InputWarning, TaskError
+from decent.tasks.finetune.columns import PIECE, Message, Sample, cut_text, samples_of
 from decent.tasks.finetune.packing import pack
-from decent.tasks.finetune.samples import (
-    PIECE,
-    Message,
-    Sample,
-    cut_text,
-    is_held_out,
-    read_samples,
-    samples_of,
-)
-from decent.tasks.finetune.tokens import Tokens, format_conversation, tokenize
+from decent.tasks.finetune.samples import is_held_out, read_samples
+from decent.tasks.finetune.templates import format_conversation
+from decent.tasks.finetune.tokens import Tokens, tokenize
 
 ASKED = (Message("user", "2 + 2?"), Message("assistant", "4"))
 WORDS = st.text("ab \n\u00e9", min_size=1).filter(lambda text: bool(text.strip()))

@@ -104,10 +104,11 @@ def train(config: Config) -> None:
         trainer = Trainer.of(config, me, config.make_topology().n)
         world.here().report({"doing": ""})
         model, optimizer, samples = trainer.model, trainer.optimizer, trainer.samples
+        steps = trainer.plan(config.steps)
         if compares_models(trainer.task) and not config.apart:
             comparison = ModelComparison(trainer)
         with Gossip(
-            model, optimizer, steps=config.steps, samples=samples, batch_size=config.batch_size
+            model, optimizer, steps=steps, samples=samples, batch_size=config.batch_size
         ) as gossip:
             gossip.keep(trainer=trainer)
             if not gossip.resumed:
@@ -125,6 +126,20 @@ def train(config: Config) -> None:
                 if not config.apart:
                     gossip.log(**(metrics or trainer.evaluate()))
                 trainer.keep()
+        if not config.apart:
+            _present_result(trainer, gossip.merged_among)
+
+
+def _present_result(trainer: Trainer, merged: list[int]) -> None:
+    """Let the task add to the run folder, at the first merged worker of this machine."""
+    here = world.here()
+    first = min(worker for worker in merged if not here.here or worker in here.here)
+    if hasattr(trainer.task, "present_result") and here.folder is not None and here.me == first:
+        try:
+            trainer.task.present_result(trainer.model, here.folder)
+        except Exception as error:  # the model is saved, so the run has succeeded
+            print(f"the result cannot be shown: {describe_exception(error)}", flush=True)
+        here.report({"doing": ""})
 
 
 def _run_script(here: World) -> None:

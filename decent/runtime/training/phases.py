@@ -8,6 +8,7 @@ folder has those of the last one.
 
 from __future__ import annotations
 
+import shutil
 import threading
 import time
 from contextlib import nullcontext, suppress
@@ -16,7 +17,7 @@ from itertools import count
 from pathlib import Path
 
 from decent.files import digests
-from decent.files.run_folder import RunFolder
+from decent.files.run_folder import PRETRAINED, RunFolder
 from decent.files.writing import folder_lock
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.contacts import Contact, Contacts
@@ -134,6 +135,9 @@ def _move_merged_model(folder: Path, before: int) -> None:
     home = files.phase(before).path
     lock = folder_lock(files.workers, wait=True) if files.workers.is_dir() else nullcontext()
     with lock:
+        if (folder / PRETRAINED).is_dir() and not (home / PRETRAINED).exists():
+            home.mkdir(parents=True, exist_ok=True)
+            shutil.move(folder / PRETRAINED, home)
         for path in (files.initial, *folder.glob("merged*.safetensors")):
             if not (home / path.name).exists():
                 digests.move_with_digest(path, home)

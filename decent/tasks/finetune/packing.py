@@ -10,12 +10,17 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from tempfile import TemporaryFile
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from decent.tasks.finetune.tokens import Tokens
+
+BLOCK = 1 << 19
+"""tokens that are packed at once"""
 
 
 class Windows(NamedTuple):
@@ -29,16 +34,18 @@ class Windows(NamedTuple):
     """the number of tokens that are in no window"""
 
 
-def pack(texts: Iterable[Tokens], context: int) -> Windows:
+def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> Windows:
     """Pack `texts` into as few windows of `context` tokens as is simple: the longest pieces first,
-    each into the fullest window that has room for it."""
+    each into the fullest window that has room for it. Unless they may be `together`, each piece has
+    a window of its own."""
     pieces = []
     tokens = 0
     for text in texts:
         tokens += len(text.ids)
         pieces += [piece for piece in _cut_into_pieces(text, context) if piece.counted[1:].any()]
     pieces.sort(key=lambda piece: -len(piece.ids))
-    places, windows = _assign_windows([len(piece.ids) for piece in pieces], context)
+    lengths = [len(piece.ids) if together else context for piece in pieces]
+    places, windows = _assign_windows(lengths, context)
 
     shape = (windows, context)
     packed = Windows(np.zeros(shape, np.int32), np.zeros(shape, bool), np.zeros(shape, np.int32), 0)
@@ -49,6 +56,46 @@ def pack(texts: Iterable[Tokens], context: int) -> Windows:
         packed.counted[window, start] = False
         packed.positions[window, place] = np.arange(len(piece.ids))
     return packed._replace(left_out=tokens - sum(len(piece.ids) for piece in pieces))
+
+
+def pack_on_disk(texts: Iterable[Tokens], context: int, together: bool, enough: float) -> Windows:
+    """Do the same as `pack`, block by block, into temporary files. No further texts are read once
+    there are `enough` windows."""
+    count = left_out = 0
+    with ExitStack() as stack:
+        files = [stack.enter_context(TemporaryFile()) for _ in range(3)]
+        for block in _blocks(texts, 1 if together else context):
+            windows = pack(block, context, together)
+            for file, column in zip(files, windows[:3], strict=True):
+                file.write(column.tobytes())
+                file.flush()
+            count += len(windows.tokens)
+            left_out += windows.left_out
+            if count >= enough:
+                break
+        if not count:
+            return pack([], context)._replace(left_out=left_out)
+        shape = (count, context)
+        return Windows(
+            np.memmap(files[0], np.int32, "c", shape=shape),
+            np.memmap(files[1], bool, "c", shape=shape),
+            np.memmap(files[2], np.int32, "c", shape=shape),
+            left_out,
+        )
+
+
+def _blocks(texts: Iterable[Tokens], least: int) -> Iterator[list[Tokens]]:
+    """Yield lists of texts that need about BLOCK places; each text needs at `least` so many."""
+    block = []
+    places = 0
+    for text in texts:
+        block.append(text)
+        places += max(least, len(text.ids))
+        if places >= BLOCK:
+            yield block
+            block = []
+            places = 0
+    yield block
 
 
 def _cut_into_pieces(text: Tokens, context: int) -> Iterator[Tokens]:

@@ -2,38 +2,75 @@
 
 .jsonl .ndjson    a row on each line
 .json             a list of rows, a table that contains one, or the same as .jsonl
-.csv .tsv         the first line names the columns
-.parquet          needs pyarrow
-other text        one row, whose only column is `text`
+.csv .tsv         a line near the top names the columns
+.parquet .arrow   need the library datasets, like its saved folders and its names on the hub
+other text        rows whose only column is `text`
+
+Files may be compressed. They are read bit by bit, so they may be larger than the memory. JSON and
+CSV are not read by datasets, which needs UTF-8 and refuses a whole file for one odd row.
 """
 
 from __future__ import annotations
 
 import csv
-import io
 import json
+import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from itertools import chain, islice
+from pathlib import Path, PurePosixPath
+from typing import Any, TextIO
+
+import fsspec
 
 from decent.errors import TaskError
 from decent.extras import import_extra
 from decent.files import text_files
+from decent.files.text_files import Opener
 
 Row = dict[str, Any]
 Problems = Counter[str]
 """what cannot be used, such as "lines that are not JSON", and how often"""
-SHOWN = 5
+Data = Path | str
+"""a file or folder, or the name of a data set on the hub"""
+SHOWN = 12
 """the most problems that a message lists"""
 DELIMITERS = ",;\t"
+TITLE_LINES = 20
+"""so many lines may stand above the names of the columns"""
 LONGEST_CELL = 1 << 30
 """characters; the csv module allows only 131,072 by default"""
+CHUNK = 1 << 20
+"""characters that are read at once"""
+CONTINUES = "decent.continues"
+"""a column of rows that are only a part of a long text"""
+COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
+TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow")
+DESCRIPTIONS = re.compile(r"(readme|licen[cs]e)(\.\w+)?|dataset_infos?\.json", re.IGNORECASE)
+"""files that describe the tables next to them"""
 
 
 def describe_problems(problems: Problems) -> str:
     """Return the most frequent problems with their numbers, such as "empty texts (3)"."""
-    return ", ".join(f"{what} ({count})" for what, count in problems.most_common(SHOWN))
+    shown = [f"{what} ({count})" for what, count in problems.most_common(SHOWN)]
+    if len(problems) > SHOWN:
+        shown.append(f"and {len(problems) - SHOWN} more")
+    return ", ".join(shown)
+
+
+def column_name(written: Any) -> str:
+    """Return the name of a column in lower case, with underscores between its words."""
+    return re.sub(r"[\s-]+", "_", str(written).strip().lower())
+
+
+def find_data(name: str) -> Data:
+    """Return the absolute path of a file or folder, or a name of the form OWNER/NAME as it is."""
+    path = Path(name).expanduser()
+    is_name = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]+)?", name) and not path.parent.exists()
+    return name if is_name and path.suffix not in (*TABLES, ".txt") else path.resolve()
 
 
 def find_files(root: Path) -> list[Path]:
@@ -49,86 +86,265 @@ def find_files(root: Path) -> list[Path]:
     return found
 
 
+def size_of(data: Data) -> int:
+    """Return the bytes in which the data are stored."""
+    if isinstance(data, str):
+        return sum(split.data.nbytes for split in _load_from_hub(data).values())
+    return sum(path.stat().st_size for path in find_files(data))
+
+
 def read_rows(path: Path, problems: Problems) -> Iterator[Row]:
     """Yield the rows of a file, and count in `problems` what is not a row."""
-    reader = READERS.get(path.suffix.lower())
-    if reader is not None:
-        yield from reader(path, problems)
-    elif text_files.is_text(path.read_bytes()):
-        yield {"text": text_files.read(path)}
-    else:
-        problems[f"files that are not text ({path.suffix or path.name})"] += 1
+    return (row for _, row in RowReader(problems).read(path))
 
 
-def _read_lines(path: Path, problems: Problems) -> Iterator[Row]:
-    yield from _parse_lines(text_files.read(path), problems)
+@dataclass
+class RowReader:
+    """Reads those rows for which `keep` returns True; the others are not even parsed. What is not a
+    row is counted in `problems`. The `columns` show which line of a table is its header."""
 
+    problems: Problems = field(default_factory=Counter)
+    keep: Callable[[], bool] = lambda: True
+    columns: Collection[str] = ()
 
-def _parse_lines(text: str, problems: Problems) -> Iterator[Row]:
-    for line in text.split("\n"):  # splitlines() would also split at characters inside of texts
-        if line.strip():
-            try:
-                values = [json.loads(line)]
-            except ValueError:
-                problems["lines that are not JSON"] += 1
+    def read(self, data: Data) -> Iterator[tuple[str, Row]]:
+        """Yield each row with its source, the subfolder or file that it comes from."""
+        if isinstance(data, str):
+            yield from ((data, row) for row in self._read_splits(_load_from_hub(data)))
+            return
+        for path in self._find_parts(data):
+            source = path.relative_to(data).parts[0] if path != data else path.name
+            with TaskError.about(path, remedy="check that this file is complete, or remove it"):
+                for row in self._read_path(path):
+                    yield source, row
+
+    def _find_parts(self, root: Path) -> Iterator[Path]:
+        """Yield the files below `root`, and in place of theirs the folders of `save_to_disk`."""
+        files = find_files(root)
+        saved = [
+            path.parent
+            for path in files
+            if path.name == "dataset_dict.json"
+            or (path.name == "state.json" and any(path.parent.glob("*.arrow")))
+        ]
+        saved = [each for each in saved if not any(other in each.parents for other in saved)]
+        yield from saved
+        has_tables = any(suffix in TABLES for path in files for suffix in path.suffixes)
+        for path in files:
+            if any(folder in path.parents for folder in saved):
                 continue
-            yield from _check_rows(values, problems)
+            if has_tables and path != root and DESCRIPTIONS.fullmatch(path.name):
+                self.problems[f"the file {path.name}"] += 1
+            else:
+                yield path
 
+    def _read_path(self, path: Path) -> Iterator[Row]:
+        suffix = path.suffix.lower()
+        if path.is_dir():
+            yield from self._read_splits(_datasets(path.name).load_from_disk(str(path)))
+        elif suffix == ".arrow":
+            yield from self._read_splits(_datasets(path.name).Dataset.from_file(str(path)))
+        elif suffix == ".zip":
+            archive = fsspec.filesystem("zip", fo=str(path), skip_instance_cache=True)
+            for name in sorted(archive.find("")):
+                if not any(part.startswith((".", "__MACOSX")) for part in name.split("/")):
+                    yield from self._read_file(PurePosixPath(name), partial(archive.open, name))
+            archive.close()
+        elif suffix in COMPRESSIONS:
+            if COMPRESSIONS[suffix] not in fsspec.available_compressions():
+                raise TaskError(f"{path} cannot be unpacked", remedy="run `pip install zstandard`")
+            opener = partial(_open_compressed, path, COMPRESSIONS[suffix])
+            yield from self._read_file(PurePosixPath(path.stem), opener)
+        else:
+            yield from self._read_file(PurePosixPath(path.name), lambda: path.open("rb"))
 
-def _read_json(path: Path, problems: Problems) -> Iterator[Row]:
-    text = text_files.read(path)
-    try:
-        content = json.loads(text)
-    except ValueError:
-        yield from _parse_lines(text, problems)
-        return
-    if isinstance(content, dict):
-        lists = [each for each in content.values() if isinstance(each, list)]
-        is_table = len(lists) == 1 and all(isinstance(each, dict) for each in lists[0])
-        is_row = "messages" in content or "conversations" in content
-        content = lists[0] if is_table and not is_row else [content]
-    yield from _check_rows(content if isinstance(content, list) else [content], problems)
+    def _read_file(self, name: PurePosixPath, opener: Opener) -> Iterator[Row]:
+        suffix = name.suffix.lower()
+        with opener() as file:
+            if suffix == ".parquet":
+                parquet = import_extra("pyarrow.parquet", name.name, "datasets")
+                yield from self._read_batches(parquet.ParquetFile(file).iter_batches(1000))
+                return
+            if not text_files.is_text(file.read(text_files.SAMPLE)):
+                self.problems[f"files that are not text ({name.suffix or name.name})"] += 1
+                return
+        with text_files.open_text(opener, str(name)) as text:
+            if suffix in (".jsonl", ".ndjson"):
+                yield from self._parse_lines(text)
+            elif suffix == ".json":
+                yield from self._read_json(text)
+            elif suffix in (".csv", ".tsv"):
+                yield from self._read_table(text)
+            else:
+                yield from self._read_text(text)
 
+    # Arrow
 
-def _check_rows(values: Iterable[Any], problems: Problems) -> Iterator[Row]:
-    for value in values:
+    def _read_splits(self, loaded: Any) -> Iterator[Row]:
+        """Yield the rows of a `Dataset`, or of the split for training in a `DatasetDict`."""
+        if isinstance(loaded, dict):
+            chosen = next((name for name in loaded if "train" in name), next(iter(loaded)))
+            for name in loaded.keys() - {chosen}:
+                self.problems[f"the split {name}"] += len(loaded[name])
+            loaded = loaded[chosen]
+        for start in range(0, len(loaded), 1000):
+            kept = [number for number in range(start, len(loaded))[:1000] if self.keep()]
+            columns = loaded[kept] if kept else {}
+            for values in zip(*columns.values(), strict=True):
+                yield dict(zip(columns, values, strict=True))
+
+    def _read_batches(self, batches: Iterable[Any]) -> Iterator[Row]:
+        for batch in batches:
+            kept = [number for number in range(len(batch)) if self.keep()]
+            yield from batch.take(kept).to_pylist() if kept else ()
+
+    # JSON
+
+    def _parse_lines(self, lines: Iterable[str]) -> Iterator[Row]:
+        for line in lines:
+            if self.keep() and line.strip():
+                try:
+                    value = json.loads(line)
+                except ValueError:
+                    self.problems["lines that are not JSON"] += 1
+                else:
+                    yield from self._as_row(value)
+
+    def _read_json(self, file: TextIO) -> Iterator[Row]:
+        start = file.read(CHUNK).lstrip()
+        if start.startswith("["):
+            values = self._list_items(start[1:], file)
+        else:
+            start += file.readline()
+            first_line, _, rest = start.partition("\n")
+            if rest.strip() and _parse_or_none(first_line) is not None:
+                yield from self._parse_lines(chain(start.split("\n"), file))
+                return
+            start += file.read()
+            content = _parse_or_none(start)
+            if content is None:
+                yield from self._parse_lines(start.split("\n"))
+                return
+            values = iter(_rows_in(content))
+        for value in values:
+            if self.keep():
+                yield from self._as_row(value)
+
+    def _list_items(self, text: str, file: TextIO) -> Iterator[Any]:
+        """Yield the items of a list in JSON. `text` is their beginning, and `file` has the rest."""
+        decoder = json.JSONDecoder()
+        between = re.compile(r"[\s,]*")
+        place = 0
+        while True:
+            place = between.match(text, place).end()  # type: ignore[union-attr]
+            if text.startswith("]", place):
+                return
+            try:
+                value, place = decoder.raw_decode(text, place)
+            except ValueError:
+                more = file.read(max(CHUNK, len(text) - place))
+                if not more:
+                    self.problems["lists of JSON, from where they are damaged"] += 1
+                    return
+                text = text[place:] + more
+                place = 0
+            else:
+                yield value
+
+    def _as_row(self, value: Any) -> Iterator[Row]:
         if isinstance(value, dict):
             yield value
         elif isinstance(value, str):
             yield {"text": value}
         else:
-            problems["values that are neither tables nor text"] += 1
+            self.problems["values that are neither tables nor text"] += 1
+
+    # other text
+
+    def _read_table(self, file: TextIO) -> Iterator[Row]:
+        top = [*islice(file, TITLE_LINES)]
+        number, delimiter = self._find_header(top)
+        titles = [line for line in top[:number] if line.strip(f'{DELIMITERS}" \n')]
+        titles = [line for line in titles if not line.lstrip('"').lower().startswith("sep=")]
+        if titles:
+            self.problems["lines above the names of the columns"] += len(titles)
+        is_spaced = bool(top) and f"{delimiter} " in top[number]
+        lines = chain(top[number:], file)
+        with _long_cells():
+            for row in csv.DictReader(lines, delimiter=delimiter, skipinitialspace=is_spaced):
+                if None in row:
+                    self.problems["rows with more cells than columns"] += 1
+                elif any(row.values()) and self.keep():
+                    yield row
+
+    def _find_header(self, lines: list[str]) -> tuple[int, str]:
+        """Return the number of the line that names the columns, and the delimiter."""
+        declared = re.match(r'"?sep=(.)', lines[0] if lines else "", re.IGNORECASE)
+        delimiters = declared[1] if declared else DELIMITERS
+
+        def known_columns(place: tuple[int, str]) -> int:
+            number, delimiter = place
+            [cells] = csv.reader([lines[number][:10_000]], delimiter=delimiter)
+            return len({column_name(cell.strip(' "')) for cell in cells} & {*self.columns})
+
+        places = [(number, each) for number in range(len(lines)) for each in delimiters]
+        best = max(places, key=known_columns, default=None)
+        if best is None:
+            return 0, ","
+        number = best[0] if known_columns(best) else min(bool(declared), len(lines) - 1)
+        return number, max(delimiters, key=lines[number].count)
+
+    def _read_text(self, file: TextIO) -> Iterator[Row]:
+        text = file.read(CHUNK)
+        size = CHUNK // 16
+        while more := file.read(size):
+            text += more
+            while len(text) > size:
+                end = text.rfind("\n", size // 2, size) + 1 or size
+                if self.keep():
+                    yield {"text": text[:end], CONTINUES: True}
+                text = text[end:]
+        if self.keep():
+            yield {"text": text}
 
 
-def _read_csv(path: Path, problems: Problems) -> Iterator[Row]:
-    text = text_files.read(path)
-    first_line = text.partition("\n")[0]
-    delimiter = max(DELIMITERS, key=first_line.count)
+def _parse_or_none(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError:
+        return None
+
+
+def _rows_in(content: Any) -> list[Any]:
+    """Return the rows in a JSON value that is no list: its only list of tables, or itself."""
+    if not isinstance(content, dict) or {"messages", "conversations"} & content.keys():
+        return [content]
+    lists = [each for each in content.values() if isinstance(each, list)]
+    is_table = len(lists) == 1 and all(isinstance(each, dict) for each in lists[0])
+    return lists[0] if is_table else [content]
+
+
+@contextmanager
+def _long_cells() -> Iterator[None]:
     before = csv.field_size_limit(LONGEST_CELL)
     try:
-        rows = [*csv.DictReader(io.StringIO(text), delimiter=delimiter)]
+        yield
     finally:
         csv.field_size_limit(before)
-    for row in rows:
-        if None in row:
-            problems["rows with more cells than columns"] += 1
-        else:
-            yield dict(row)
 
 
-def _read_parquet(path: Path, problems: Problems) -> Iterator[Row]:
-    parquet = import_extra("pyarrow.parquet", f"{path.name}", "datasets")
-    with TaskError.about(path, remedy="check that this is a Parquet file"):
-        file = parquet.ParquetFile(path)
-    for batch in file.iter_batches():
-        yield from batch.to_pylist()
+def _open_compressed(path: Path, compression: str) -> Any:
+    return fsspec.core.OpenFile(fsspec.filesystem("file"), str(path), compression=compression)
 
 
-READERS: dict[str, Callable[[Path, Problems], Iterator[Row]]] = {
-    ".jsonl": _read_lines,
-    ".ndjson": _read_lines,
-    ".json": _read_json,
-    ".csv": _read_csv,
-    ".tsv": _read_csv,
-    ".parquet": _read_parquet,
-}
+def _datasets(name: str) -> Any:
+    return import_extra("datasets", name)
+
+
+@lru_cache(maxsize=1)
+def _load_from_hub(name: str) -> Any:
+    """Return the splits of the data set OWNER/NAME or OWNER/NAME:SUBSET."""
+    datasets = _datasets(name)
+    remedy = f"there is no such folder in {Path.cwd()} either. Check task.data"
+    with TaskError.about(f"the data set {name} on Hugging Face", remedy=remedy):
+        return datasets.load_dataset(*name.split(":"))

@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import copy
 import inspect
+import math
 import sys
 import time
 import warnings
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import cached_property, lru_cache
+from functools import cached_property, partial
 from importlib.util import find_spec
+from itertools import takewhile
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, cast
 
 import msgspec
 import torch
@@ -28,19 +31,28 @@ from torch.utils.data import TensorDataset
 
 from decent.errors import InputWarning, TaskError
 from decent.extras import import_extra, install_command
-from decent.inputs.numbers import Count, Fraction, Positive, Spread
+from decent.files.run_folder import ANSWERS, PRETRAINED
+from decent.files.writing import write_json
+from decent.inputs.numbers import Count, Fraction, Positive, Spread, Whole
 from decent.learning.task import Options, check_worker
 from decent.model.modules import evaluation_mode
 from decent.runtime import world
-from decent.tasks.finetune.packing import pack
-from decent.tasks.finetune.rows import Problems, describe_problems
-from decent.tasks.finetune.samples import Sample, is_held_out, read_samples
+from decent.tasks.finetune.answers import answer_all, question_of
+from decent.tasks.finetune.columns import Sample
+from decent.tasks.finetune.packing import Windows, pack, pack_on_disk
+from decent.tasks.finetune.pretrained import (
+    keeps_texts_apart,
+    load_base,
+    load_tokenizer,
+    show_progress,
+)
+from decent.tasks.finetune.rows import Data, Problems, describe_problems, find_data, size_of
+from decent.tasks.finetune.samples import SHOW_S, Samples, is_held_out, read_samples
 from decent.tasks.finetune.tokens import Tokens, tokenize
 
-T = TypeVar("T")
 LIBRARIES = ("peft", "transformers")
-TOGETHER = 8
-"""windows that are evaluated together"""
+BYTES_PER_TOKEN = 12
+"""Of large data, so many are read for each token that a run needs. Plain text has about 4."""
 TEST_S = 20.0
 """time for the test of a model; if it is too short for all texts, all models get the same part"""
 
@@ -65,7 +77,7 @@ class Settings(Options):
     model: str = ""
     """a folder, or a name that transformers knows"""
     data: str = ""
-    """a file, or a folder that is read with all its subfolders (see `samples`)"""
+    """a file, a folder that is read with all its subfolders, or a name on the hub (see `rows`)"""
     context: Count = 1024
     """tokens in a window, into which texts are packed"""
     lora: Lora = USUAL
@@ -76,9 +88,24 @@ class Settings(Options):
     """A test on one machine ends after the text in which it reaches this number of tokens."""
     sharding: Literal["documents", "sources"] = "documents"
     """"sources": all texts of a subfolder or file go to one worker"""
+    epochs: Annotated[float, msgspec.Meta(ge=0, le=1e6)] = 0.0
+    """passes over each worker's texts, in place of `steps`"""
+    load_in_4bit: bool = False
+    """whether the base is quantised, which needs bitsandbytes"""
+    gradient_checkpointing: bool = False
+    """whether activations are computed again, which saves memory and takes longer"""
+    full: bool = False
+    """whether all weights are trained, in place of an adapter"""
+    answers: Whole = 3
+    """questions that the base and the result answer at the end"""
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.full and (self.load_in_4bit or self.lora != USUAL):
+            raise TaskError(
+                "full = true trains all weights, so it cannot go with load_in_4bit or lora",
+                remedy="remove one of them",
+            )
         for option in ("model", "data"):
             if not getattr(self, option):
                 raise TaskError(
@@ -101,7 +128,10 @@ class Finetune:
         self.settings = Settings(**options)
         for library in LIBRARIES:
             import_extra(library, "task finetune", extra="finetune")
-        self._root = Path(self.settings.data).expanduser().resolve()
+        self._root = find_data(self.settings.data)
+        self._samples: Samples | None = None
+        self._enough = math.inf
+        """the windows that a worker needs"""
         self._most_tested: int | None = None
         """largest number of windows in a test; None before the first one"""
 
@@ -111,35 +141,60 @@ class Finetune:
             return "ready"
         return f"not installed: {install_command('finetune')}"
 
+    @property
+    def _base(self) -> Any:
+        return load_base(self.settings.model, self.settings.load_in_4bit)
+
     def model(self) -> nn.Module:
         import peft
 
-        base = _load_base(self.settings.model)
-        shared = {id(tensor): tensor for tensor in (*base.parameters(), *base.buffers())}
-        lora = self.settings.lora
-        targets = lora.targets if isinstance(lora.targets, str) else [*lora.targets]
-        config = peft.LoraConfig(
-            r=lora.rank,
-            lora_alpha=lora.alpha,  # type: ignore[arg-type]  # which peft only divides by r
-            target_modules=targets,
-            lora_dropout=lora.dropout,
-            task_type="CAUSAL_LM",
-        )
-        with TaskError.about("task.lora", remedy="correct lora.targets"):
-            model: nn.Module = peft.get_peft_model(copy.deepcopy(base, shared), config)
-        return model
+        base = self._base
+        if self.settings.full:
+            model: Any = copy.deepcopy(base).float()
+        else:
+            shared = {id(tensor): tensor for tensor in (*base.parameters(), *base.buffers())}
+            lora = self.settings.lora
+            targets = lora.targets if isinstance(lora.targets, str) else [*lora.targets]
+            config = peft.LoraConfig(
+                r=lora.rank,
+                lora_alpha=lora.alpha,  # type: ignore[arg-type]  # which peft only divides by r
+                target_modules=targets,
+                lora_dropout=lora.dropout,
+                task_type="CAUSAL_LM",
+            )
+            with TaskError.about("task.lora", remedy="correct lora.targets"):
+                model = peft.get_peft_model(copy.deepcopy(base, shared), config)
+        if self.settings.gradient_checkpointing:
+            with TaskError.about("task.gradient_checkpointing", remedy="turn it off"):
+                enable = getattr(model, "activation_checkpointing_enable", None)  # its new name
+                if enable is None:
+                    model.gradient_checkpointing_enable({"use_reentrant": False})
+                else:
+                    enable()
+        return cast(nn.Module, model)
+
+    # the data
+
+    def expect_samples(self, samples: int) -> None:
+        """Note that each worker will train on so many windows, so that no more are prepared."""
+        if not self.settings.epochs:
+            self._enough = samples
+
+    @property
+    def planned_epochs(self) -> float:
+        """The passes over a worker's data, which replace the planned steps; 0 if those count."""
+        return self.settings.epochs
 
     def data(self, worker: int, workers: int) -> TensorDataset:
-        share = self.settings.held_out
-        texts = [each for each in read_samples(self._root) if not is_held_out(each, share)]
-        own = self._share_of(worker, workers, texts, texts)
-        _show_progress(f"preparing {len(own)} texts")
-        problems: Problems = Counter()
-        tokens = [each for _, each in tokenize(own, self._tokenizer, problems)]
-        windows = pack(tokens, self.settings.context)
-        if windows.left_out:
-            problems["tokens that fit into no window of task.context"] = windows.left_out
-        _warn_of(problems, self._root)
+        check_worker(worker, workers)
+        if self.settings.epochs and world.here().folder is None:
+            message = "epochs is ignored: only runs with real processes can plan their own steps"
+            warnings.warn(message, InputWarning, stacklevel=2)
+        share = self._share_of_rows(workers)
+        windows = self._windows(self._samples_of(share), worker, workers, share < 1)
+        while share < 1 and len(windows.tokens) < self._enough:
+            share = min(1.0, 4 * share)
+            windows = self._windows(self._read(share), worker, workers, True)
         if not len(windows.tokens):
             raise TaskError(
                 f"there is no text in {self._root} for worker {worker} of {workers}",
@@ -147,23 +202,63 @@ class Finetune:
             )
         return TensorDataset(*map(torch.from_numpy, windows[:3]))
 
-    def _share_of(
-        self, worker: int, workers: int, values: Sequence[T], samples: Sequence[Sample]
-    ) -> list[T]:
-        """Return the `values` that belong to a worker; each has its sample in `samples`.
+    def _share_of_rows(self, workers: int) -> float:
+        """Return the share of all rows that the workers of this machine will need."""
+        settings = self.settings
+        tokens = self._enough * settings.context * len(world.here().here or range(workers))
+        if settings.sharding == "sources":  # which may have very different sizes
+            return 1.0
+        tokens += settings.test_tokens / max(settings.held_out, 0.01)
+        return min(1.0, BYTES_PER_TOKEN * tokens / max(1, size_of(self._root)))
 
-        The texts of a machine are divided among the workers that run there.
+    def _samples_of(self, share: float) -> Samples:
+        """Return the samples that were read first, or else those in this share of the rows."""
+        self._samples = self._samples or self._read(share)
+        return self._samples
+
+    def _read(self, share: float) -> Samples:
+        if share < 1:
+            show_progress(f"the run needs only a part of the data: reading {share:.1%} at random")
+        return read_samples(self._root, share, show_progress)
+
+    def _windows(self, samples: Samples, worker: int, workers: int, by_digest: bool) -> Windows:
+        """Return the windows of a worker for training, and warn of what they lack."""
+        problems: Problems = Counter()
+        texts = (each for each in samples if not is_held_out(each, self.settings.held_out))
+        is_own = self._ownership(worker, workers, by_digest)
+        own = (each for number, each in enumerate(texts) if is_own(number, each))
+        tokens = (each for _, each in tokenize(_shown(own), self._tokenizer, problems))
+        windows = pack_on_disk(tokens, self.settings.context, self._packs, self._enough)
+        if windows.left_out:
+            problems["tokens that fit into no window of task.context"] = windows.left_out
+        _warn_of(problems, self._root)
+        return windows
+
+    def _ownership(
+        self, worker: int, workers: int, by_digest: bool = False
+    ) -> Callable[[int, Sample], bool]:
+        """Return a function that tells whether a sample with some number belongs to a worker.
+
+        The texts of a machine are divided among the workers that run there; `by_digest`, if these
+        may have read different parts of them.
         """
         check_worker(worker, workers)
         here = world.here().here or range(workers)
         position = here.index(worker)
-        if self.settings.sharding == "documents":
-            return [*values[position :: len(here)]]
-        sources = sorted({sample.source for sample in read_samples(self._root)})
-        own = {*sources[position :: len(here)]}
-        return [
-            value for value, sample in zip(values, samples, strict=True) if sample.source in own
-        ]
+        if self.settings.sharding == "sources":
+            own = sorted(self._samples_of(1.0).sources)[position :: len(here)]
+            return lambda number, sample: sample.source in own
+        if by_digest:
+            return lambda number, sample: sample.digest % len(here) == position
+        return lambda number, sample: number % len(here) == position
+
+    @cached_property
+    def _packs(self) -> bool:
+        """Whether several texts may share a window."""
+        packs = keeps_texts_apart(self._base)
+        if not packs:
+            show_progress("this model does not keep texts apart, so each has a window of its own")
+        return packs
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         scores, answers = self._scores_and_targets(model, batch)
@@ -172,9 +267,11 @@ class Finetune:
     def _scores_and_targets(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
         """Return the scores [counted, vocabulary] and the right tokens [counted] of a batch."""
         device = next(model.parameters()).device
-        tokens, counted, positions = (each.to(device) for each in batch)
+        used = int(batch[1].any(0).nonzero().max()) + 1
+        tokens, counted, positions = (each[:, :used].to(device) for each in batch)
         tokens = tokens.long()
-        output = model(input_ids=tokens, position_ids=positions.long(), use_cache=False)
+        packing = {"position_ids": positions.long()} if self._packs else {}
+        output = model(input_ids=tokens, use_cache=False, **packing)
         scores: Tensor = output.logits[:, :-1][counted[:, 1:]]
         return scores.float(), tokens[:, 1:][counted[:, 1:]]
 
@@ -191,15 +288,15 @@ class Finetune:
 
     def held_out_loss(self, model: nn.Module, worker: int, workers: int) -> tuple[float, int]:
         """Return the summed loss on a worker's held-out texts, and the number of tokens."""
-        tokens = [tokens for _, tokens in self._tested]
-        samples = [sample for sample, _ in self._tested]
-        return self._test(model, self._share_of(worker, workers, tokens, samples))
+        is_own = self._ownership(worker, workers)
+        own = [tokens for k, (sample, tokens) in enumerate(self._tested) if is_own(k, sample)]
+        return self._test(model, own)
 
     @cached_property
     def _tested(self) -> list[tuple[Sample, Tokens]]:
         """The held-out texts of this machine that are used for the test."""
         share = self.settings.held_out
-        held_out = [each for each in read_samples(self._root) if is_held_out(each, share)]
+        held_out = takewhile(partial(is_held_out, share=share), self._samples_of(1.0))
         found = []
         total = 0
         for sample, tokens in tokenize(held_out, self._tokenizer, Counter()):
@@ -209,30 +306,30 @@ class Finetune:
             total += len(tokens.ids)
         if not found:
             warnings.warn(
-                f"{self._root.name}: too few texts, so none is held out for a test. To hold out "
-                f"more, set task.held_out above {share:g}",
+                f"{Path(self._root).name}: too few texts, so none is held out for a test. To "
+                f"hold out more, set task.held_out above {share:g}",
                 InputWarning,
                 stacklevel=2,
             )
         return found
 
     def _test(self, model: nn.Module, texts: Iterable[Tokens]) -> tuple[float, int]:
-        windows = pack(texts, self.settings.context)
+        windows = pack(texts, self.settings.context, self._packs)
         columns = [torch.from_numpy(each[: self._most_tested]) for each in windows[:3]]
         most = sys.maxsize
         total = 0.0
         count = 0
         begun_s = time.perf_counter()
         with evaluation_mode(model):
-            for start in range(0, len(columns[0]), TOGETHER):
+            for start in range(len(columns[0])):
                 if self._most_tested is None and time.perf_counter() - begun_s > TEST_S:
                     most = start
-                    _show_progress(
+                    show_progress(
                         f"the test would take long, so it uses {start:,} of {len(columns[0]):,} "
                         "windows of the held-out texts"
                     )
                     break
-                batch = [column[start : start + TOGETHER] for column in columns]
+                batch = [column[start : start + 1] for column in columns]
                 scores, answers = self._scores_and_targets(model, batch)
                 total += float(cross_entropy(scores, answers, reduction="sum"))
                 count += len(answers)
@@ -240,71 +337,39 @@ class Finetune:
             self._most_tested = most
         return total, count
 
+    def present_result(self, model: Any, folder: Path) -> None:
+        """Add the tokenizer to the result in a run's `folder`, and some answers of the model."""
+        self._tokenizer.save_pretrained(folder / PRETRAINED if self.settings.full else folder)
+        shortest = sorted(self._tested[:50], key=lambda each: len(each[1].ids))
+        samples = [sample for sample, _ in shortest[: self.settings.answers]]
+        if not samples:
+            return
+        show_progress("writing some answers of the base and of the result")
+        after = [*answer_all(model, self._tokenizer, samples)]
+        with nullcontext() if self.settings.full else model.disable_adapter():
+            base = self._base if self.settings.full else model
+            before = [*answer_all(base, self._tokenizer, samples)]
+        rows = zip(map(question_of, samples), before, after, strict=True)
+        answers = [dict(zip(("question", "base", "result"), row, strict=True)) for row in rows]
+        write_json(folder / ANSWERS, {"answers": answers})
+
     @cached_property
     def _tokenizer(self) -> Any:
-        return _load_tokenizer(self.settings.model)
+        return load_tokenizer(self.settings.model)
 
 
-def _warn_of(problems: Problems, root: Path) -> None:
+def _shown(samples: Iterable[Sample]) -> Iterator[Sample]:
+    """Yield `samples`, and show from time to time how many they were."""
+    shown_s = time.perf_counter()
+    show_progress("preparing the texts")
+    for number, sample in enumerate(samples):
+        if time.perf_counter() > shown_s + SHOW_S:
+            shown_s = time.perf_counter()
+            show_progress(f"preparing the texts: {number:,} so far")
+        yield sample
+
+
+def _warn_of(problems: Problems, root: Data) -> None:
     if problems:
-        message = f"{root.name}: not used are {describe_problems(problems)}"
+        message = f"{Path(root).name}: not used are {describe_problems(problems)}"
         warnings.warn(message, InputWarning, stacklevel=2)
-
-
-def _show_progress(text: str) -> None:
-    """Show in the live view and in the log what goes on before the training."""
-    print(text, flush=True)
-    world.here().report({"doing": text})
-
-
-# the pretrained model
-
-
-def _find_model(model: str) -> str:
-    """Return the absolute path of a folder; any other name as it is.
-
-    Raises TaskError for a path that does not exist, before a hub is asked for it.
-    """
-    path = Path(model).expanduser()
-    if path.is_dir():
-        return str(path.resolve())
-    could_be_name = model.count("/") <= 1 and model[0] not in "/.~" and not path.exists()
-    if not could_be_name:
-        raise TaskError(f"there is no folder {model}", remedy="check task.model")
-    return model
-
-
-def _remedy_for_model(name: str, for_folder: str) -> str:
-    """Return what to do if the model `name` cannot be opened."""
-    if Path(name).is_dir():
-        return for_folder
-    return f"there is no folder {name} here, and no model of this name was found on Hugging Face"
-
-
-@lru_cache(maxsize=1)
-def _load_base(model: str) -> nn.Module:
-    """Return the pretrained model, with the dtype in which it was saved."""
-    from transformers import AutoModelForCausalLM
-
-    name = _find_model(model)
-    _show_progress(f"loading {name}")
-    with TaskError.about(name, remedy=_remedy_for_model(name, "give a language model")):
-        base: nn.Module = AutoModelForCausalLM.from_pretrained(name, dtype="auto")
-    return base
-
-
-@lru_cache(maxsize=1)
-def _load_tokenizer(model: str) -> Any:
-    from transformers import AutoTokenizer
-
-    name = _find_model(model)
-    with TaskError.about(
-        name, remedy=_remedy_for_model(name, "give a folder that has a tokenizer too")
-    ):
-        tokenizer = AutoTokenizer.from_pretrained(name)
-    if not tokenizer.is_fast:
-        raise TaskError(
-            f"the tokenizer of {name} cannot say where its tokens are in a text",
-            remedy="use a model with a fast tokenizer, tokenizer.json",
-        )
-    return tokenizer

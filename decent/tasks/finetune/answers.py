@@ -1,0 +1,53 @@
+"""Let the base and the result answer some held-out questions, so that people can compare them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from decent.model.modules import evaluation_mode
+from decent.tasks.finetune.columns import Sample
+from decent.tasks.finetune.templates import Template
+
+NEW_TOKENS = 48
+LONGEST_S = 5.0
+"""for one answer"""
+OPENING = 12
+"""words of a text that the model continues"""
+
+
+def question_of(sample: Sample) -> str:
+    """Return the last message before the first answer, or the first words of a text."""
+    if sample.messages:
+        return sample.messages[_first_answer(sample) - 1].content
+    words = sample.text.split()
+    return " ".join(words[: min(OPENING, max(1, len(words) // 2))])
+
+
+def answer_all(model: Any, tokenizer: Any, samples: Sequence[Sample]) -> Iterator[str]:
+    """Yield the model's likeliest answer to the question of each sample."""
+    template = Template(tokenizer, for_training=False)
+    for sample in samples:
+        prompt = question_of(sample)
+        if sample.messages:
+            asked = sample.messages[: _first_answer(sample)]
+            prompt = template.apply(asked, sample.variables, add_generation_prompt=True)
+        ids = tokenizer(prompt, add_special_tokens=not sample.messages, return_tensors="pt")
+        ids = ids["input_ids"].to(model.device)
+        ends = model.generation_config.eos_token_id
+        ends = {*(ends if isinstance(ends, list) else [ends]), tokenizer.eos_token_id} - {None}
+        with evaluation_mode(model):
+            written = model.generate(
+                input_ids=ids,
+                attention_mask=ids.new_ones(ids.shape),
+                max_new_tokens=NEW_TOKENS,
+                max_time=LONGEST_S,
+                do_sample=False,
+                eos_token_id=[*ends] or None,
+                pad_token_id=min(ends, default=0),
+            )
+        yield tokenizer.decode(written[0, ids.shape[1] :], skip_special_tokens=True).strip()
+
+
+def _first_answer(sample: Sample) -> int:
+    return next(k for k, message in enumerate(sample.messages) if k and message.is_learned)

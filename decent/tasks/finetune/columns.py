@@ -1,0 +1,325 @@
+"""Make a sample for fine-tuning from a row of a data set: a text, or a conversation with answers.
+
+    text                                          a text
+    messages: [{role, content}, …]                a conversation
+    conversations: [{from, value}, …]             the same, as ShareGPT writes it
+    prompt, completion                            a question and its answer
+    instruction, input, output                    the same, with more about the question
+
+The constants below have other common names of these columns, and further columns.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from decent.files import text_files
+from decent.tasks.finetune.rows import CONTINUES, Problems, Row, column_name
+
+CONVERSATIONS = ("messages", "conversations", "conversation")
+SYSTEM = ("system", "system_prompt")
+QUESTIONS = ("prompt", "instruction", "question", "query")
+DETAILS = ("input", "context")
+"""columns with more about a question; without a question, they are the question"""
+ANSWERS = ("completion", "output", "response", "answer", "chosen")
+TEXTS = ("text", "content")
+REASONING = ("reasoning_content", "reasoning", "thinking")
+"""columns, and fields of messages, with the thoughts before an answer"""
+MARKS = ("weight", "train", "training", "loss")
+"""fields of messages that are 0 or false if the message must not be learned"""
+VERDICTS = ("label", "kto_tag")
+"""columns that are false if an answer is bad"""
+KNOWN = (*CONVERSATIONS, *SYSTEM, *QUESTIONS, *DETAILS, *ANSWERS, *TEXTS)
+FOR_TEMPLATE = ("name", "tool_call_id")
+"""further fields of messages that chat templates know"""
+ROLES = {
+    "human": "user",
+    **dict.fromkeys(("gpt", "chatgpt", "model", "bot", "function_call"), "assistant"),
+    **dict.fromkeys(("observation", "function", "function_response"), "tool"),
+}
+"""names of roles → their names in chat templates"""
+PIECE = 8192
+"""characters of the pieces of long texts, at most"""
+
+
+class Message(NamedTuple):
+    """A message of a conversation. `role` is "system", "user", "assistant" or "tool"; a chat
+    template may know more."""
+
+    role: str
+    content: str
+    fields: dict[str, Any] | None = None
+    """for the chat template, such as `tool_calls`"""
+    is_wanted: bool = True
+    """False for an answer that must not be learned"""
+
+    @property
+    def reasoning(self) -> str:
+        """The thoughts before this answer, if it has any."""
+        fields = self.fields or {}
+        return next((str(fields[name]) for name in REASONING if name in fields), "")
+
+    @property
+    def calls(self) -> list[dict[str, Any]]:
+        """The calls of tools in this answer."""
+        return [*(self.fields or {}).get("tool_calls", ())]
+
+    @property
+    def is_learned(self) -> bool:
+        """True for a wanted answer that is not empty."""
+        has_content = bool(self.content.strip() or self.calls or self.reasoning)
+        return self.role == "assistant" and self.is_wanted and has_content
+
+
+class Sample(NamedTuple):
+    """A piece of text, or a conversation with at least one answer."""
+
+    source: str
+    """the subfolder or file that it comes from"""
+    text: str = ""
+    messages: tuple[Message, ...] = ()
+    is_end: bool = True
+    """whether the text ends with this piece"""
+    variables: dict[str, Any] | None = None
+    """for the chat template, such as `tools`"""
+
+    @property
+    def digest(self) -> int:
+        """A hash of the content, 0 to 2⁶⁴ − 1, which does not depend on spaces."""
+        words = [
+            _normalise_spaces(self.text),
+            *((each.role, _normalise_spaces(each.content)) for each in self.messages),
+        ]
+        content = json.dumps(words).encode()
+        return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "big")
+
+
+class UnusableRow(Exception):
+    """A row is no sample; the text says why."""
+
+
+def _normalise_spaces(text: str) -> str:
+    return " ".join(text_files.normalise_text(text).split())
+
+
+class _Cells:
+    """The values of a row or a message that have not been used yet."""
+
+    def __init__(self, row: Mapping[Any, Any]) -> None:
+        self.left = {column_name(name): each for name, each in row.items() if each is not None}
+
+    def take(self, *names: str) -> Any:
+        """Return the first of these values that is not empty, or else any; None without one."""
+        present = [name for name in names if name in self.left]
+        chosen = next((name for name in present if self.left[name] != ""), None)
+        return self.left.pop(chosen or present[0]) if present else None
+
+    def count_left(self, kind: str, ignored: Problems) -> None:
+        """Count the values that were not used."""
+        ignored.update(
+            f"{kind} {name!r}" for name, each in self.left.items() if each not in ("", [])
+        )
+
+
+def samples_of(row: Row, source: str = "", ignored: Problems | None = None) -> Iterator[Sample]:
+    """Yield the samples in a row, and count in `ignored` its columns and fields that are not used.
+
+    Raises UnusableRow if there are none.
+    """
+    ignored = Counter() if ignored is None else ignored
+    cells = _Cells(row)
+    if _from_json(cells.left.get("weight")) in (0, 1) and not _from_json(cells.take("weight")):
+        raise UnusableRow("rows with weight 0")
+    messages = _take_messages(cells)
+    if messages is not None:
+        yield _conversation(messages, cells, source, ignored)
+    else:
+        text = cells.take(*TEXTS)
+        if text is None:
+            raise UnusableRow("rows without a known column")
+        if not isinstance(text, str) or not text.strip():
+            raise UnusableRow("empty texts")
+        continues = cells.take(CONTINUES)
+        pieces = cut_text(text)
+        for number, piece in enumerate(pieces, 1):
+            yield Sample(source, piece, is_end=number == len(pieces) and not continues)
+    cells.count_left("the column", ignored)
+
+
+def _take_messages(cells: _Cells) -> list[Any] | None:
+    """Return the messages of a row as they are written; None if it is no conversation."""
+    messages = _from_json(cells.take(*CONVERSATIONS))
+    if messages is not None:
+        if not isinstance(messages, list):
+            raise UnusableRow("conversations that are not lists of messages")
+        chosen = cells.take("chosen")
+        return messages if chosen is None else [*_as_context(messages), *_as_messages(chosen)]
+    has_question = any(cells.left.get(name) for name in (*QUESTIONS, *DETAILS))
+    is_whole = isinstance(cells.left.get("chosen"), list)  # it may have its question too
+    if not ((has_question or is_whole) and cells.left.keys() & ANSWERS):
+        return None
+    answer = _as_messages(cells.take(*ANSWERS))
+    questions = [each for each in (cells.take(*QUESTIONS), cells.take(*DETAILS)) if each]
+    if len(answer) == 1 and isinstance(answer[0], dict):
+        reasoning = cells.take(*REASONING)
+        answer = [answer[0] | ({REASONING[0]: reasoning} if reasoning else {})]
+    if any(_role_of(each) == "user" for each in answer[:2]) or not questions:
+        return answer
+    if isinstance(questions[0], list):
+        return [*_as_context(questions[0]), *answer]
+    if not all(isinstance(each, str) for each in questions):
+        raise UnusableRow("questions or answers that are not text")
+    return [*_history(cells), {"role": "user", "content": "\n\n".join(questions)}, *answer]
+
+
+def _as_messages(answer: Any) -> list[Any]:
+    """Return an answer as a list of messages."""
+    if isinstance(answer, list):
+        return answer
+    if isinstance(answer, dict):
+        return [answer]
+    if isinstance(answer, bool) or not isinstance(answer, str | int | float):
+        raise UnusableRow("questions or answers that are not text")
+    return [{"role": "assistant", "content": str(answer)}]
+
+
+def _as_context(messages: list[Any]) -> list[Any]:
+    """Return messages that only lead up to the answer, and are not learned."""
+    return [each | {"weight": 0} if isinstance(each, dict) else each for each in messages]
+
+
+def _history(cells: _Cells) -> Iterator[Any]:
+    """Yield the messages before a question, which are given as pairs or as messages."""
+    history = _from_json(cells.take("history") or [])
+    if not isinstance(history, list):
+        raise UnusableRow("histories that are not lists")
+    for each in history:
+        if isinstance(each, list) and len(each) == 2:
+            yield {"role": "user", "content": each[0]}
+            yield {"role": "assistant", "content": each[1]}
+        else:
+            yield each
+
+
+def _conversation(written: Sequence[Any], cells: _Cells, source: str, ignored: Problems) -> Sample:
+    """Return messages as a sample, up to the last answer. `cells` are the rest of their row."""
+    for name in VERDICTS:
+        verdict = _from_json(str(cells.left.get(name)).lower())
+        if isinstance(verdict, bool) and cells.left.pop(name) is not None and not verdict:
+            raise UnusableRow(f"answers whose {name} is false")
+    messages = [_parse_message(each, ignored) for each in written]
+    while messages and not messages[-1].is_learned:
+        messages.pop()
+    if len(messages) < 2:
+        raise UnusableRow("conversations without an answer")
+    system = next((cells.left[name] for name in SYSTEM if cells.left.get(name)), None)
+    if isinstance(system, str) and system.strip():
+        if messages[0].role != "system":
+            messages.insert(0, Message("system", system))
+        if messages[0].content == system:
+            cells.take(*SYSTEM)
+    variables = _from_json(cells.take("chat_template_kwargs") or {})
+    tools = _from_json(cells.take("tools", "functions") or [])
+    if not (isinstance(variables, dict) and _is_list_of_tables(tools)):
+        raise UnusableRow("tools or chat_template_kwargs that are not tables")
+    if tools:
+        variables = variables | {"tools": [*map(_as_function, tools)]}
+    return Sample(source, messages=tuple(messages), variables=_without_none(variables) or None)
+
+
+def _role_of(message: Any) -> str:
+    """Return the role of a written message; empty if it has none."""
+    role = message.get("role") or message.get("from") if isinstance(message, Mapping) else None
+    return ROLES.get(role.lower(), role.lower()) if isinstance(role, str) else ""
+
+
+def _parse_message(written: Any, ignored: Problems) -> Message:
+    if not isinstance(written, Mapping):
+        raise UnusableRow("conversations that are not lists of messages")
+    cells = _Cells(written)
+    is_call = cells.take("role", "from") == "function_call"
+    content = cells.take("content", "value")
+    calls = cells.take("tool_calls", "function_call")
+    if is_call:
+        calls, content = content, ""
+    fields = {name: cells.take(name) for name in (*REASONING, *FOR_TEMPLATE)}
+    fields = {name: each for name, each in fields.items() if each and isinstance(each, str)}
+    if calls:
+        fields["tool_calls"] = _parse_calls(calls)
+    if isinstance(content, list):  # parts, of which some may be images
+        parts = [each.get("text") if isinstance(each, Mapping) else each for each in content]
+        texts = [each for each in parts if isinstance(each, str)]
+        content = "".join(texts) if len(texts) == len(parts) else None
+    elif content is None and calls:
+        content = ""
+    elif isinstance(content, dict) and _role_of(written) == "tool":
+        content = json.dumps(content, ensure_ascii=False)
+    if not _role_of(written) or not isinstance(content, str):
+        raise UnusableRow("conversations with a message that has no role or no text")
+    marks = [cells.take(name) for name in MARKS if cells.left.get(name) in (0, 1)]
+    cells.count_left("the messages' field", ignored)
+    is_wanted = all(marks) or _role_of(written) != "assistant"
+    return Message(_role_of(written), content, fields or None, is_wanted)
+
+
+def _parse_calls(written: Any) -> list[Any]:
+    """Return calls of tools in the form of transformers, whose arguments are a table."""
+    calls = _from_json(written)
+    calls = [calls] if isinstance(calls, dict) else calls
+    if not _is_list_of_tables(calls):
+        raise UnusableRow("calls of tools that are not tables")
+    found = []
+    for call in map(_as_function, calls):
+        function = call["function"]
+        arguments = _from_json(function.get("arguments") or {})
+        found.append(call | {"function": function | {"arguments": arguments}})
+    return found
+
+
+def _as_function(written: dict[str, Any]) -> Any:
+    """Return a tool or its call as {"type": "function", "function": {"name": …}}."""
+    found = _without_none(written)
+    if not isinstance(found.get("function"), dict):
+        found = {"type": "function", "function": found}
+    if not isinstance(found["function"].get("name"), str):
+        raise UnusableRow("tools or their calls without a name")
+    return found
+
+
+def _is_list_of_tables(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(each, dict) for each in value)
+
+
+def _without_none(value: Any) -> Any:
+    """Return a value without the keys that Arrow has added because other rows have them."""
+    if isinstance(value, dict):
+        return {key: _without_none(each) for key, each in value.items() if each is not None}
+    return [*map(_without_none, value)] if isinstance(value, list) else value
+
+
+def _from_json(value: Any) -> Any:
+    """Return the value that a text has in JSON, as in a cell of CSV; anything else as it is."""
+    try:
+        return json.loads(value) if isinstance(value, str) else value
+    except ValueError:
+        return value
+
+
+def cut_text(text: str) -> list[str]:
+    """Cut `text` into pieces of at most PIECE characters, after a paragraph or at least a word."""
+    pieces = []
+    start = 0
+    while len(text) - start > PIECE:
+        end = start + PIECE
+        for mark in ("\n\n", "\n", " "):
+            found = text.rfind(mark, start + PIECE // 2, end)
+            if found >= 0:
+                end = found + len(mark)
+                break
+        pieces.append(text[start:end])
+        start = end
+    return [*pieces, text[start:]]
