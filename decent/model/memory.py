@@ -49,7 +49,7 @@ class SomeValues:
     def have_changed(self) -> bool:
         """Return whether any of them is another now. Another type or device is no change."""
         for tensor, before in zip(self._tensors, self._values, strict=True):
-            now = self._values_of(tensor)
+            now = before if tensor.is_meta else self._values_of(tensor)
             if not torch.equal(now, before.to(now.dtype)):
                 return True
         return False

@@ -50,6 +50,8 @@ def save_adapter(folder: Path, peft_model: Any) -> None:
     own, as always with peft. Raises OSError also if peft fails, because the merged model is saved
     by then, and other workers wait for this one.
     """
+    if hasattr(peft_model, "save_lora_adapter"):  # of diffusers, which would save all its weights
+        return
     trained = {part for name in learnable(peft_model) for part in name.split(".")}
     selected = [name for name in peft_model.peft_config if name in trained]
     options = {"selected_adapters": selected} if hasattr(peft_model, "merge_and_unload") else {}

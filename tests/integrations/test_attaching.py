@@ -229,6 +229,72 @@ def test_other_loops_with_accelerate_save_the_merged_model(job: Job, loop: str) 
     assert read.total() <= 2 * (SAMPLES + 1)
 
 
+def changed(script: str, *pairs: str) -> str:
+    for old, new in zip(pairs[::2], pairs[1::2], strict=True):
+        assert old in script
+        script = script.replace(old, new)
+    return script
+
+
+STREAM = """
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(data)
+"""
+TRAIN = "trainer.train()"
+FIT = "trainer.fit(Module(), "
+SAVE_LATER = "    if accelerator.is_main_process and epoch == 1:", "if not ME:"
+VARIANTS = {
+    "a fraction of epochs": changed(TRANSFORMERS, "epochs=2", "epochs=1.5"),
+    "a Trainer on a stream": STREAM
+    + changed(TRANSFORMERS, "train_dataset=data", "train_dataset=Stream()", "else -1", "else 12"),
+    "a Trainer that trains twice": changed(TRANSFORMERS, TRAIN, f"{TRAIN}\n{TRAIN}"),
+    "a Trainer's own checkpoint": changed(
+        TRANSFORMERS,
+        TRAIN,
+        f"{TRAIN}\ntrainer.save_model()\nargs.num_train_epochs = 4\n"
+        "trainer.train(resume_from_checkpoint=True)\nassert trainer.state.global_step == 68",
+    ),
+    "processes for loading": changed(TRANSFORMERS, "use_cpu", "dataloader_num_workers=1, use_cpu"),
+    "while": changed(ACCELERATE, "for epoch in range(2)", "while steps < limit", *SAVE_LATER),
+    "an unprepared loader": changed(
+        ACCELERATE, "batch in loader", "batch in DataLoader(data, 2, True)", *SAVE_LATER
+    ),
+    "Accelerate on a stream": STREAM
+    + changed(ACCELERATE, "(data, batch_size=2, shuffle=True)", "(Stream(), 2)", *SAVE_LATER),
+    "a function for the step": changed(
+        ACCELERATE,
+        "accelerator.backward(",
+        "learn(",
+        "steps = 0",
+        "steps = 0\nlearn = accelerator.backward",
+    ),
+    "a Tuner": changed(
+        LIGHTNING,
+        "lr=0.01",
+        "lr=self.lr",
+        "    def training_step",
+        "    lr = 0.01\n\n    def training_step",
+        FIT,
+        "module = Module()\n"
+        "pl.tuner.Tuner(trainer).lr_find(module, DataLoader(data, 2), num_training=30)\n"
+        "trainer.fit(module, ",
+    ),
+    "limited batches": changed(LIGHTNING, "devices=2", "limit_train_batches=9, devices=2"),
+    "Lightning on a stream": STREAM
+    + changed(
+        LIGHTNING, "(data, batch_size=2, shuffle=True)", "(Stream(), 2)", "else -1", "else 12"
+    ),
+}
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_variants_of_these_scripts_save_the_merged_model(job: Job, variant: str) -> None:
+    train(job, VARIANTS[variant], "0")
+    assert samples_of(job, 0)[-8:] != samples_of(job, 1)[-8:]
+
+
 PLAIN = """
 import torch
 model = torch.nn.Linear(1, 1)

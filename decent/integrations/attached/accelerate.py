@@ -220,11 +220,12 @@ class _Run:
                 yield from loader
             return
         self._count_step()  # if the script has left the last pass early
+        device = getattr(loader, "device", PartialState().device)  # that of a stream has none
         loader.begin()
         try:
             for batch in training.batches():
                 loader.end_of_dataloader = training.is_last_batch
-                yield send_to_device(batch, loader.device) if loader.device else batch
+                yield batch if device is None else send_to_device(batch, device)
                 self._count_step()
         finally:
             loader.end()

@@ -5,18 +5,21 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from importlib import import_module
 from types import FrameType
 from typing import Any
 from unittest.mock import patch
 
+from torch.utils.data import DataLoader
+
+from decent.errors import TaskError
 from decent.files.run_folder import RunFolder
 from decent.integrations import lightning_callbacks as callbacks
 from decent.integrations.attached.data import Share, with_batches
 from decent.integrations.attached.loops import present_lines
 from decent.integrations.attached.training import Plan, Training, announce, is_first_here
-from decent.runtime.training.sharding import shard
+from decent.runtime.training.sharding import length_or_none, shard
 from decent.runtime.world import here
 
 ONE_PROCESS = {"strategy": "auto", "devices": 1, "num_nodes": 1, "sync_batchnorm": False}
@@ -120,11 +123,14 @@ class _Hooks(callbacks.Evaluations):
         limit = trainer.limit_train_batches
         is_whole = isinstance(limit, float) and limit == 1 and not trainer.overfit_batches
         is_only = len(combined) == 1 and not trainer.reload_dataloaders_every_n_epochs
-        if not (is_whole and is_only and hasattr(loader, "__dict__")) or self._training:
+        is_plain = isinstance(loader, DataLoader) and length_or_none(loader)
+        if is_whole and is_only and is_plain and self._training is None:
+            self._share = Share(loader)
+            return with_batches(loader, self._batches)
+        with suppress(TaskError):  # it has a sampler of its own
+            loader = shard(loader)
             self._has_fixed_shares = True
-            return shard(loader)
-        self._share = Share(loader)
-        return with_batches(loader, self._batches)
+        return loader
 
     def _batches(self) -> Iterator[Any]:
         assert self._training is not None
