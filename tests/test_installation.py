@@ -35,7 +35,7 @@ OTHER_PACKAGES = {
     "hivemind",
     "pillow-heif",
     "pip",
-    "trl",
+    "zstandard",
 }
 """packages that pages and messages name, although decent does not depend on them"""
 
