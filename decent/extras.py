@@ -14,7 +14,7 @@ from decent.errors import MissingExtra
 EXTRAS = {
     "bitsandbytes": ["bitsandbytes"],
     "datasets": ["datasets"],
-    "diffusers": ["diffusers"],
+    "diffusers": ["diffusers", "peft", "transformers"],
     "finetune": ["peft", "transformers", "trl"],
     "lightning": ["lightning"],
     "ray": ["ray"],

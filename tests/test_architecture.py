@@ -44,7 +44,7 @@ INNER_LAYERS = {
     "runtime": ["data", "shared", "communicator", "world", "training", "replay", "process"],
     "experts": [
         *("extras", "data", "model", "output", "encoding", "folder", "training"),
-        *("task", "launch", "remote", "export", "benchmark"),
+        *("owners", "task", "launch", "remote", "export", "benchmark"),
     ],
 }
 """the same inside two large packages"""

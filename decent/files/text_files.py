@@ -13,7 +13,7 @@ import io
 import re
 import unicodedata
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, TextIO
@@ -111,6 +111,16 @@ def normalise_text(text: str) -> str:
     spaces at which no line may end.
     """
     return unicodedata.normalize("NFC", text.replace("\N{NO-BREAK SPACE}", " "))
+
+
+def find_name(typed: str, names: Collection[str], any_case: bool = False) -> str:
+    """Return the one of `names` that looks like the `typed` one, or else that as it is."""
+
+    def plain(name: str) -> str:
+        return normalise_text(name.casefold() if any_case else name)
+
+    alike = [name for name in names if plain(name) == plain(typed)]
+    return alike[0] if len(alike) == 1 else typed
 
 
 def encoding_of(data: bytes) -> Encoding:

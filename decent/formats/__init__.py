@@ -32,7 +32,7 @@ TEXT = "decent.format"
 METADATA = {TEXT: str(FORMAT)}
 """of every safetensors file that this version writes"""
 UNCHANGED = (
-    *("curve", "hosts", "images", "keys", "machines", "metrics"),
+    *("curve", "hosts", "images", "keys", "machines", "metrics", "owners"),
     *("rows", "samples", "settings", "trace", "training_settings"),
 )
 """the kinds of files that need no upgrade steps"""

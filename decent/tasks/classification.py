@@ -244,9 +244,10 @@ def _read_fashion_mnist(folder: Path, part: str) -> Labelled:
 def find_data_file(folder: Path, name: str) -> Path:
     """Return the path of file `name` in `folder`, compressed or not. Raises TaskError if there is
     none."""
-    for path in (folder / f"{name}.gz", folder / name):
-        if path.is_file():
-            return path
+    for own in (name, name.replace("-idx", ".idx")):  # as some programs unpack it
+        for path in (folder / f"{own}.gz", folder / own, folder / name / own):
+            if path.is_file():
+                return path
     raise TaskError(
         f"Fashion-MNIST is not installed: there is no {name}.gz in {folder}", remedy=REMEDY
     )

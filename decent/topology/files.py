@@ -43,6 +43,7 @@ import msgspec
 from decent import formats
 from decent.errors import InputError, NewerFormat, TopologyError
 from decent.files import text_files
+from decent.files.text_files import find_name
 from decent.files.writing import write_atomic
 from decent.inputs import finder, toml, validation
 from decent.topology.edges import Edge
@@ -208,10 +209,12 @@ def _count_workers(file: _File) -> int:
 
 def _edge_ends(k: int, ends: tuple[str | int, str | int], numbers: dict[str | int, int]) -> Edge:
     """Return the numbers of the two workers that edge k names."""
+    names = [each for each in numbers if isinstance(each, str)]
+    first, second = (find_name(end, names) if isinstance(end, str) else end for end in ends)
+    ends = first, second
     for end in ends:
         if end not in numbers:
-            names = ", ".join(each for each in numbers if isinstance(each, str))
-            workers = names or f"numbers from 0 to {len(numbers) - 1}"
+            workers = ", ".join(names) or f"numbers from 0 to {len(numbers) - 1}"
             raise TopologyError(
                 f"edge[{k}].between = {list(ends)}: there is no worker {end!r}; the workers are "
                 f"{workers}",

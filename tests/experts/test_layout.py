@@ -120,3 +120,32 @@ def test_metadata_must_be_readable_and_images_there() -> None:
         describe(["1.jpg", "metadata.jsonl"], {"metadata.jsonl": b'{"text": "a shoe"}'})
     gone = {"metadata.jsonl": b'{"file_name": "gone.jpg", "text": "a shoe"}'}
     assert "gone.jpg" in " ".join(describe(["1.jpg", *gone], gone).remarks)
+
+
+@pytest.mark.parametrize(
+    "mask",
+    [
+        "images/1-masklabel.png",
+        "images/mask_1.png",
+        "images/1 mask.png",
+        "labels/1.png",
+        "masks/1_mask.png",
+    ],
+)
+def test_masks_have_many_names(mask: str) -> None:
+    assert [*labels("images/1.jpg", mask)] == ["images/1.jpg"]
+
+
+@pytest.mark.parametrize(
+    "column", ["text", "Description", "alt text", "BLIP_caption", "caption_en"]
+)
+@pytest.mark.parametrize("file", ["file_name", "Image"])
+def test_captions_have_many_columns_and_others_are_named(column: str, file: str) -> None:
+    tables = {
+        "metadata.csv": f"{file},{column},owner\n1.jpg,a shoe,me",
+        "metadata.jsonl": f'{{"{file}": "1.jpg", "{column}": "a shoe", "owner": "me"}}',
+    }
+    for name, content in tables.items():
+        found = describe(["1.jpg", name], {name: content.encode()})
+        assert found.images[0].text == "a shoe"
+        assert found.remarks == ["ignored these columns of the metadata: owner"]

@@ -17,8 +17,10 @@ from decent.experts import open_pipeline, sample
 from decent.experts.folder import partition, start, store
 from decent.experts.model import settings
 from decent.experts.model.pretrained import find_model, is_pretrained, read_schedule
+from decent.experts.owners.base import Base, Size
 from decent.experts.task import Expert
 from decent.learning import Trainer
+from experts import small_pipelines
 
 diffusers = pytest.importorskip("diffusers")
 DIT = {
@@ -281,3 +283,39 @@ def test_a_scheduler_says_what_the_model_predicts(models: Path, tmp_path: Path) 
         assert is_pretrained(str(folder))
     assert not is_pretrained("")
     assert not is_pretrained(str(tmp_path))
+
+
+@pytest.mark.parametrize("kind", ["AuraFlow", "Lumina2", "Flux"])
+def test_models_with_other_conventions_are_refused(tmp_path: Path, kind: str) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"_class_name": f"{kind}Transformer2DModel"}))
+    with pytest.raises(ConfigError, match="does not know"):
+        find_model(f"diffusers:{tmp_path}")
+
+
+@pytest.mark.parametrize("kind", ["stable_diffusion", "sd3"])
+def test_an_expert_has_the_shift_and_the_empty_caption_of_its_pipeline(
+    tmp_path: Path, kind: str
+) -> None:
+    pipeline = small_pipelines.make(kind)
+    pipeline.save_pretrained(tmp_path / "base")
+    images = np.random.default_rng(0).integers(0, 256, (8, 3, 16, 16), np.uint8)
+    np.savez(tmp_path / "data.npz", x=images, texts=np.array(["a cat"] * 8))
+    given = [
+        f"data.source={tmp_path / 'data.npz'}", f"data.latent=diffusers:{tmp_path / 'base/vae'}",
+        f"data.text=diffusers:{tmp_path / 'base'}", f"expert.start=diffusers:{tmp_path / 'base'}",
+        "partition.experts=1", "partition.method=random", "expert.lora=2", "expert.steps=1",
+        "expert.batch_size=2", "expert.lr=1e-9",
+    ]  # fmt: skip
+    home = tmp_path / "ensemble"
+    home.mkdir()
+    partition.partition(settings.load(None, given), home)
+    train(home, 0)
+    opened = open_pipeline(home)
+    assert opened.settings.sampling.shift == pipeline.scheduler.config.get("shift", 1)
+
+    seen = []
+    model = opened.experts[0].model  # type: ignore[union-attr]
+    model.register_forward_pre_hook(lambda _, __, given: seen.append(given), with_kwargs=True)
+    opened.experts[0](torch.randn(1, 4, 8, 8), torch.tensor([0.5]), None)
+    expected = Base(str(tmp_path / "base")).inputs_for("", Size(16, 16))["encoder_hidden_states"]
+    torch.testing.assert_close(seen[0]["encoder_hidden_states"], expected, atol=0.01, rtol=0)

@@ -187,3 +187,10 @@ def test_labels_are_drawn_from_classes_with_samples() -> None:
     assert drawn.tolist() == [0, 2, 5, 0]
     with pytest.raises(ConfigError, match=r"--label 1 .*0, 2, 5, or all"):
         picture_grid.labels("1", 4, known)
+
+
+@pytest.mark.parametrize("typed", ["Bär", "Ba\u0308r", "bär", "BÄR"])
+def test_a_label_matches_in_any_form_and_case(typed: str) -> None:
+    chosen = picture_grid.labels(typed, 1, {"Hund": 0, "Ba\u0308r": 1})
+    assert chosen is not None
+    assert chosen.tolist() == [1]

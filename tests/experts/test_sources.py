@@ -188,3 +188,22 @@ def test_unreadable_files_are_refused(tmp_path: Path) -> None:
             sources.load(name)
     with pytest.raises(TaskError, match="no option"):
         sources.load("digits", path="x")
+
+
+@pytest.mark.parametrize(
+    ("shape", "whole"),
+    [
+        ((4, 8, 8), (5, 4, 8, 8)),
+        ((7,), (5, 7)),
+        ((1, 4, 8, 8), (5, 4, 8, 8)),
+        ((9, 8, 8), (45, 8, 8)),
+    ],
+)
+def test_a_file_may_be_one_sample_or_several(
+    tmp_path: Path, shape: tuple[int, ...], whole: tuple[int, ...]
+) -> None:
+    arrays = np.random.default_rng(0).normal(size=(5, *shape)).astype(np.float32)
+    for number, array in enumerate(arrays):
+        np.save(tmp_path / f"{number}.npy", array)
+    found = sources.load(str(tmp_path)).rows(np.arange(whole[0]))
+    assert np.array_equal(found, arrays.reshape(whole))

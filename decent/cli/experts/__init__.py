@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from decent.cli import options
+from decent.cli.experts.owners import combine, learn
 from decent.cli.experts.sample import sample
 from decent.cli.experts.serve import serve
 from decent.cli.group import Decent
@@ -224,6 +225,8 @@ def router(folder: Path, from_experts: int | None, device: str, as_json: bool, a
         _print_report(router_report(folder, device), as_json, tables.render_calibration)
 
 
+experts.add_command(learn)
+experts.add_command(combine)
 experts.add_command(sample)
 experts.add_command(serve)
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from decent.cli import options
+from decent.cli.experts import owners
 from decent.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -75,7 +76,8 @@ if TYPE_CHECKING:
 @click.option(
     "--report", is_flag=True, help="Also write OUT.html, which shows which expert drew what."
 )
-@options.trusted_code
+@click.option("--size", metavar="WxH", help="Pixels, for owners' experts.  [the model's]")
+@options.option_group(owners.base_option, owners.precision_option, options.trusted_code)
 def sample(
     folder: Path,
     out: str,
@@ -87,6 +89,9 @@ def sample(
     **given: Any,
 ) -> None:
     """Draw samples from the ensemble in DIR. Its settings apply where you give no option.
+
+    For a folder of `learn` or `combine`, the defaults are those of the model's own pipeline, and
+    --method may be ddim.
 
     \b
       decent experts sample runs/clothes -n 64 --strategy nucleus:0.9 --seed 0 -o out.png
@@ -100,7 +105,17 @@ def sample(
     from decent.experts.folder.store import open_pipeline
     from decent.experts.model.sampling import sample as draw
     from decent.experts.output import image_files, picture_grid
+    from decent.experts.owners.ensemble import is_owners_folder
 
+    if is_owners_folder(folder):
+        unused = {"report": report, "experts": hosts} | given
+        _refuse(unused, ("report", "experts", "student", "dense", "label", "shift"), folder)
+        source = click.get_current_context().get_parameter_source("device")
+        if source is click.core.ParameterSource.DEFAULT:
+            given["device"] = None
+        owners.sample_owners(folder, out, count, seed, given | {"batch": batch})
+        return
+    _refuse(given, ("size", "base", "precision"), folder)
     single = _single_model(hosts is not None, report, given)
     in_folder = image_files.is_folder(out)
     if in_folder and report:
@@ -142,6 +157,13 @@ def sample(
             _write_images(drawing, Path(out), count, batch)
         else:
             _write_file(drawing, folder, Path(out), count, batch, report)
+
+
+def _refuse(given: dict[str, Any], names: tuple[str, ...], folder: Path) -> None:
+    """Raise an error if one of the options `names` is given."""
+    for name in names:
+        if given[name] is not None and given[name] is not False:
+            raise click.UsageError(f"--{name} is not for an ensemble of the kind of {folder}")
 
 
 def _single_model(served: bool, report: bool, given: dict[str, Any]) -> str | None:

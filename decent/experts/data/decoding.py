@@ -44,6 +44,8 @@ TEXT_BYTES = 1 << 26
 HEIF = (".heic", ".heif")
 Image = NDArray[np.uint8]
 """[3, H, W]"""
+Fit = int | Callable[[int, int], tuple[int, int]]
+"""the side of a square, or a function from an image's width and height to the new ones"""
 Tell = Callable[..., object]
 """is called with a message about the progress, or with one that stays visible (`lasting`)"""
 
@@ -90,7 +92,7 @@ def write_image_archive(
     shape = None
     with TemporaryDirectory(dir=out.parent, prefix=".images-") as scratch:
         with _Part(Path(scratch) / "train") as train, _Part(Path(scratch) / "test") as test:
-            for item, image in _decode_all(items, source, size, tell):
+            for item, image in decode_all(items, source, size, tell):
                 if isinstance(image, str):
                     skipped[item.name] = image
                     continue
@@ -101,11 +103,11 @@ def write_image_archive(
                 (test if item.test else train).add(item, image)
         if skipped:
             tell(
-                _describe_skipped(skipped, len(skipped) + len(train.items) + len(test.items)),
+                describe_skipped(skipped, len(skipped) + len(train.items) + len(test.items)),
                 lasting=True,
             )
         if shape is None or not train.items:
-            _raise_no_images(source, skipped)
+            raise_no_images(source, skipped)
         arrays = {"x": train.pixels(shape), **_label_arrays(train.items, test.items)}
         if test.items:
             arrays["test_x"] = test.pixels(shape)
@@ -138,7 +140,7 @@ class _Part:
         return np.memmap(self._path, np.uint8, "r", shape=(len(self.items), *shape))
 
 
-def _describe_skipped(skipped: dict[str, str], count: int) -> str:
+def describe_skipped(skipped: dict[str, str], count: int) -> str:
     """Say which of `count` images were skipped, and why."""
     listed = [f"{name} ({why})" for name, why in [*skipped.items()][:NAMED]]
     if len(skipped) > NAMED:
@@ -146,7 +148,7 @@ def _describe_skipped(skipped: dict[str, str], count: int) -> str:
     return f"skipped {len(skipped):,} of {count:,} images: {', '.join(listed)}"
 
 
-def _raise_no_images(source: str, skipped: dict[str, str]) -> NoReturn:
+def raise_no_images(source: str, skipped: dict[str, str]) -> NoReturn:
     """Raise the TaskError for a source without an image to train on."""
     if not skipped:
         raise TaskError(
@@ -186,7 +188,8 @@ def _check_image(
         caption = Path(item.name).with_suffix(".txt")
         raise TaskError(
             f"{item.name} has no caption",
-            remedy=f"write one to {caption} or to metadata.jsonl, or leave out data.text",
+            remedy=f"write one to {caption} or to metadata.jsonl, name the column of a data set "
+            "with data.options.text, or leave out data.text",
         )
     if size != expected:
         (height, width), (high, wide) = size[1:], expected[1:]
@@ -238,8 +241,8 @@ def standard_path(name: str) -> str:
 # decoding
 
 
-def _decode_all(
-    items: Iterable[Item], source: str, size: int, tell: Tell
+def decode_all(
+    items: Iterable[Item], source: str, size: Fit, tell: Tell
 ) -> Iterator[tuple[Item, Image | str]]:
     """Yield each item in order with its image, or with the reason why it cannot be read."""
     whole = f" of {len(items):,}" if isinstance(items, list) else ""
@@ -262,7 +265,7 @@ def _support_heif() -> None:
         pillow_heif.register_heif_opener()
 
 
-def _decode_item(size: int, item: Item) -> Image | str:
+def _decode_item(size: Fit, item: Item) -> Image | str:
     """Decode an item. Return the reason if it is not an image, damaged, or so large that it may be
     an attack."""
     try:
@@ -275,11 +278,12 @@ def _decode_item(size: int, item: Item) -> Image | str:
         return " ".join(str(error).split())[:100] or type(error).__name__
 
 
-def decode(file: Path | bytes, size: int = 0) -> Image:
+def decode(file: Path | bytes, size: Fit = 0) -> Image:
     """Decode the image in `file`; see `write_image_archive` for `size`."""
     with pillow.open(BytesIO(file) if isinstance(file, bytes) else file) as whole:
         if size:
-            whole.draft(None, (2 * size, 2 * size))  # a smaller JPEG is decoded faster
+            side = size if isinstance(size, int) else max(size(*whole.size))
+            whole.draft(None, (2 * side, 2 * side))  # a smaller JPEG is decoded faster
         image = ImageOps.exif_transpose(whole)
         if image.mode == "F":
             raise ValueError("an image of floats does not say which value is white")
@@ -287,7 +291,9 @@ def decode(file: Path | bytes, size: int = 0) -> Image:
             image = pillow.fromarray((np.asarray(image).clip(0, 65535) >> 8).astype(np.uint8))
         image = image.convert("RGBA")
         if size:
-            image = ImageOps.fit(image, (size, size))
+            image = ImageOps.fit(
+                image, (size, size) if isinstance(size, int) else size(*image.size)
+            )
         page = pillow.new("RGBA", image.size, "white")
         shown = pillow.alpha_composite(page, image).convert("RGB")
     return np.ascontiguousarray(np.asarray(shown).transpose(2, 0, 1))

@@ -2,7 +2,7 @@
 downloaded by name.
 
 Images are taken from the first column of images. Labels are taken from the first column of class
-labels, or else from a column `label`. Captions are taken from the column `text`.
+labels, or else from a column `label`. Captions are taken from `text`, or a similar column.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 from decent.errors import TaskError
 from decent.experts.data.decoding import Item
-from decent.experts.data.metadata import caption
+from decent.experts.data.metadata import caption, find_captions
 from decent.experts.extras import import_extra
 
 PREFIX = "datasets:"
@@ -29,7 +29,7 @@ def is_data_set(folder: Path) -> bool:
     return saved or next(folder.rglob("*.parquet"), None) is not None
 
 
-def read_data_set(path: str, split: str = "train", text: str = "text") -> Iterator[Item]:
+def read_data_set(path: str, split: str = "train", text: str = "") -> Iterator[Item]:
     """Yield the images of the data set at `path`, which is a folder or a name.
 
     Raises MissingExtra if `datasets` is not installed, and TaskError if there are no images.
@@ -51,6 +51,10 @@ def read_data_set(path: str, split: str = "train", text: str = "text") -> Iterat
             columns = ", ".join(data.features)
             raise TaskError(f"{PREFIX}{path} has no column of images, only {columns}")
         label = kinds.get("ClassLabel", LABEL if LABEL in data.features else None)
+        if text not in ("", "text", *data.features):
+            message = f"{PREFIX}{path} has no column {text!r}"
+            raise TaskError(message, remedy=f"choose one of {', '.join(data.features)}")
+        text = text if text in data.features else find_captions(data.features) or ""
         data = data.cast_column(image, library.Image(decode=False))
     name_of = getattr(data.features.get(label), "int2str", str)
     for number, row in enumerate(data):

@@ -41,10 +41,17 @@ OF_SYSTEMS = (
 """files and folders that operating systems and file servers create"""
 OF_CAMERAS = re.compile(r"DCIM|Camera( Roll)?|[1-9]\d\d(?=\d*[A-Z_])[A-Z0-9_]{5}")
 """such as DCIM/100CANON, by the rules for cameras (DCF)"""
-MASKS = re.compile(r"[._-](seg|segmentation|mask|matte|alpha|depth|normals?|edges?|pose)$")
-"""the end of a stem like that of 1.seg.png or 1_mask.png, which describe the image 1.png"""
-IMAGE_FOLDERS = {"images", "image", "img", "imgs", "jpegimages"}
-MASK_FOLDERS = {"masks", "mask", "annotations", "segmentation", "segmentationclass", "gt"}
+KINDS_OF_MASKS = (
+    "seg|segmentation|masks?|masklabel|condlabel|matte|alpha|trimap|depth|normals?|edges?|canny|"
+    "pose|gt|label"
+)
+MASKS = re.compile(rf"[._ -]({KINDS_OF_MASKS})(?:_\d)?$|(?<![^/])({KINDS_OF_MASKS})[_-]")
+"""the part of a stem like 1.seg, 1_mask or mask_1, whose files describe the image 1.png"""
+IMAGE_FOLDERS = {"images", "image", "img", "imgs", "jpegimages", "rgb"}
+MASK_FOLDERS = {
+    *("masks", "mask", "annotations", "segmentation", "segmentations", "segmentationclass", "gt"),
+    *("segmentationobject", "labels", "ground_truth", "alpha", "depth", "conditioning_images"),
+}
 """next to a folder of images, images of the same names that describe them"""
 
 
@@ -126,10 +133,9 @@ def _image_files(files: Sequence[str]) -> list[str]:
 
 def _is_mask(stem: str, stems: set[str]) -> bool:
     """Return whether the image `stem` describes another one of `stems`, all in lower case."""
-    found = MASKS.search(stem)
-    if found is not None and stem[: found.start()] in stems:
+    if any(stem[: each.start()] + stem[each.end() :] in stems for each in MASKS.finditer(stem)):
         return True
-    parts = stem.split("/")
+    parts = MASKS.sub("", stem, 1).split("/")
     for place, part in enumerate(parts[:-1]):
         if part in MASK_FOLDERS:
             return any(
@@ -210,6 +216,10 @@ class _Texts:
             else:
                 self._captions.setdefault(_stem(path), text.strip())
             self.used.add(path)
+        columns = {name: None for row in self._rows.values() for name in row}
+        used = {*metadata.NAMES, "label", *map(metadata.find_captions, self._rows.values())}
+        if others := [name for name in columns if name not in used]:
+            found.remarks.append(f"ignored these columns of the metadata: {', '.join(others)}")
         missing = sorted(self._rows.keys() - {*images})
         if missing:
             found.remarks.append(
@@ -221,9 +231,7 @@ class _Texts:
         """Return the caption of an image; empty if it has none."""
         own = self._captions.get(_stem(path))
         row = self._rows.get(path, {})
-        return own or next(
-            (metadata.caption(row[name]) for name in metadata.TEXTS if name in row), ""
-        )
+        return own or metadata.caption(row.get(metadata.find_captions(row) or ""))
 
     def label(self, path: str) -> str:
         """Return the label that a file or the metadata give an image; empty if there is none."""

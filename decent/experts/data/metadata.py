@@ -9,7 +9,7 @@ from __future__ import annotations
 import csv
 import json
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from io import StringIO
 from typing import Any
 
@@ -17,8 +17,13 @@ from decent.errors import TaskError
 
 FILES = ("metadata.jsonl", "metadata.csv")
 NAME = "file_name"
-TEXTS = ("text", "caption", "prompt")
-"""names of the column with captions"""
+NAMES = (NAME, "filename", "file", "image", "image_path", "path")
+"""names of the column with the images' files"""
+TEXTS = (
+    *("text", "caption", "prompt", "captions", "description", "alt_text", "alt", "txt"),
+    *("sentence", "sentences", "tags"),
+)
+"""names of the column with captions; the first that a table has counts"""
 REMEDIES = {
     "metadata.csv": f"begin the table with the names of its columns, such as {NAME},text",
     "metadata.jsonl": f'write one line for each image, such as {{"{NAME}": "1.jpg", "text": "a"}}',
@@ -34,13 +39,29 @@ def read(path: str, text: str) -> dict[str, dict[str, Any]]:
     name = posixpath.basename(path)
     with TaskError.about(path, remedy=REMEDIES[name]):
         rows = _parse_csv(text) if name == "metadata.csv" else _parse_json_lines(text)
+        rows = [{column_name(key): each for key, each in row.items()} for row in rows]
         return {posixpath.normpath(posixpath.join(here, _name_in(row))): row for row in rows}
 
 
 def _name_in(row: dict[str, Any]) -> str:
-    if NAME not in row:
+    column = next((name for name in NAMES if name in row), None)
+    if column is None:
         raise ValueError(f"there is no {NAME}")
-    return str(row[NAME]).strip().replace("\\", "/")
+    return str(row[column]).strip().replace("\\", "/")
+
+
+def column_name(written: Any) -> str:
+    """Return the name of a column in lower case, with underscores between its words."""
+    return str(written).strip(' "').lower().replace(" ", "_").replace("-", "_")
+
+
+def find_captions(columns: Iterable[str]) -> str | None:
+    """Return the one of these columns that has captions, by its name."""
+    by_name = {column_name(each): each for each in columns}
+    known = [name for name in TEXTS if name in by_name]
+    known += [name for name in by_name if name.endswith(("_caption", "_text", "_prompt"))]
+    known += [name for name in by_name if name.startswith(("caption_", "text_", "prompt_"))]
+    return by_name[known[0]] if known else None
 
 
 def _parse_json_lines(text: str) -> list[dict[str, Any]]:
@@ -59,11 +80,12 @@ def _parse_csv(text: str) -> list[dict[str, Any]]:
     lines = text.split("\n")
     for number, line in enumerate(lines):
         separator = max(",;\t", key=line.count)
-        header = [each.strip(' "').lower().replace(" ", "_") for each in line.split(separator)]
-        if NAME in header:
+        header = [*map(column_name, line.split(separator))]
+        column = next((name for name in NAMES if name in header), None)
+        if column is not None and (column == NAME or len(header) > 1):
             below = StringIO("\n".join(lines[number + 1 :]))
             reader = csv.DictReader(below, header, delimiter=separator, skipinitialspace=True)
-            return [row for row in reader if row[NAME]]
+            return [row for row in reader if row[column]]
     if text.strip():
         raise ValueError(f"there is no column {NAME}")
     return []

@@ -6,7 +6,7 @@
     "FILE.npz"        an array x, and optionally labels, names, texts, test_x, test_labels;
                       mapped too, unless compressed
     "FILE.safetensors"    the same, without names and texts
-    "FOLDER"          several such files, concatenated
+    "FOLDER"          several such files, concatenated; or .npy files with one sample each
     "package.module:function" or "path/to/file.py:function"    returns Data, x, or (x, labels)
 
 Values are floats of any size and byte order. Images are in [−1, 1], or in the range that the option
@@ -55,6 +55,10 @@ PIECE = 2**22
 VALUES = 2**26
 """number of values that are enough to estimate statistics of the data"""
 SUFFIXES = (".npy", ".npz", ".safetensors")
+CHANNELS = (3, 4, 16)
+"""of images and common latents"""
+ONE_PER_FILE = "one_per_file"
+"""the option that says whether each file of a folder is one sample"""
 NUMBERED = "number the classes: numpy.unique(labels, return_inverse=True)[1]"
 
 
@@ -184,8 +188,11 @@ def _load_source(source: str, options: dict[str, Any]) -> Data:
                 f"{source}: this kind of data cannot be read",
                 remedy="make a .npz file: numpy.savez('data.npz', x=images, labels=labels)",
             )
+        one_per_file = options.pop(ONE_PER_FILE, None)
         if options:
             raise TaskError(f"{source} is a file, which takes no option {', '.join(options)}")
+        if one_per_file or (one_per_file is None and _have_one_sample_each(files)):
+            return _one_sample_each(files, path.name)
         return _concatenate_data([_read_array_file(file) for file in files], path.name)
     return convert_to_data(
         finder.make_by_name("data", source, BUILT_IN, options, TaskError), source
@@ -311,6 +318,50 @@ class Joined:
         for k in np.unique(part):
             found[part == k] = self._parts[k][which[part == k] - self._starts[k]]
         return found
+
+
+class Files:
+    """Files with one array [*S] each, which are read like one array [n, *S]."""
+
+    def __init__(self, files: Sequence[Path]) -> None:
+        self._files = files
+        first = np.load(files[0])
+        self.shape = (len(files), *first.shape)
+        self.dtype = first.dtype
+        self.ndim = len(self.shape)
+
+    def __len__(self) -> int:
+        return len(self._files)
+
+    def __getitem__(self, rows: slice | NDArray[np.integer[Any]]) -> NDArray[Any]:
+        numbers = range(len(self))[rows] if isinstance(rows, slice) else rows
+        found = np.empty((len(numbers), *self.shape[1:]), self.dtype)
+        for place, number in enumerate(numbers):
+            file = self._files[number]
+            with TaskError.about(file, remedy="use files of the same kind"):
+                sample = np.load(file)
+                if sample.shape != self.shape[1:]:
+                    raise ValueError(f"it has {[*sample.shape]}, and others {[*self.shape[1:]]}")
+            found[place] = sample
+        return found
+
+
+def _have_one_sample_each(files: Sequence[Path]) -> bool:
+    """Return whether these files are single vectors, or images or latents [C, H, W]."""
+    if len(files) < 2 or any(file.suffix.lower() != ".npy" for file in files):
+        return False
+    try:
+        [shape] = {np.load(file, mmap_mode="r").shape for file in (*files[:10], files[-1])}
+    except (OSError, ValueError, EOFError):  # they differ, or reading them will explain the error
+        return False
+    return len(shape) == 1 or (len(shape) == 3 and shape[0] in CHANNELS and min(shape[1:]) >= 8)
+
+
+def _one_sample_each(files: Sequence[Path], name: str) -> Data:
+    stats = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in files]
+    with TaskError.about(files[0], remedy="give .npy files of numbers"):
+        x: Any = Files(files)
+    return Data(x, name=name, stamp=xxhash.xxh3_128_hexdigest(repr(stats).encode()))
 
 
 def _concatenate_data(parts: list[Data], name: str) -> Data:

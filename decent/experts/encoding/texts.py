@@ -32,7 +32,7 @@ from decent.experts.encoding.prompts import (
     make_text_pipeline,
 )
 from decent.experts.extras import check_model_path, import_extra
-from decent.experts.model.captions import Encoded, Sizes
+from decent.experts.model.captions import Encoded, Sizes, join_captions
 from decent.experts.model.records import ROUTER, is_trained, read_record
 from decent.files import digests
 from decent.files.writing import write_json
@@ -157,11 +157,19 @@ class PipelineEncoder(Encoder):
             }
             own = {name: getattr(loaded, name) for name in self.index}
             made = make_text_pipeline(type(loaded), own, self.configs)
+            self._empty_is_zero = bool(loaded.config.get("force_zeros_for_empty_prompt"))
             self.pipeline = made.to(best_device(), torch.float32)
             self.sizes = self.encode(["a text"]).sizes()
 
     def encode(self, texts: Sequence[str]) -> Encoded:
         return encode_with_pipeline(self.pipeline, texts)
+
+    def empty_caption(self, sizes: Sizes) -> Tensor:
+        """Return the caption [1 + T, W] that the pipeline gives its model for guidance."""
+        [rows] = self.encode([""]).rows()
+        if self._empty_is_zero:
+            rows = torch.zeros_like(rows)
+        return join_captions([rows[: 1 + sizes.tokens]], sizes)[0]
 
     def save(self, folder: Path) -> str:
         self._link_parts(folder)

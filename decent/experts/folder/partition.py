@@ -22,6 +22,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -241,6 +242,7 @@ def partition(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
     if (folder / manifest.FILE).exists():
         raise ConfigError(f"{folder} has a partition already", remedy="give a new folder")
     checks.check_names(settings)
+    settings = _with_shift_of_model(settings, tell)
     reading.write(settings, folder)
     if settings.expert.start:
         pretrained.copy_model(settings.expert.start, folder)
@@ -279,6 +281,11 @@ def partition(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
         write_captions(folder, data.texts, text_encoder.encode, record, tell)
         lengths = Captions(folder, text_digest).lengths()
         remark_long_captions(lengths, text_encoder.longest, tell)
+        if isinstance(text_encoder, texts.PipelineEncoder) and pretrained.is_pretrained(
+            settings.expert.start
+        ):
+            empty = text_encoder.empty_caption(Captions(folder, text_digest).sizes)
+            pretrained.save_empty_caption(folder, empty)
         text_encoder = None  # which may be larger than the rest
     latents = write_latents(settings, data, encoder, saved.digest, folder, tell)
     arrays = _divide_samples(settings, data, encoder, latents, folder, tell)
@@ -300,6 +307,17 @@ def partition(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
     return manifest.write(folder, facts, arrays)
 
 
+def _with_shift_of_model(settings: Settings, tell: Tell) -> Settings:
+    """Return the settings with the timestep shift of a pretrained model, unless they have one."""
+    if settings.sampling.shift != 1 or not pretrained.is_pretrained(settings.expert.start):
+        return settings
+    shift = pretrained.read_shift(pretrained.find_model(settings.expert.start))
+    if shift != 1:
+        tell(f"sampling.shift = {shift:g}, as in the model's scheduler", lasting=True)
+    sampling = msgspec.structs.replace(settings.sampling, shift=shift)
+    return msgspec.structs.replace(settings, sampling=sampling)
+
+
 def read_data(settings: Settings, folder: Path, tell: Tell = decoding.ignore_message) -> Data:
     """Read the data. Images are decoded the first time, and then stored in `folder`."""
     source = settings.data.source
@@ -307,8 +325,11 @@ def read_data(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
     archive = folder / decoding.FILE
     if not archive.is_file():
         partitioned = (folder / manifest.FILE).is_file()  # then images would be in the archive
-        items = None if partitioned else _find_source_images(source, options, tell)
+        items = None if partitioned else find_source_images(source, options, tell)
         if items is None:
+            is_folder = source not in sources.BUILT_IN and Path(source).expanduser().is_dir()
+            if partitioned and is_folder and len(manifest.read(folder).shape) == 2:
+                options.setdefault(sources.ONE_PER_FILE, False)  # as they were read then
             return sources.load(source, **options)
         check = partial(checks.check_first_image, settings)
         captions = bool(settings.data.text)
@@ -319,7 +340,7 @@ def read_data(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
     return replace(sources.load(str(archive)), name=source)
 
 
-def _find_source_images(source: str, options: dict[str, Any], tell: Tell) -> Iterable[Item] | None:
+def find_source_images(source: str, options: dict[str, Any], tell: Tell) -> Iterable[Item] | None:
     """Return the images if `source` is a data set of Hugging Face, a zip or tar file, or a folder
     of such files or of images; None if it is something else.
 

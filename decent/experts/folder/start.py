@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from decent.errors import ConfigError, ModelError
@@ -92,6 +93,8 @@ def _pretrained_options(
         "schedule": pretrained.read_schedule(found),
         "scale": _latent_scale(table.start),
     }
+    if Path(found.path, pretrained.EMPTY_CAPTION).is_file():
+        options["empty_caption"] = True
     if table.lora:
         options["lora"] = table.lora
     return options | given
@@ -151,6 +154,8 @@ def _build_pretrained(record: Record, start: str) -> nn.Module:
     tensors = load_state(path / WEIGHTS)
     kept = pretrained.fitting_tensors(tensors, module)
     module.load_state_dict(kept | _label_tables(tensors, module, kept), strict=False)
+    if record.options.get("empty_caption"):
+        module.load_state_dict(load_file(path / pretrained.EMPTY_CAPTION), strict=False)
     if record.options.get("lora"):
         for name, parameter in module.named_parameters():
             parameter.requires_grad_(name not in kept)

@@ -78,7 +78,7 @@ def save(folder: Path, module: nn.Module, description: Record) -> Record:
     frozen = set[str]()
     if description.options.get("lora"):
         base = digests.compute_digest(folder.parent / PRETRAINED / WEIGHTS)
-        frozen = module.state_dict().keys() - learnable(module).keys()
+        frozen = module.state_dict().keys() - learnable(module).keys() - {"no_caption"}
     save_model(folder / WEIGHTS, module, without=frozen)
     digest = digests.compute_digest(folder / WEIGHTS)
     complete = msgspec.structs.replace(description, base=base, place=place, digest=digest)

@@ -49,7 +49,8 @@ class Diffusers(nn.Module):
     `text` is one number E, captions are vectors [N, E].
 
     `schedule` and `scale` are those of `Conversion`. `lora` is the rank of adapters in the
-    attention layers, and 0 for none.
+    attention layers, and 0 for none. With `empty_caption`, the buffer `no_caption` [1 + T, W]
+    stands for a missing caption, and not a learned token.
 
     Raises MissingExtra if diffusers is not installed, and ModelError for an unusable class or
     configuration.
@@ -66,6 +67,7 @@ class Diffusers(nn.Module):
         schedule: dict[str, Any] | None = None,
         scale: float = 1.0,
         lora: int = 0,
+        empty_caption: bool = False,
     ) -> None:
         if outputs is not None or len(shape) != 3:
             raise ModelError(
@@ -82,6 +84,9 @@ class Diffusers(nn.Module):
             made = kind(**complete)
         self._add_condition_layers(made, classes, text)
         self.conversion = Conversion(schedule, scale)
+        if empty_caption and self.text:
+            width = max(self.text["width"], self.text["pooled"])
+            self.register_buffer("no_caption", torch.zeros(1 + self.text["tokens"], width))
         if lora:
             add_adapters(made, lora)
 
@@ -185,6 +190,9 @@ class Diffusers(nn.Module):
             condition = t.new_full((len(t), 1 + self.text["tokens"], size), -1)
         if condition.dim() == 2:  # vectors: the only token is also the pooled vector
             condition = condition[:, None].expand(-1, 2, -1)
+        if hasattr(self, "no_caption"):
+            is_missing = (condition == -1).flatten(1).all(1)[:, None, None]
+            condition = torch.where(is_missing, self.get_buffer("no_caption"), condition)
         is_padding = (condition == -1).all(2)
         is_missing = is_padding.all(1)
         tokens = condition[:, 1:, :width].masked_fill(is_padding[:, 1:, None], 0)

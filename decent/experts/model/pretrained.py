@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
+from safetensors.torch import save
 from torch import Tensor, nn
 
 from decent.errors import ConfigError
 from decent.experts.extras import check_model_path, import_extra
 from decent.experts.model.diffusers import model_class
 from decent.experts.model.records import CONFIG, PRETRAINED, SOURCE, WEIGHTS
-from decent.files.writing import read_json, write_json
+from decent.files.writing import read_json, write_atomic, write_json
 from decent.model.model_file import save_model
 
 PREFIX = "diffusers:"
@@ -40,6 +41,13 @@ SCHEDULE = (
 """options of a scheduler that describe how the model was trained"""
 OF_NOISE = ("DiT", "HunyuanDiT", "PixArt", "Transformer2D", "UNet")
 """beginnings of the names of models that usually predict noise; others predict velocities"""
+KNOWN = (
+    *("UNet2DModel", "UNet2DConditionModel", "DiTTransformer2DModel", "PixArtTransformer2DModel"),
+    *("Transformer2DModel", "SD3Transformer2DModel", "SanaTransformer2DModel"),
+)
+"""models that their pipelines call as `Diffusers` does"""
+EMPTY_CAPTION = "empty_caption.safetensors"
+"""next to the copy of a model: what its pipeline gives it in the place of a caption"""
 REMEDY = "give the folder of a model or a pipeline that save_pretrained of diffusers has written"
 
 
@@ -99,6 +107,12 @@ def find_model(start: str) -> Pretrained:
                 f"expert.start = {start!r} is an {kind.__name__}, which does not remove noise",
                 remedy="give the pipeline that it belongs to. An autoencoder can be the latent "
                 f"space: data.latent = {PREFIX + path!r}",
+            )
+        if kind.__name__ not in KNOWN or config.get("timestep_scale", 1) != 1:
+            raise ConfigError(
+                f"expert.start = {start!r} is a {kind.__name__}, whose timesteps and predictions "
+                "decent does not know",
+                remedy=f"choose one of {', '.join(KNOWN)}. For Flux, see `decent experts learn`",
             )
         places = [folder, folder / "scheduler"]
         if not part:  # the model may be a part of a pipeline
@@ -165,6 +179,19 @@ def read_schedule(found: Pretrained) -> dict[str, Any]:
         key: made[key] for key in SCHEDULE if key in made and made[key] != defaults.get(key)
     }
     return {**different, "clip_sample": bool(made.get("clip_sample"))}
+
+
+def read_shift(found: Pretrained) -> float:
+    """Return the timestep shift of a flow's scheduler; 1 if there is none."""
+    scheduler = found.scheduler or {}
+    if "FlowMatch" in scheduler.get(CLASS, ""):
+        return float(scheduler.get("shift") or 1)
+    return float(scheduler.get("flow_shift") or 1) if scheduler.get("use_flow_sigmas") else 1.0
+
+
+def save_empty_caption(folder: Path, caption: Tensor) -> None:
+    """Write the encoded empty `caption` [1 + T, W] to the ensemble's folder `folder`."""
+    write_atomic(folder / PRETRAINED / EMPTY_CAPTION, save({"no_caption": caption.contiguous()}))
 
 
 def load_model(found: Pretrained) -> nn.Module:

@@ -22,6 +22,7 @@ from torch.nn.functional import pad
 from decent import formats
 from decent.errors import ConfigError, did_you_mean
 from decent.files.outputs import check_file, explaining_write_errors
+from decent.files.text_files import find_name
 from decent.files.writing import replacing, write_atomic, write_stored
 from decent.model.model_file import sort_header
 
@@ -54,6 +55,7 @@ def labels(label: str | None, count: int, known: Mapping[str, int]) -> Tensor | 
         return None
     if label == "all" and known:
         return torch.tensor([*known.values()])[torch.arange(count) % len(known)]
+    label = find_name(find_name(label, known), known, any_case=True)
     if label not in known:
         raise ConfigError(
             f"--label {label} is not a class of this ensemble: {_list_valid_labels([*known])}",

@@ -1,0 +1,228 @@
+"""`decent experts learn` and `combine`, and `sample` for their folders: experts of owners."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from decent.cli import options
+from decent.cli.options import COUNT, FILE
+from decent.errors import ConfigError
+
+if TYPE_CHECKING:
+    from decent.experts.owners.base import Base, Size
+
+base_option = click.option(
+    "--base",
+    metavar="MODEL",
+    help="Folder or name of the owners' pretrained model.  [the one that the experts name]",
+)
+precision_option = click.option(
+    "--precision",
+    type=click.Choice(["float32", "bfloat16"]),
+    help="Precision of the pretrained model.  [bfloat16 on a GPU that has it, else float32]",
+)
+any_device = click.option(
+    "--device", metavar="D", help="Device to compute on, such as cuda:1.  [a GPU if there is one]"
+)
+
+
+def _load_base(name: str, device: str | None, precision: str | None) -> Base:
+    from decent.experts.owners.base import Base
+    from decent.model.devices import best_device
+
+    click.echo(f"loading {name}", err=True)
+    return Base(name, device or best_device(), precision or "auto")
+
+
+@click.command(short_help="Train your own expert of a pretrained model.")
+@click.argument("pictures", metavar="PICTURES")
+@click.option(
+    "--base", required=True, metavar="MODEL", help="Folder or name of a pipeline of diffusers."
+)
+@click.option("-o", "--out", type=FILE, required=True, metavar="DIR", help="New folder to write.")
+@click.option(
+    "--caption",
+    "captions",
+    multiple=True,
+    metavar="TEXT",
+    help="A caption for your kind of pictures, which others will see. Pictures without one of "
+    "their own get the first. Repeatable.",
+)
+@click.option("--steps", type=COUNT, default=1000, show_default=True, help="Training steps.")
+@click.option("--batch-size", type=COUNT, default=4, show_default=True, help="Pictures in a step.")
+@click.option(
+    "--lr",
+    type=options.POSITIVE,
+    help="Learning rate.  [0.0001; for a model without texts 0.003]",
+)
+@click.option("--rank", type=COUNT, default=8, show_default=True, help="Rank of the adapter.")
+@click.option(
+    "--size", type=COUNT, metavar="N", help="Scale pictures to about N × N pixels.  [the model's]"
+)
+@click.option("--seed", type=click.IntRange(min=0), default=0, help="Seed of all random numbers.")
+@click.option(
+    "--gradient-checkpointing", is_flag=True, help="Need less memory, and a third more time."
+)
+@options.option_group(any_device, precision_option)
+def learn(
+    pictures: str,
+    base: str,
+    out: Path,
+    lr: float | None,
+    size: int | None,
+    device: str | None,
+    precision: str | None,
+    **given: Any,
+) -> None:
+    """Train a LoRA adapter of a pretrained model on your PICTURES, a folder or an archive.
+
+    Hand the small folder that this writes to anybody who combines experts. It has no pictures.
+
+    \b
+      decent experts learn photos --base google/ddpm-cifar10-32 -o anna
+    """
+    from decent import observe
+    from decent.experts.owners import learning
+    from decent.files.outputs import check_folder, explaining_write_errors
+    from decent.observe.console import make_console
+
+    if not (Path(pictures).exists() or pictures.startswith("datasets:")):
+        raise ConfigError(f"there is no file or folder {pictures}", remedy="check the path")
+    check_folder(out)
+    model = _load_base(base, device, precision)
+    lesson = learning.Lesson(lr=lr or (1e-4 if model.has_text else 3e-3), side=size or 0, **given)
+    with observe.progress_line(make_console(stderr=True)) as tell, explaining_write_errors(out):
+        learning.learn(pictures, model, out, lesson, tell)
+    click.echo(f"{out}: your expert. To see what it draws: decent experts sample {out}")
+
+
+@click.command(short_help="Combine the experts of several owners.")
+@click.argument("experts", nargs=-1, type=FILE, metavar="[EXPERT]...")
+@click.option(
+    "-o", "--out", type=FILE, required=True, metavar="DIR", help="The ensemble, new or to change."
+)
+@click.option("--remove", multiple=True, metavar="NAME", help="Remove this expert. Repeatable.")
+@click.option(
+    "--examples",
+    type=COUNT,
+    default=32,
+    show_default=True,
+    help="Pictures that each expert draws for the router.",
+)
+@options.option_group(base_option, any_device, precision_option)
+def combine(
+    experts: tuple[Path, ...],
+    out: Path,
+    remove: tuple[str, ...],
+    examples: int,
+    base: str | None,
+    device: str | None,
+    precision: str | None,
+) -> None:
+    """Add experts to an ensemble, or remove some, and train its router. That needs nobody's
+    pictures. An EXPERT is a folder of `decent experts learn`, or of a LoRA script of diffusers.
+
+    \b
+      decent experts combine anna ben carl -o ensemble
+      decent experts combine dora --remove ben -o ensemble
+    """
+    from decent import observe
+    from decent.experts.owners import adapters, ensemble
+    from decent.files.outputs import new_folder
+    from decent.observe.console import make_console
+
+    for each in experts:
+        adapters.find_weights(each)
+    with new_folder(out, "", continues=(out / ensemble.FILE).exists()) as folder:
+        model = _load_base(base or ensemble.name_of_base(out, experts), device, precision)
+        with observe.progress_line(make_console(stderr=True)) as tell:
+            lesson = ensemble.RouterLesson(examples)
+            mixture = ensemble.combine(out, model, experts, remove, lesson, tell)
+        folder.keep = True
+    shares = zip(mixture.names, mixture.shares.tolist(), strict=True)
+    click.echo(f"{out}: {', '.join(f'{name} {share:.0%}' for name, share in shares)}")
+
+
+def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str, Any]) -> None:
+    """Do the work of `decent experts sample` for a folder of `learn` or `combine`. `given` has its
+    other options."""
+    import torch
+
+    from decent import observe
+    from decent.experts.model.strategy import Trajectories
+    from decent.experts.output import image_files, picture_grid
+    from decent.experts.owners import ensemble
+    from decent.experts.owners.mixture import STRATEGY
+    from decent.observe.console import make_console
+
+    in_folder = image_files.is_folder(out)
+    if not in_folder:
+        picture_grid.check(Path(out), (3, 1, 1))
+    name = given["base"] or ensemble.name_of_base(folder)
+    base = _load_base(name, given["device"], given["precision"])
+    size = _check_options(base, given)
+    mixture = ensemble.open_mixture(folder, base)
+    how = given["strategy"] or STRATEGY
+    facts = {key: given[key] for key in ("text", "steps", "method", "guidance")}
+    facts |= {"ensemble": str(folder), "experts": [*mixture.names], "strategy": how, "seed": seed}
+    files = image_files.ImageFolder(Path(out), (3, *size), facts) if in_folder else None
+    at_once = given["batch"] or ensemble.batch_size(size)
+    generator = torch.Generator().manual_seed(seed)
+    drawn = []
+    leaders: list[int] = []
+    with observe.progress_line(make_console(stderr=True)) as tell:
+        for start in range(0, count, at_once):
+            numbers = range(start, min(count, start + at_once))
+            steps: list[Any] = []
+
+            def show(weights: Any, steps: list[Any] = steps, start: int = start) -> None:
+                steps.append(weights)
+                tell(f"drawing: {start} of {count} pictures are done, step {len(steps)}")
+
+            pictures = base.draw(
+                mixture.denoiser(Trajectories.of(seed, numbers), how, show),
+                len(numbers),
+                given["text"] or "",
+                size,
+                steps=given["steps"],
+                guidance=given["guidance"],
+                ddim=given["method"] == "ddim",
+                generator=generator,
+            )
+            leaders += torch.stack(steps).sum(0).argmax(1).tolist()
+            if files is None:
+                drawn.append(pictures)
+            else:
+                files.write(numbers, pictures)
+    names = [mixture.names[each] for each in leaders]
+    if files is None:
+        picture_grid.write(Path(out), torch.cat(drawn), facts | {"drawn_by": names})
+    else:
+        files.write_metadata([{"expert": each} for each in names])
+    counts = ", ".join(f"{names.count(each)} by {each}" for each in mixture.names)
+    click.echo(f"{out}: {count} pictures, {counts}")
+
+
+def _check_options(base: Base, given: dict[str, Any]) -> Size:
+    """Raise an error for options that this base cannot use. Return the size of the pictures."""
+    from decent.experts.owners.base import Size
+
+    for name in ("text", "guidance", "size"):
+        if given[name] is not None and not base.has_text:
+            message = f"--{name} has no effect with {base.name}, which takes no texts"
+            raise ConfigError(message, remedy="leave it out")
+    if given["method"] is not None and (given["method"] != "ddim" or base.is_flow):
+        remedy = "leave it out" if base.is_flow else "choose ddim, or leave it out"
+        raise ConfigError(f"--method {given['method']} is not for {base.name}", remedy=remedy)
+    found = re.fullmatch(r"([1-9]\d*)(?:[x×]([1-9]\d*))?", given["size"] or str(base.side))
+    size = Size(int(found[1]), int(found[2] or found[1])) if found else None
+    if size is None or size.width % base.multiple or size.height % base.multiple:
+        raise ConfigError(
+            f"--size {given['size']} is not WIDTHxHEIGHT in multiples of {base.multiple}",
+            remedy=f"write, for example, {base.side}x{base.side}",
+        )
+    return size

@@ -1,0 +1,183 @@
+"""An expert's folder: a LoRA adapter as diffusers saves it, and a card that says what it is for.
+
+    pytorch_lora_weights.safetensors     `load_lora_weights` of diffusers reads it
+    expert.json                          the base, and the captions that the owner has published
+
+A folder of diffusers' own training scripts has no card; its README.md may name the base.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import warnings
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from safetensors import safe_open
+from safetensors.torch import load_file, save
+
+from decent.errors import InputWarning, ModelError
+from decent.experts.extras import import_extra
+from decent.experts.owners.base import Base, are_same_weights
+from decent.files.text_files import printable
+from decent.files.writing import read_stored, write_atomic, write_stored
+
+CARD = "expert.json"
+WEIGHTS = "pytorch_lora_weights.safetensors"
+SETTINGS = "lora_adapter_metadata"
+"""the key under which diffusers stores rank and α in the file's header"""
+ATTENTION = ("to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_v_proj")
+CONVOLUTIONS = ("conv1", "conv2")
+"""are adapted too in a model without texts, which has little attention"""
+
+
+class Card(msgspec.Struct, frozen=True):
+    """What is known of an expert."""
+
+    base: str = ""
+    """the name or folder of the pretrained model; empty if that is unknown"""
+    fingerprint: list[float] = []
+    """some of its weights"""
+    pictures: int = 0
+    """how many the expert was trained on; 0 if that is unknown"""
+    captions: list[str] = []
+    """with which it draws its own kind of pictures"""
+
+
+def find_weights(path: Path) -> Path:
+    """Return the file of an adapter, given that or its folder. Raises ModelError without one."""
+    if path.is_file() and path.suffix == ".safetensors":
+        return path
+    found = [path / WEIGHTS] if (path / WEIGHTS).is_file() else sorted(path.glob("*.safetensors"))
+    if len(found) != 1:
+        what = "several safetensors files" if found else f"no {WEIGHTS}"
+        raise ModelError(
+            f"{path} has {what}" if path.is_dir() else f"{path} is no folder of an expert",
+            remedy="give a folder of `decent experts learn`, or a LoRA file in safetensors",
+        )
+    return found[0]
+
+
+def read_card(path: Path) -> Card:
+    """Return the card of the expert in `path`, or what the README of diffusers' scripts says."""
+    if (path / CARD).is_file():
+        card: Card = read_stored(path / CARD, "owners", Card)
+        return card
+    readme = path / "README.md"
+    text = readme.read_text("utf-8", "replace") if readme.is_file() else ""
+
+    def field(name: str) -> str:
+        found = re.search(rf"^{name}: *['\"]?(.*?)['\"]? *$", text, re.MULTILINE)
+        return found[1] if found else ""
+
+    return Card(field("base_model"), captions=[*filter(None, [field("instance_prompt")])])
+
+
+def write_card(folder: Path, card: Card) -> None:
+    """Write the card of the expert in `folder`."""
+    write_stored(folder / CARD, msgspec.to_builtins(card))
+
+
+def check_base(name: str, card: Card, base: Base) -> None:
+    """Raise ModelError if the expert `name` was trained on another model; warn if nobody knows."""
+    if card.fingerprint:
+        is_same = are_same_weights(card.fingerprint, base.fingerprint)
+    else:
+        is_same = not card.base or _last_part(card.base) == _last_part(base.name)
+    if not is_same:
+        raise ModelError(
+            f"{name} was trained on {printable(card.base)}, whose weights are not those of "
+            f"{base.name}",
+            remedy="combine only experts of one base",
+        )
+    if not card.base:
+        message = f"{name} does not name its base; it is taken to be {base.name}"
+        warnings.warn(message, InputWarning, stacklevel=2)
+
+
+def _last_part(name: str) -> str:
+    return re.split(r"[/\\]", name.rstrip("/\\"))[-1].lower()
+
+
+def add_new(base: Base, rank: int) -> None:
+    """Give the denoiser an adapter to train, in float32. It changes nothing yet."""
+    peft = import_extra("peft", "an expert's adapter", "diffusers")
+    names = ATTENTION if base.has_text else (*ATTENTION, *CONVOLUTIONS)
+    config = peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=[*names])
+    peft.inject_adapter_in_model(config, base.denoiser)
+    for parameter in base.denoiser.parameters():
+        if parameter.requires_grad:
+            parameter.data = parameter.data.float()
+
+
+def save_trained(base: Base, folder: Path, card: Card) -> None:
+    """Write the adapter of `add_new` and its card to `folder`."""
+    tensors = {
+        f"{base.part}.{name.replace('.default.', '.')}": each.detach().cpu().contiguous()
+        for name, each in base.denoiser.named_parameters()
+        if each.requires_grad
+    }
+    write_atomic(folder / WEIGHTS, save(tensors, {"format": "pt"}))
+    write_card(folder, card)
+
+
+def load(base: Base, file: Path, name: str) -> None:
+    """Add the adapter in `file` to the denoiser. Raises ModelError if it is not one for it."""
+    library = import_extra("diffusers", str(file))
+    import_extra("peft", str(file), "diffusers")
+    denoiser = base.denoiser
+    loader = library.loaders.PeftAdapterMixin
+    if not isinstance(denoiser, loader):  # as the models without texts
+        denoiser.__class__ = type(type(denoiser).__name__, (type(denoiser), loader), {})
+    with ModelError.about(file, remedy=f"give a LoRA adapter for {base.name}"):
+        tensors, alphas, settings = _read_tensors(base, file)
+        own = {key for key in tensors if key.startswith(f"{base.part}.")}
+        _check_layers(base, own)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Already found a `peft_config`")
+            denoiser.load_lora_adapter(
+                tensors, base.part, adapter_name=name, network_alphas=alphas, metadata=settings
+            )
+    denoiser.requires_grad_(False)
+    others = sorted({key.partition(".")[0] for key in tensors.keys() - own})
+    if others:
+        message = (
+            f"{file}: only the denoiser's adapter is used, and not that of {', '.join(others)}"
+        )
+        warnings.warn(message, InputWarning, stacklevel=2)
+
+
+def _read_tensors(base: Base, file: Path) -> tuple[dict[str, Any], Any, Any]:
+    """Return the tensors of an adapter by diffusers' names, their α, and their settings."""
+    tensors = load_file(file)
+    with safe_open(file, "pt") as opened:
+        settings = json.loads((opened.metadata() or {}).get(SETTINGS, "null"))
+    if not base.has_text:
+        return tensors, None, settings
+    options = {"return_alphas": True} if "Flux" in type(base.pipeline).__name__ else {}
+    if base.part == "unet":
+        options["unet_config"] = base.denoiser.config
+    converted = base.pipeline.lora_state_dict(tensors, **options)
+    tensors, alphas = converted if isinstance(converted, tuple) else (converted, None)
+    return tensors, alphas or None, settings
+
+
+def _check_layers(base: Base, keys: set[str]) -> None:
+    """Raise ValueError unless these tensors are factors for layers of the denoiser."""
+    if not keys:
+        raise ValueError(f"it has no adapter for a {base.part}")
+    layers = {name for name, _ in base.denoiser.named_modules()}
+    for key in sorted(keys):
+        layer, *factor = re.split(r"[._]lora[._]", key.removeprefix(f"{base.part}."))
+        layer = re.sub(r"\.processor\.(to_out)$", r".\1.0", layer).replace(".processor", "")
+        if not factor or layer not in layers:
+            raise ValueError(f"the base has no layer for its tensor {printable(key)}")
+
+
+def activate(base: Base, name: str) -> None:
+    """Let the denoiser use the adapter `name`, and no other."""
+    for module in base.denoiser.modules():
+        if hasattr(module, "lora_A"):
+            module._active_adapter = [name]  # set_adapter would also unfreeze it

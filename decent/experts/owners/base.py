@@ -1,0 +1,370 @@
+"""A pretrained pipeline of diffusers, and how its denoiser was trained."""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import math
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from decent.errors import ConfigError
+from decent.experts.extras import check_model_path, import_extra
+from decent.model.devices import find_device
+
+PIPELINES = (
+    "DDPMPipeline",
+    "DDIMPipeline",
+    "StableDiffusionPipeline",
+    "StableDiffusionXLPipeline",
+    "StableDiffusion3Pipeline",
+    "FluxPipeline",
+)
+"""those whose conventions the tests compare with diffusers"""
+LIBRARIES = (None, "diffusers", "transformers", "stable_diffusion")
+"""where the parts of a pipeline may come from; anything else is code in its folder"""
+SHARED_INPUTS = ("img_ids", "txt_ids")
+"""inputs of a denoiser that have no row for each picture"""
+FINGERPRINT = 256
+"""weights that tell models apart"""
+Inputs = dict[str, Any]
+"""the arguments of a denoiser by name, except the noised latents and the timestep"""
+Denoise = Callable[[Tensor, Tensor, Inputs], Tensor]
+"""(noised latents [N, C, H, W], timesteps [N] from 0 to 1000, inputs) → prediction [N, C, H, W]"""
+
+
+class Size(NamedTuple):
+    """The pixels of a picture."""
+
+    width: int
+    height: int
+
+
+class Noised(NamedTuple):
+    """Latents with noise, their `timesteps`, and what a denoiser should predict for them."""
+
+    x: Tensor
+    timesteps: Tensor
+    target: Tensor
+
+
+class _Called(Exception):
+    """Ends a pipeline at the first call of its denoiser."""
+
+
+class Base:
+    """The pipeline in the folder `name`, or with this name on the hub, on a device. `precision` is
+    that of its weights: "float32", "bfloat16", "float16", or "auto" for the device's best.
+
+    Raises ConfigError if it cannot be loaded, or is not one of the `PIPELINES`.
+    """
+
+    def __init__(self, name: str, device: str = "cpu", precision: str = "auto") -> None:
+        self.name = str(Path(name).resolve()) if Path(name).is_dir() else name
+        self.device = find_device(device)
+        self.dtype = _choose_dtype(precision, self.device)
+        self.pipeline = _load_pipeline(self.name, self.dtype)
+        self.part = "unet" if hasattr(self.pipeline, "unet") else "transformer"
+        self.denoiser: Any = getattr(self.pipeline, self.part).requires_grad_(False)
+        self.fingerprint = _fingerprint(self.denoiser)
+        self.has_text = hasattr(self.pipeline, "encode_prompt")
+        self._is_packed = type(self.pipeline).__name__ == "FluxPipeline"
+        self._factor = getattr(self.pipeline, "vae_scale_factor", 1)
+        self._own_scheduler = self.pipeline.scheduler
+        self._schedule = None  # of a model that was not trained by flow matching
+        if "FlowMatch" not in type(self._own_scheduler).__name__:
+            self._schedule = _diffusers().DDPMScheduler.from_config(self._own_scheduler.config)
+        if self.has_text and self.device.type != "cpu":  # each part is there while it is used
+            self.pipeline.enable_model_cpu_offload(device=self.device)
+        else:
+            self.pipeline.to(self.device)
+
+    @property
+    def side(self) -> int:
+        """The pixels of each side of the square pictures that the model was trained on."""
+        size = (
+            getattr(self.pipeline, "default_sample_size", None) or self.denoiser.config.sample_size
+        )
+        return int((size if isinstance(size, int) else size[0]) * self._factor)
+
+    @property
+    def multiple(self) -> int:
+        """The pixels of which the sides of a picture must be multiples."""
+        levels = len(self.denoiser.config.get("block_out_channels", ()))
+        halved = 2 ** (levels - 1) if levels else 2  # by a UNet, or into patches
+        return math.lcm(8 if self.has_text else 1, self._factor * halved)
+
+    @property
+    def is_flow(self) -> bool:
+        """True if the model was trained by flow matching."""
+        return self._schedule is None
+
+    # latents and noise
+
+    @torch.no_grad()
+    def encode(self, pictures: Tensor) -> Tensor:
+        """Return the latents of pictures [N, 3, H, W] from −1 to 1, on the CPU."""
+        vae = getattr(self.pipeline, "vae", None)
+        if vae is None:
+            return pictures[:, : self.denoiser.config.in_channels]
+        if vae.dtype == torch.float16 and vae.config.get("force_upcast"):  # it would overflow
+            vae.float()
+        latents = vae.encode(pictures.to(self.device, vae.dtype)).latent_dist.mode().float()
+        scaled: Tensor = (
+            latents - (vae.config.get("shift_factor") or 0)
+        ) * vae.config.scaling_factor
+        return scaled.cpu()
+
+    def random_timesteps(self, count: int) -> Tensor:
+        """Draw timesteps for training: uniformly, or for flows logit-normal with their shift."""
+        if self._schedule is not None:
+            return torch.randint(len(self._schedule), (count,)).float()
+        shift = self._own_scheduler.config.get("shift") or 1.0
+        t = torch.randn(count).sigmoid()
+        return 1000 * float(shift) * t / (1 + (float(shift) - 1) * t)
+
+    def add_noise(self, latents: Tensor, timesteps: Tensor, noise: Tensor) -> Noised:
+        """Return `latents` with this noise at these timesteps."""
+        schedule = self._schedule
+        if schedule is None:
+            t = timesteps[:, None, None, None] / 1000
+            return Noised((1 - t) * latents + t * noise, timesteps, noise - latents)
+        steps = timesteps.long()
+        targets = {
+            "epsilon": noise,
+            "v_prediction": schedule.get_velocity(latents, noise, steps),
+            "sample": latents,
+        }
+        x = schedule.add_noise(latents, noise, steps)
+        return Noised(x, timesteps, targets[schedule.config.prediction_type])
+
+    def share_of_noise(self, timesteps: Tensor) -> Tensor:
+        """Return timesteps as times from 0, the data, to 1."""
+        return timesteps / (1000 if self._schedule is None else len(self._schedule))
+
+    # the denoiser
+
+    def denoise(self, x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
+        """Call the denoiser, with whichever adapter is active. This is a `Denoise`."""
+        given = map_inputs(lambda each: each.to(self.device), inputs, shared=True)
+        own = x.to(self.device, self.dtype)
+        timesteps = timesteps.to(self.device)
+        if self._is_packed:
+            own = self.pipeline._pack_latents(own, *x.shape)
+            timesteps = timesteps / 1000
+        forward = type(self.denoiser).forward
+        name = "sample" if self.part == "unet" else "hidden_states"
+        [answer] = forward(
+            self.denoiser, **{name: own}, timestep=timesteps, **given, return_dict=False
+        )
+        return self._unpacked(answer, Size(x.shape[3] * self._factor, x.shape[2] * self._factor))
+
+    def _unpacked(self, x: Tensor, size: Size) -> Tensor:
+        if not self._is_packed:
+            return x
+        unpacked: Tensor = self.pipeline._unpack_latents(x, size.height, size.width, self._factor)
+        return unpacked
+
+    @contextmanager
+    def _denoising_with(self, denoise: Denoise, size: Size) -> Iterator[None]:
+        """Let the pipeline call `denoise` in the place of its denoiser."""
+        denoiser = self.denoiser
+        signature = inspect.signature(type(denoiser).forward)
+
+        def forward(*arguments: Any, **options: Any) -> Any:
+            inputs = dict(signature.bind(denoiser, *arguments, **options).arguments)
+            _, x = (inputs.pop(name) for name in [*inputs][:2])
+            timesteps = torch.as_tensor(inputs.pop("timestep")).float().expand(len(x))
+            as_tuple = not inputs.pop("return_dict", True)
+            timesteps = 1000 * timesteps if self._is_packed else timesteps
+            answer = denoise(self._unpacked(x, size), timesteps, inputs).to(x)
+            if self._is_packed:
+                answer = self.pipeline._pack_latents(answer, *answer.shape)
+            return (answer,) if as_tuple else _Output(answer)
+
+        # If parts are moved to the device when they are used, that happens around `_old_forward`.
+        name = "_old_forward" if hasattr(denoiser, "_hf_hook") else "forward"
+        before = vars(denoiser).get(name)
+        vars(denoiser)[name] = forward
+        try:
+            yield
+        finally:
+            vars(denoiser).pop(name, None)
+            if before is not None and name != "forward":
+                vars(denoiser)[name] = before
+
+    def inputs_for(self, caption: str, size: Size) -> Inputs:
+        """Return what the pipeline gives its denoiser for one picture, without guidance."""
+        found: Inputs = {}
+
+        def stop(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
+            found.update(map_inputs(Tensor.cpu, inputs, shared=True))
+            raise _Called
+
+        if self.has_text:
+            try:
+                with torch.random.fork_rng([]):
+                    self.draw(stop, 1, caption, size, steps=2, guidance=1.0)
+            except _Called:
+                pass
+        return found
+
+    def keep_only_denoiser(self) -> None:
+        """Free the text encoders and the autoencoder. Nothing can be drawn afterwards."""
+        self.pipeline.remove_all_hooks()
+        for name, part in self.pipeline.components.items():
+            if isinstance(part, torch.nn.Module) and part is not self.denoiser:
+                vars(self.pipeline)[name] = None
+        gc.collect()
+        self.denoiser.to(self.device)
+
+    # drawing
+
+    def draw(
+        self,
+        denoise: Denoise,
+        count: int,
+        caption: str = "",
+        size: Size | None = None,
+        *,
+        steps: int | None = None,
+        guidance: float | None = None,
+        ddim: bool = False,
+        generator: torch.Generator | None = None,
+        decoded: bool = True,
+    ) -> Tensor:
+        """Return pictures [count, 3, H, W] from −1 to 1, or unless `decoded` their latents.
+
+        What is not given is the pipeline's default. `ddim` replaces its scheduler by that of DDIM.
+        """
+        size = size or Size(self.side, self.side)
+        options: dict[str, Any] = {"generator": generator, "output_type": "np"}
+        if steps is not None:
+            options["num_inference_steps"] = steps
+        if self.has_text:
+            options |= {"prompt": caption, "num_images_per_prompt": count, **size._asdict()}
+            options["output_type"] = "np" if decoded else "latent"
+            if guidance is not None:
+                options["guidance_scale"] = guidance
+        else:
+            options["batch_size"] = count
+        pipeline = self.pipeline
+        pipeline.scheduler = self._own_scheduler
+        if ddim:
+            pipeline.scheduler = _diffusers().DDIMScheduler.from_config(self._own_scheduler.config)
+        if (
+            not self.has_text
+        ):  # its pipeline would compute the steps in the precision of the weights
+            pipeline = type(pipeline)(_InFloat32(self.denoiser), pipeline.scheduler)
+        pipeline.set_progress_bar_config(disable=True)
+        with self._denoising_with(denoise, size):
+            drawn = pipeline(**options).images
+        if isinstance(drawn, Tensor):
+            return self._unpacked(drawn, size).float().cpu()
+        return torch.from_numpy(drawn).permute(0, 3, 1, 2).float() * 2 - 1
+
+
+class _Output(NamedTuple):
+    sample: Tensor
+
+
+class _InFloat32(torch.nn.Module):
+    """Stands for a `model`, and claims to have float32."""
+
+    dtype = torch.float32
+
+    def __init__(self, model: Any) -> None:
+        super().__init__()
+        self.model = model
+        self.config = model.config
+        self.device = model.device
+
+    def forward(self, *arguments: Any) -> Any:
+        return self.model(*arguments)
+
+
+def map_inputs(function: Callable[[Tensor], Any], inputs: Inputs, shared: bool = False) -> Inputs:
+    """Apply `function` to the tensors that have a row for each picture; with `shared`, to all."""
+    mapped = {}
+    for name, value in inputs.items():
+        if isinstance(value, dict):
+            value = map_inputs(function, value, shared)
+        elif isinstance(value, Tensor) and (shared or name not in SHARED_INPUTS):
+            value = function(value)
+        mapped[name] = value
+    return mapped
+
+
+def join_inputs(rows: list[Inputs]) -> Inputs:
+    """Return the inputs of several pictures of one size as those of one batch."""
+    joined = {}
+    for name, value in rows[0].items():
+        if isinstance(value, dict):
+            value = join_inputs([each[name] for each in rows])
+        elif isinstance(value, Tensor) and name not in SHARED_INPUTS:
+            value = torch.cat([each[name] for each in rows])
+        joined[name] = value
+    return joined
+
+
+def are_same_weights(one: list[float], other: list[float]) -> bool:
+    """Return whether two fingerprints are of one model, perhaps in different precisions."""
+    if len(one) != len(other):
+        return False
+    return torch.allclose(torch.tensor(one), torch.tensor(other), rtol=2**-7, atol=1e-6)
+
+
+def _fingerprint(model: torch.nn.Module) -> list[float]:
+    weights = [each for _, each in sorted(model.named_parameters()) if each.dim() > 1]
+    chosen = weights[:: -(-len(weights) // FINGERPRINT)]
+    return [float(f"{each.flatten()[each.numel() // 2].item():.5g}") for each in chosen]
+
+
+def _choose_dtype(precision: str, device: torch.device) -> torch.dtype:
+    if precision == "auto":
+        has_bfloat16 = device.type == "cuda" and torch.cuda.is_bf16_supported(False)
+        precision = "bfloat16" if has_bfloat16 else "float32"
+    dtype: torch.dtype = getattr(torch, precision)
+    return dtype
+
+
+def _diffusers() -> Any:
+    return import_extra("diffusers", "an expert of a pretrained model")
+
+
+def _load_pipeline(name: str, dtype: torch.dtype) -> Any:
+    library = _diffusers()
+    for each in (library, import_extra("transformers", name, "diffusers")):
+        each.utils.logging.disable_progress_bar()
+        each.utils.logging.set_verbosity_error()
+    remedy = "give a folder that save_pretrained of a pipeline has written, or its name on the hub"
+    # The libraries warn of their own deprecated arguments.
+    with ConfigError.about(f"the base {name}", remedy=remedy), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        check_model_path(name)
+        index = library.DiffusionPipeline.load_config(name)
+        kind = index.get("_class_name")
+        if kind not in PIPELINES:
+            raise ConfigError(
+                f"{name} is a {kind}, whose timesteps and predictions decent does not know",
+                remedy=f"choose a model for one of {', '.join(PIPELINES)}",
+            )
+        for part, value in index.items():
+            is_part = isinstance(value, list) and not part.startswith("_")
+            if is_part and (value[0] not in LIBRARIES or any(Path(name, part).glob("*.py"))):
+                raise ConfigError(f"the {part} of {name} has code of its own, which is never run")
+        absent = {part: None for part, value in index.items() if value == [None, None]}
+        load = partial(getattr(library, kind).from_pretrained, name, use_safetensors=True, **absent)
+        try:
+            return load(torch_dtype=dtype)
+        except OSError:
+            with suppress(OSError, ValueError):  # some models have only these weights
+                return load(torch_dtype=dtype, variant="fp16")
+            raise

@@ -1,0 +1,224 @@
+"""The folder of an ensemble of owners' experts.
+
+    ensemble.json         the base, and the names of the experts
+    router.safetensors
+    experts/NAME/         a copy of each expert's folder, and the examples that it has drawn
+
+ensemble.json is written last. Only adapters in safetensors and cards in JSON are read of an owner's
+folder.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import msgspec
+import torch
+from safetensors.torch import load_file, save
+
+from decent.errors import ConfigError, ModelError, did_you_mean
+from decent.experts.data.decoding import Tell, ignore_message
+from decent.experts.owners import adapters
+from decent.experts.owners.adapters import CARD, WEIGHTS, Card
+from decent.experts.owners.base import Base, Size
+from decent.experts.owners.mixture import Mixture, adapter_name
+from decent.experts.owners.router import Examples, Router, caption_vectors, train_router
+from decent.files import digests
+from decent.files.text_files import normalise_text
+from decent.files.writing import read_stored, write_atomic, write_stored
+
+FILE = "ensemble.json"
+ROUTER = "router.safetensors"
+EXPERTS = "experts"
+EXAMPLES = "examples.safetensors"
+VALUES = 2**18
+"""of the pictures that are drawn at the same time, unless one has more"""
+
+
+class Index(msgspec.Struct, frozen=True):
+    """The content of ensemble.json."""
+
+    base: str
+    experts: list[str]
+    router: str = ""
+    """the digest of its file; empty for a single expert"""
+
+
+@dataclass(frozen=True)
+class RouterLesson:
+    """Each expert draws so many `examples`, in `drawing_steps`. The router trains for `steps`."""
+
+    examples: int = 32
+    drawing_steps: int = 20
+    steps: int = 1000
+
+
+def is_owners_folder(folder: Path) -> bool:
+    """Return whether `folder` has an ensemble of owners' experts, or a single one of them."""
+    return any((folder / name).is_file() for name in (FILE, CARD, WEIGHTS))
+
+
+def read_index(folder: Path) -> Index:
+    """Return the index of an ensemble; an empty one if there is none yet."""
+    if not (folder / FILE).is_file():
+        return Index("", [])
+    index: Index = read_stored(folder / FILE, "owners", Index)
+    for name in index.experts:
+        if name in ("", "..") or Path(name).name != name:
+            raise ModelError(f"{folder / FILE} names the expert {name!r}, which is no folder in it")
+    return index
+
+
+def name_of_base(folder: Path, experts: Sequence[Path] = ()) -> str:
+    """Return the base that an ensemble, or else the first expert, names."""
+    cards = (adapters.read_card(each) for each in (folder, *experts))
+    name = read_index(folder).base or next((card.base for card in cards if card.base), "")
+    if not name:
+        raise ConfigError("no expert names its base", remedy="give it with --base")
+    return name
+
+
+def batch_size(size: Size) -> int:
+    """Return how many pictures of this size are drawn at the same time."""
+    return max(1, min(16, VALUES // (size.width * size.height)))
+
+
+def combine(
+    folder: Path,
+    base: Base,
+    added: Sequence[Path],
+    removed: Sequence[str] = (),
+    lesson: RouterLesson = RouterLesson(),
+    tell: Tell = ignore_message,
+) -> Mixture:
+    """Add and remove experts of the ensemble in `folder`, which may be new, and train its router.
+
+    An expert replaces one of the same name. Raises ModelError or ConfigError for one that does not
+    fit, and then changes nothing.
+    """
+    experts = _choose_experts(folder, added, removed)
+    mixture = _load_experts(base, experts)
+    folder.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=folder, prefix=".new-") as temporary:
+        new = Path(temporary)
+        examples = []
+        for number, (name, path) in enumerate(experts.items()):
+            if path != folder / EXPERTS / name:
+                path = _copy_expert(path, new / name, base)
+            if len(experts) > 1:
+                show = partial(_show_drawing, tell, name)
+                examples.append(_examples_of(mixture, number, path, lesson, show))
+        router = train_router(base, examples, lesson.steps, tell) if examples else None
+        for name in {*read_index(folder).experts} - experts.keys():
+            shutil.rmtree(folder / EXPERTS / name, ignore_errors=True)
+        (folder / EXPERTS).mkdir(exist_ok=True)
+        for path in [*new.iterdir()]:
+            shutil.rmtree(folder / EXPERTS / path.name, ignore_errors=True)
+            shutil.move(path, folder / EXPERTS)
+    (folder / ROUTER).unlink(missing_ok=True)
+    digest = ""
+    if router is not None:
+        write_atomic(folder / ROUTER, save(router.state_dict()))
+        digest = digests.compute_digest(folder / ROUTER)
+    write_stored(folder / FILE, msgspec.to_builtins(Index(base.name, [*experts], digest)))
+    return Mixture(base, mixture.names, mixture.shares, router)
+
+
+def open_mixture(folder: Path, base: Base) -> Mixture:
+    """Return the ensemble in `folder`, or the single expert there, on this base."""
+    index = read_index(folder)
+    experts = {name: folder / EXPERTS / name for name in index.experts}
+    mixture = _load_experts(base, experts or {folder.resolve().name: folder})
+    if len(experts) < 2:
+        return mixture
+    with ModelError.about(folder / ROUTER, remedy=f"run `decent experts combine -o {folder}`"):
+        if digests.compute_digest(folder / ROUTER) != index.router:
+            raise ValueError("it is not the router of these experts")
+        tensors = load_file(folder / ROUTER)
+        sizes = tensors["first.weight"].shape[1], tensors["caption.weight"].shape[1]
+        router = Router(*sizes, len(experts)).eval().requires_grad_(False)
+        router.load_state_dict(tensors)
+    return Mixture(base, mixture.names, mixture.shares, router)
+
+
+def _choose_experts(folder: Path, added: Sequence[Path], removed: Sequence[str]) -> dict[str, Path]:
+    """Return the experts that the ensemble will have, by their names."""
+    experts = {name: folder / EXPERTS / name for name in read_index(folder).experts}
+    for name in map(normalise_text, removed):
+        if experts.pop(name.rstrip("/\\"), None) is None:
+            remedy = did_you_mean(name, experts) or f"it has {', '.join(experts) or 'none'}"
+            raise ConfigError(f"{folder} has no expert {name}", remedy=remedy)
+    new: dict[str, Path] = {}
+    for path in added:
+        name = normalise_text(path.stem if path.is_file() else path.resolve().name)
+        if new.setdefault(name, path) is not path:
+            raise ConfigError(f"{new[name]} and {path} have the same name", remedy="rename one")
+    if not experts | new:
+        raise ConfigError(f"{folder} would have no experts", remedy="give the folders of some")
+    return experts | new
+
+
+def _load_experts(base: Base, experts: dict[str, Path]) -> Mixture:
+    """Add the adapters of all `experts` to the base, and return them without a router."""
+    counts = []
+    for number, (name, path) in enumerate(experts.items()):
+        file = adapters.find_weights(path)
+        card = adapters.read_card(path)
+        adapters.check_base(name, card, base)
+        adapters.load(base, file, adapter_name(number))
+        counts.append(max(0, card.pictures))
+    known = [each for each in counts if each] or [1]
+    sizes = torch.tensor([each or sum(known) / len(known) for each in counts], dtype=torch.float32)
+    return Mixture(base, [*experts], sizes / sizes.sum(), None)
+
+
+def _copy_expert(path: Path, target: Path, base: Base) -> Path:
+    card = adapters.read_card(path)
+    target.mkdir()
+    shutil.copyfile(adapters.find_weights(path), target / WEIGHTS)
+    adapters.write_card(target, Card(base.name, base.fingerprint, card.pictures, card.captions))
+    return target
+
+
+def _show_drawing(tell: Tell, name: str, done: int, total: int) -> None:
+    tell(f"{name} draws examples for the router: {done} of {total}")
+
+
+def _examples_of(
+    mixture: Mixture,
+    expert: int,
+    folder: Path,
+    lesson: RouterLesson,
+    show: Callable[[int, int], None],
+) -> Examples:
+    """Return the examples in an expert's folder. It draws them first if there are too few."""
+    file = folder / EXAMPLES
+    if file.is_file():
+        with ModelError.about(file, remedy="remove this file"):
+            stored = Examples(**load_file(file))
+        if len(stored.latents) >= lesson.examples:
+            return stored
+    base = mixture.base
+    captions = adapters.read_card(folder).captions or [""]
+    size = Size(base.side, base.side)
+    at_once = min(batch_size(size), -(-lesson.examples // len(captions)))
+    generator = torch.Generator().manual_seed(expert)
+    latents = []
+    vectors = []
+    for number, done in enumerate(range(0, lesson.examples, at_once)):
+        show(done, lesson.examples)
+        caption = captions[number % len(captions)]
+        count = min(at_once, lesson.examples - done)
+        options: Any = {"steps": lesson.drawing_steps, "ddim": not base.is_flow, "decoded": False}
+        denoise = partial(mixture.denoise_with, expert)
+        latents.append(base.draw(denoise, count, caption, generator=generator, **options))
+        vectors.append(caption_vectors(base.inputs_for(caption, size), 1).expand(count, -1))
+    examples = Examples(torch.cat(latents).half(), torch.cat(vectors))
+    write_atomic(file, save({k: each.contiguous() for k, each in examples._asdict().items()}))
+    return examples

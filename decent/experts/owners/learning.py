@@ -1,0 +1,142 @@
+"""Train an owner's expert: an adapter of the base, on that owner's pictures.
+
+Under `decent launch`, the workers train one adapter together instead.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from decent.errors import RuntimeFault
+from decent.experts.data.decoding import Tell, ignore_message
+from decent.experts.owners import adapters
+from decent.experts.owners.base import Base, Inputs, Size, join_inputs
+from decent.experts.owners.pictures import Bucket, read_pictures
+from decent.learning.recipe import Recipe, learning_rate_factor
+from decent.runtime.shared.waiting import format_duration
+from decent.runtime.training.gossip import Gossip
+from decent.runtime.world import here
+
+NO_CAPTION = 0.1
+"""the share of the pictures that is trained with the empty caption, which guidance needs"""
+
+
+@dataclass(frozen=True)
+class Lesson:
+    """How an expert is trained. `side` is 0 for that of the base. Pictures without a caption get
+    the first of the `captions`, which are published."""
+
+    steps: int = 1000
+    batch_size: int = 4
+    lr: float = 1e-3
+    rank: int = 8
+    side: int = 0
+    captions: tuple[str, ...] = ()
+    seed: int = 0
+    gradient_checkpointing: bool = False
+
+
+def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignore_message) -> None:
+    """Train an expert on the pictures in `source`, and write it to the folder `out`. Only the
+    denoiser of `base` is left afterwards."""
+    caption = next(iter(lesson.captions), "")
+    buckets = read_pictures(source, base, lesson.side or base.side, caption, tell)
+    inputs = _encode_captions(base, buckets, tell)
+    base.keep_only_denoiser()
+    torch.manual_seed(lesson.seed)
+    adapters.add_new(base, lesson.rank)
+    if lesson.gradient_checkpointing:
+        base.denoiser.enable_gradient_checkpointing()
+    _train(base, _batches(buckets, inputs, lesson), lesson, tell)
+    world = here()
+    if world.me == min(world.here, default=0):
+        pictures = sum(len(each.latents) for each in buckets)
+        card = adapters.Card(base.name, base.fingerprint, pictures, [*lesson.captions])
+        adapters.save_trained(base, out, card)
+
+
+def _encode_captions(
+    base: Base, buckets: Sequence[Bucket], tell: Tell
+) -> dict[tuple[Size, str], Inputs]:
+    """Return the denoiser's inputs for each size and caption; each line of a caption is one."""
+    needed = {
+        (bucket.size, line)
+        for bucket in buckets
+        for caption in bucket.captions
+        for line in ("", *caption.splitlines())
+    }
+    if not base.has_text and any(line for _, line in needed):
+        tell(f"captions are ignored: {base.name} takes none", lasting=True)
+    inputs = {}
+    for number, (size, caption) in enumerate(sorted(needed)):
+        if base.has_text:
+            tell(f"encoding captions: {number} of {len(needed)}")
+        inputs[size, caption] = base.inputs_for(caption, size)
+    return inputs
+
+
+def _batches(
+    buckets: Sequence[Bucket], inputs: dict[tuple[Size, str], Inputs], lesson: Lesson
+) -> Iterator[tuple[Tensor, Inputs]]:
+    """Yield batches without end, each from one bucket. Each epoch has every picture once."""
+    chance = random.Random(f"{lesson.seed} {here().me}")
+    while True:
+        epoch = []
+        for bucket in buckets:
+            rows = chance.sample(range(len(bucket.latents)), len(bucket.latents))
+            starts = range(0, len(rows), lesson.batch_size)
+            epoch += [(bucket, rows[start : start + lesson.batch_size]) for start in starts]
+        for bucket, rows in chance.sample(epoch, len(epoch)):
+            captions = [chance.choice(bucket.captions[row].splitlines() or [""]) for row in rows]
+            captions = ["" if chance.random() < NO_CAPTION else each for each in captions]
+            latents = torch.stack([bucket.latents[row] for row in rows]).float()
+            yield latents, join_inputs([inputs[bucket.size, each] for each in captions])
+
+
+def _train(
+    base: Base, batches: Iterator[tuple[Tensor, Inputs]], lesson: Lesson, tell: Tell
+) -> None:
+    trained = {k: each for k, each in base.denoiser.named_parameters() if each.requires_grad}
+    adapter = nn.Module()  # without the base, which need not be exchanged or saved
+    for name, parameter in trained.items():
+        _add_parameter(adapter, name, parameter)
+    optimizer = torch.optim.AdamW(adapter.parameters(), lesson.lr, weight_decay=0.0)
+    recipe = Recipe(steps=lesson.steps, warmup=lesson.steps // 10, decay=0.5)
+    is_mixed = base.dtype != torch.float32
+    begun_s = time.perf_counter()
+    with Gossip(adapter, optimizer, steps=lesson.steps, batch_size=lesson.batch_size) as gossip:
+        first = gossip.steps
+        for step, (latents, inputs) in zip(gossip.range(), batches, strict=False):
+            timesteps = base.random_timesteps(len(latents))
+            noised = base.add_noise(latents, timesteps, torch.randn_like(latents))
+            with torch.autocast(base.device.type, base.dtype, enabled=is_mixed):
+                answer = base.denoise(noised.x, timesteps, inputs)
+            errors = (answer.float() - noised.target.to(base.device)).square().flatten(1).mean(1)
+            optimizer.zero_grad()
+            (errors.sum() / lesson.batch_size).backward()  # type: ignore[no-untyped-call]
+            if not nn.utils.clip_grad_norm_(adapter.parameters(), 1.0).isfinite():
+                raise RuntimeFault(f"step {step}: the gradient is not finite. Lower --lr")
+            optimizer.param_groups[0]["lr"] = lesson.lr * learning_rate_factor(step, recipe)
+            optimizer.step()
+            loss = errors.mean().item()
+            gossip.step(loss=loss)
+            step_s = (time.perf_counter() - begun_s) / (step + 1 - first)
+            left = format_duration(step_s * (lesson.steps - step - 1))
+            tell(f"step {step + 1} of {lesson.steps}, loss {loss:.3g}, {left} left")
+
+
+def _add_parameter(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+    """Register a parameter under a name with dots."""
+    *path, last = name.split(".")
+    for part in path:
+        if not hasattr(module, part):
+            module.add_module(part, nn.Module())
+        module = module.get_submodule(part)
+    module.register_parameter(last, parameter)

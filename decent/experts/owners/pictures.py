@@ -1,0 +1,84 @@
+"""An owner's pictures as latents, in buckets of equal shape so that little is cut off."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from decent.errors import TaskError
+from decent.experts.data import decoding
+from decent.experts.data.decoding import Tell
+from decent.experts.folder.partition import find_source_images
+from decent.experts.owners.base import Base, Size
+
+WIDEST = 2.0
+"""the largest ratio of a bucket's sides"""
+
+
+@dataclass
+class Bucket:
+    """Pictures of one `size`: their latents [C, H, W] and captions."""
+
+    size: Size
+    latents: list[Tensor] = field(default_factory=list)
+    captions: list[str] = field(default_factory=list)
+
+
+def bucket_sizes(side: int, multiple: int) -> list[Size]:
+    """Return the sizes with at most `side`² pixels, and nearly so many, whose sides are multiples
+    of `multiple`."""
+    sizes = set()
+    for short in range(multiple, side + 1, multiple):
+        long = side**2 // short // multiple * multiple
+        if long <= WIDEST * short:
+            sizes |= {Size(long, short), Size(short, long)}
+    return sorted(sizes | {Size(side, side)})
+
+
+def nearest_size(sizes: list[Size], width: int, height: int) -> Size:
+    """Return the size to which a picture can be scaled with the least cut off."""
+    return min(sizes, key=lambda each: abs(math.log(each.width / each.height * height / width)))
+
+
+def read_pictures(source: str, base: Base, side: int, caption: str, tell: Tell) -> list[Bucket]:
+    """Encode the pictures in a folder, an archive or a data set. Those without a caption of their
+    own get `caption`. Raises TaskError if there are none."""
+    if side % base.multiple:
+        raise TaskError(
+            f"--size {side} is not a multiple of {base.multiple}, as {base.name} needs",
+            remedy=f"choose {max(1, round(side / base.multiple)) * base.multiple}",
+        )
+    name = f"./{source}" if Path(source).is_dir() and "/" not in source else source
+    items = find_source_images(name, {}, tell)
+    if items is None:
+        raise TaskError(f"{source} is no folder or archive of pictures", remedy="check the path")
+    fit = partial(nearest_size, bucket_sizes(side, base.multiple))
+    buckets: dict[Size, Bucket] = {}
+    skipped = {}
+    count = 0
+    for item, pixels in decoding.decode_all(
+        (each for each in items if not each.test), source, fit, tell
+    ):
+        count += 1
+        if isinstance(pixels, str):
+            skipped[item.name] = pixels
+            continue
+        size = Size(pixels.shape[2], pixels.shape[1])
+        bucket = buckets.setdefault(size, Bucket(size))
+        [latent] = base.encode(torch.from_numpy(pixels)[None] / 127.5 - 1)
+        bucket.latents.append(latent.half())
+        bucket.captions.append(item.text or caption)
+    if not buckets:
+        decoding.raise_no_images(source, skipped)
+    if skipped:
+        tell(decoding.describe_skipped(skipped, count), lasting=True)
+    counts = Counter({size: len(each.latents) for size, each in buckets.items()})
+    sizes = ", ".join(f"{n} of {size.width} × {size.height}" for size, n in counts.most_common())
+    tell(f"pictures: {sizes}", lasting=True)
+    return [*buckets.values()]

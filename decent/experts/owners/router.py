@@ -1,0 +1,87 @@
+"""The router of owners' experts, which learns from pictures that the experts have drawn."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, layer_norm
+
+from decent.experts.data.decoding import Tell
+from decent.experts.owners.base import Base, Inputs
+
+SIDE = 16
+"""latents of any size are reduced to so many places in each direction"""
+WIDTH = 32
+FREQUENCIES = 8
+BATCH = 64
+NO_CAPTION = 0.3
+"""the share of the samples whose caption is hidden, so that the pictures have to be looked at"""
+
+
+class Examples(NamedTuple):
+    """What one expert has drawn: `latents` [n, C, H, W], and the vectors of their `captions`."""
+
+    latents: Tensor
+    captions: Tensor
+
+
+def caption_vectors(inputs: Inputs, count: int) -> Tensor:
+    """Return a vector for the caption of each row; without texts, the number 0."""
+    tokens = inputs.get("encoder_hidden_states")
+    if tokens is None:
+        return torch.zeros(count, 1)
+    mean = tokens.float().mean(1).cpu()
+    return layer_norm(mean, mean.shape[1:])
+
+
+class Router(nn.Module):
+    """(noised latents [N, C, H, W], t [N] from 0 to 1, captions [N, E]) → logits [N, experts], for
+    experts with equal shares."""
+
+    def __init__(self, channels: int, caption_size: int, experts: int) -> None:
+        super().__init__()
+        self.time = nn.Linear(2 * FREQUENCIES, 2 * WIDTH)
+        self.first = nn.Conv2d(channels, WIDTH, 3, padding=1)
+        self.body = nn.Sequential(
+            *(nn.SiLU(), nn.Conv2d(WIDTH, WIDTH, 3, 2, 1)),
+            *(nn.SiLU(), nn.Conv2d(WIDTH, WIDTH, 3, 2, 1)),
+            *(nn.SiLU(), nn.Flatten(), nn.Linear(WIDTH * (SIDE // 4) ** 2, experts)),
+        )
+        self.caption = nn.Linear(caption_size, experts, bias=False)
+        nn.init.zeros_(self.caption.weight)
+
+    def forward(self, x: Tensor, t: Tensor, captions: Tensor) -> Tensor:
+        angles = t[:, None] * torch.arange(1, FREQUENCIES + 1) * torch.pi / 2
+        time = self.time(torch.cat([angles.sin(), angles.cos()], 1))[:, :, None, None]
+        scale, shift = time.chunk(2, 1)
+        features = self.first(adaptive_avg_pool2d(x, SIDE)) * (1 + scale) + shift
+        logits: Tensor = self.body(features) + self.caption(captions)
+        return logits
+
+
+def train_router(base: Base, examples: Sequence[Examples], steps: int, tell: Tell) -> Router:
+    """Return a router that tells from a noised latent which expert has drawn it."""
+    with torch.random.fork_rng([]):
+        torch.manual_seed(0)
+        latents, captions = examples[0]
+        router = Router(latents.shape[1], captions.shape[1], len(examples))
+        optimizer = torch.optim.AdamW(router.parameters(), 3e-3)
+        schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
+        for step in range(steps):
+            tell(f"training the router: step {step + 1} of {steps}")
+            experts = torch.randint(len(examples), (BATCH,))
+            rows = [(examples[k], int(torch.randint(len(examples[k][0]), ()))) for k in experts]
+            latents = torch.stack([each.latents[row] for each, row in rows]).float()
+            captions = torch.stack([each.captions[row] for each, row in rows])
+            captions *= torch.rand(BATCH, 1) >= NO_CAPTION
+            timesteps = 1000 * torch.rand(BATCH) if base.is_flow else base.random_timesteps(BATCH)
+            x = base.add_noise(latents, timesteps, torch.randn_like(latents)).x
+            optimizer.zero_grad()
+            logits = router(x, base.share_of_noise(timesteps), captions)
+            cross_entropy(logits, experts).backward()  # type: ignore[no-untyped-call]
+            optimizer.step()
+            schedule.step()
+    return router.eval().requires_grad_(False)
