@@ -69,7 +69,7 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
     if Path(word).is_file():
         return word.endswith(".sh")
     has_argument = bool(later) and not later[0].startswith("-") and not later[0].endswith(".py")
-    return is_command(word) or has_argument or shutil.which(word) is not None
+    return is_command(word) or has_argument or bool(later and shutil.which(word))
 
 
 @click.command(cls=ScriptCommand, short_help="Train a model with several workers.")
