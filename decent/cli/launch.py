@@ -45,10 +45,14 @@ class ScriptCommand(click.Command):
         """Return the number of words up to the script, including it."""
         own = [each for each in self.params if isinstance(each, click.Option)]
         with_value = {name for each in own if not each.is_flag for name in each.opts}
+        leading = sum(isinstance(each, click.Argument) and each.nargs == 1 for each in self.params)
         words = iter(enumerate(args, 1))
         for position, word in words:
             if word in with_value:
                 position, _ = next(words, (position, ""))
+            elif leading and not word.startswith("-"):  # an argument of the command itself
+                leading -= 1
+                continue
             if word in options.MODULE or _is_program(word, args[position:]):
                 return position
         return len(args)

@@ -47,6 +47,8 @@ RUNS = {
     "simulate": ["simulate", "digits", "-n", "2", "--set", "steps=5"],
     "dev chaos": ["dev", "chaos", "digits", "-n", "2"],
     "experts partition": ["experts", "partition", "digits"],
+    "experts learn": ["experts", "learn", "photos", "--base", "owner/model"],
+    "experts combine": ["experts", "combine", "anna"],
     "experts export": ["experts", "export", "ensemble"],
     "dev reproduce": ["dev", "reproduce", "dadao-star", "--fast"],
 }

@@ -106,7 +106,7 @@ def test_shards_tell_the_part() -> None:
 def test_captions(name: str, content: str, caption: str, encoding: str) -> None:
     found = describe(["a/1.jpg", name], {name: content.encode(encoding)})
     assert [each.text for each in found.images] == [caption]
-    assert found.remarks == []
+    assert found.remarks == ([] if caption else ["ignored these columns of the metadata: objects"])
 
 
 def test_labels_in_files_come_before_folders() -> None:

@@ -295,6 +295,20 @@ def test_variants_of_these_scripts_save_the_merged_model(job: Job, variant: str)
     assert samples_of(job, 0)[-8:] != samples_of(job, 1)[-8:]
 
 
+@pytest.mark.exhaustive
+def test_a_script_that_saves_only_before_the_merge_is_told(job: Job) -> None:
+    script = changed(
+        ACCELERATE,
+        *("in range(2)", "in iter([0, 1, 2])"),
+        *("if steps >= limit", "if False"),
+        *("accelerator.wait_for_everyone()", "accelerator.end_training()"),
+    )
+    script = changed(script, "    model.eval()", "    if epoch == 2: break\n    model.eval()")
+    outcome = job.run(config(2), MODEL + script, [str(job.folder / "out"), "0.01"])
+    assert outcome["merged_among"] == [0, 1]
+    assert any("does not have the merged model" in each for each in find_warnings(outcome))
+
+
 PLAIN = """
 import torch
 model = torch.nn.Linear(1, 1)

@@ -125,10 +125,10 @@ def test_an_invitation_sends_the_settings_of_a_command_but_not_its_data(
     Path("more.json").write_text('{"lr": 0.1}')
     Path("texts.json").write_text('[{"text": "private"}]')
     words = ("--config=./sft.yaml", "more.json", "texts.json")
-    run = config(2).running(Script(command="pytest", arguments=words))
+    run = config(2).running(Script(command="trl", arguments=words))
     offer = Offer.of(run)
     assert offer.files.keys() == {"sft.yaml", "more.json"}
-    assert "pytest" in [each.distribution for each in offer.requirements.libraries]
+    assert "trl" in [each.distribution for each in offer.requirements.libraries]
     assert [each.path for each in offer.requirements.data] == ["texts.json"]
     there = Path("received")
     expected = [f"--config={there / 'sft.yaml'}", str(there / "more.json"), "texts.json"]

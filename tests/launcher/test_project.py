@@ -198,6 +198,7 @@ def test_what_cannot_be_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         {"task": {"name": "../line.py:Line"}},
         {"task": {"name": "json:loads"}},
         {"script": {"module": "http.server"}},
+        {"script": {"command": "pytest"}},
     ]
     for tables in impossible:
         with pytest.raises(ConfigError):
@@ -216,6 +217,7 @@ def test_nothing_is_written_outside_of_the_folder(tmp_path: Path, name: str) -> 
     [
         {"script.file": "/home/me/train.py"},
         {"script.module": "http.server"},
+        {"script.command": "pytest"},
         {"topology.name": "../x.toml"},
     ],
 )

@@ -24,7 +24,7 @@ def alone() -> Iterator[None]:
 
 def begin(**fields: object) -> None:
     """Let this process be a worker that has called `first` never before."""
-    preparing._calls = iter(range(9))
+    preparing._calls.clear()
     preparing._outcomes = {}
     set_current(World(**fields))  # type: ignore[arg-type]
 

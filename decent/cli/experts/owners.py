@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -90,9 +91,9 @@ def learn(
     from decent.files.outputs import check_folder, explaining_write_errors
     from decent.observe.console import make_console
 
+    check_folder(out)
     if not (Path(pictures).exists() or pictures.startswith("datasets:")):
         raise ConfigError(f"there is no file or folder {pictures}", remedy="check the path")
-    check_folder(out)
     model = _load_base(base, device, precision)
     lesson = learning.Lesson(lr=lr or (1e-4 if model.has_text else 3e-3), side=size or 0, **given)
     with observe.progress_line(make_console(stderr=True)) as tell, explaining_write_errors(out):
@@ -135,9 +136,9 @@ def combine(
     from decent.files.outputs import new_folder
     from decent.observe.console import make_console
 
-    for each in experts:
-        adapters.find_weights(each)
-    with new_folder(out, "", continues=(out / ensemble.FILE).exists()) as folder:
+    with new_folder(out, "", continues=os.path.isfile(out / ensemble.FILE)) as folder:
+        for each in experts:
+            adapters.find_weights(each)
         model = _load_base(base or ensemble.name_of_base(out, experts), device, precision)
         with observe.progress_line(make_console(stderr=True)) as tell:
             lesson = ensemble.RouterLesson(examples)
@@ -150,12 +151,9 @@ def combine(
 def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str, Any]) -> None:
     """Do the work of `decent experts sample` for a folder of `learn` or `combine`. `given` has its
     other options."""
-    import torch
-
     from decent import observe
-    from decent.experts.model.strategy import Trajectories
     from decent.experts.output import image_files, picture_grid
-    from decent.experts.owners import ensemble
+    from decent.experts.owners import drawing, ensemble
     from decent.experts.owners.mixture import STRATEGY
     from decent.observe.console import make_console
 
@@ -171,36 +169,24 @@ def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str
     facts |= {"ensemble": str(folder), "experts": [*mixture.names], "strategy": how, "seed": seed}
     files = image_files.ImageFolder(Path(out), (3, *size), facts) if in_folder else None
     at_once = given["batch"] or ensemble.batch_size(size)
-    generator = torch.Generator().manual_seed(seed)
-    drawn = []
-    leaders: list[int] = []
+    chosen = {
+        "caption": given["text"] or "",
+        "size": size,
+        "steps": given["steps"],
+        "guidance": given["guidance"],
+        "ddim": given["method"] == "ddim",
+    }
+    kept = []
+    names = []
     with observe.progress_line(make_console(stderr=True)) as tell:
-        for start in range(0, count, at_once):
-            numbers = range(start, min(count, start + at_once))
-            steps: list[Any] = []
-
-            def show(weights: Any, steps: list[Any] = steps, start: int = start) -> None:
-                steps.append(weights)
-                tell(f"drawing: {start} of {count} pictures are done, step {len(steps)}")
-
-            pictures = base.draw(
-                mixture.denoiser(Trajectories.of(seed, numbers), how, show),
-                len(numbers),
-                given["text"] or "",
-                size,
-                steps=given["steps"],
-                guidance=given["guidance"],
-                ddim=given["method"] == "ddim",
-                generator=generator,
-            )
-            leaders += torch.stack(steps).sum(0).argmax(1).tolist()
+        for batch in drawing.draw_batches(mixture, how, count, at_once, seed, tell, **chosen):
+            names += batch.experts
             if files is None:
-                drawn.append(pictures)
+                kept.append(batch)
             else:
-                files.write(numbers, pictures)
-    names = [mixture.names[each] for each in leaders]
+                files.write(batch.numbers, batch.pictures)
     if files is None:
-        picture_grid.write(Path(out), torch.cat(drawn), facts | {"drawn_by": names})
+        picture_grid.write(Path(out), drawing.join_pictures(kept), facts | {"drawn_by": names})
     else:
         files.write_metadata([{"expert": each} for each in names])
     counts = ", ".join(f"{names.count(each)} by {each}" for each in mixture.names)

@@ -33,8 +33,12 @@ from decent.integrations.attached.training import Plan, Training, announce, is_f
 from decent.runtime.training.preparing import after_first
 from decent.runtime.world import here
 
-USES_OF_RESULT = ("end_training", "unwrap_model", "save_model", "save_state", "save")
+USES_OF_RESULT = ("unwrap_model", "save_model", "save_state", "save")
 """methods of an Accelerator that a script may call after its training"""
+SAVED_BEFORE = (
+    "the script has not saved its model after the training, so its own folder does not have the "
+    "merged model. That is in the run folder"
+)
 
 
 def create(original: Callable[..., None], accelerator: Any, *given: Any, **options: Any) -> None:
@@ -61,6 +65,7 @@ class _Attached:
         accelerator.prepare = partial(self._prepare, accelerator.prepare)
         accelerator.backward = partial(self._backward, accelerator.backward)
         accelerator.wait_for_everyone = self._wait_for_everyone
+        accelerator.end_training = _after(self._merge_at_end, accelerator.end_training)
         for name in USES_OF_RESULT:
             setattr(accelerator, name, _after(self._merge_if_over, getattr(accelerator, name)))
 
@@ -157,6 +162,10 @@ class _Attached:
         if self._run is not None:
             self._run.merge_if_over()
 
+    def _merge_at_end(self) -> None:
+        if self._run is not None:
+            self._run.merge_at_end()
+
     # the start
 
     def _trained_models(self) -> list[nn.Module]:
@@ -201,7 +210,7 @@ class _Run:
         for owner, name in ((nn.Module, "state_dict"), (nn.Module, "train"), (torch, "save")):
             watched = _after(self.merge_if_over, getattr(owner, name))
             self._changes.enter_context(patch.object(owner, name, watched))
-        atexit.register(self._merge_at_exit)
+        atexit.register(self.merge_at_end)
 
     @property
     def is_exceeded(self) -> bool:
@@ -275,16 +284,13 @@ class _Run:
         self._count_step()
         self.training.merge()
 
-    def _merge_at_exit(self) -> None:
+    def merge_at_end(self) -> None:
+        """Merge because the script ends, unless that has happened or the script has failed."""
         error = sys.exception()
         has_failed = bool(error.code) if isinstance(error, SystemExit) else error is not None
         if not (self.training.is_merged or has_failed or here().stop.asked):
+            self.training.gossip.note(notices=[SAVED_BEFORE])
             self._merge()
-            print(
-                "the script has ended before the merge, so what it has saved is this worker's own "
-                f"model. The merged one is in {here().folder}",
-                flush=True,
-            )
 
 
 def read_plan(loops: list[Loop], batches: int | None, accumulated: int) -> Plan:

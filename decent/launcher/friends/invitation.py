@@ -24,7 +24,7 @@ from decent.errors import ConfigError, DamagedFile
 from decent.files import text_files
 from decent.files.writing import write_atomic
 from decent.inputs import trust
-from decent.inputs.script import KINDS
+from decent.inputs.script import KINDS, find_command, is_command
 from decent.launcher.agreement import INHERITED, must_agree
 from decent.launcher.friends.requirements import Requirements, option_values
 from decent.runtime.shared.project import find_modules, find_references
@@ -40,6 +40,7 @@ PATHS = "script.file", "topology.name"
 NAMES = (*PATHS, "script.module", "script.command", *(f"{table}.name" for table in NAMED))
 """settings that can name source files"""
 SETTINGS_FILES = (".yaml", ".yml", ".toml", ".py")
+FOR_TRAINING = {"torch", "transformers", "accelerate", "lightning", "pytorch-lightning"}
 SECRET = re.compile(r"""(hub_token|hf_token|api_key|password)["']?\s*[:=]\s*["']?[\w-]{8}""")
 START_EACH = "copy the files to all machines and start `decent worker` on each"
 
@@ -136,8 +137,15 @@ class Offer(msgspec.Struct, frozen=True):
         if config.script.file is not None:
             names["script.file"] = project.add(Path(config.script.file))
         if config.script.module is not None:
+            _check_found(config.script.module, modules)
             names["script.module"] = config.script.module
         if config.script.command is not None:
+            if not _is_trainer(config.script.command):
+                raise ConfigError(
+                    f"an invitation cannot name {config.script.command}, whose package does not "
+                    "use torch",
+                    remedy=START_EACH,
+                )
             names["script.command"] = config.script.command
         for key, reference in find_references(config).items():
             place, _, attribute = reference.rpartition(":")
@@ -177,9 +185,11 @@ class Offer(msgspec.Struct, frozen=True):
         file is missing."""
         named = {self.names[key] for key in PATHS if key in self.names}
         named.update(self.arguments.values())
-        is_installed = self.names.keys() <= {"script.module", "script.command"}
-        if named - self.files.keys() or not (self.files or is_installed):
+        if named - self.files.keys() or (self.names.keys() - {"script.command"} and not self.files):
             raise DamagedFile("this run names source files that it does not send")
+        command = self.names.get("script.command")
+        if command is not None and is_command(command) and not _is_trainer(command):
+            raise DamagedFile(f"this run names the command {command!r}, which does not train")
         for name, data in self.files.items():
             path = PurePosixPath(name)
             leads_out = any(
@@ -287,6 +297,15 @@ def _is_table_of_settings(text: str) -> bool:
     return len(text) < 20_000 and not any(
         isinstance(each, list) and len(str(each)) > 500 for each in values
     )
+
+
+def _is_trainer(command: str) -> bool:
+    """Return whether an installed command is of a package for training. A person who joins cannot
+    read its code, so no other tool of their machine may be named."""
+    package = find_command(command).dist
+    required = [] if package is None else [package.name, *(package.requires or ())]
+    always = (each for each in required if "extra" not in each.partition(";")[2])
+    return any(re.split(r"[^\w-]", each)[0].lower() in FOR_TRAINING for each in always)
 
 
 def _check_found(module: str, modules: Container[str]) -> None:

@@ -43,6 +43,8 @@ def replace_launchers() -> None:
 
 
 def _replace_launcher(module: ModuleType) -> None:
+    if script_uses_decent():
+        return
     if module.__name__ == "torch.distributed.run":
         vars(module)["run"] = _torchrun
     else:

@@ -92,8 +92,8 @@ def after_first() -> Iterator[None]:
 def _in_order(folder: Path, world: World) -> Iterator[None]:
     """Let the first worker run the block before the others."""
     trainings = len(world.phases)
+    call = f"{_calls[trainings]} after {trainings}" if trainings else str(_calls[0])
     _calls[trainings] += 1
-    call = f"{trainings}.{_calls[trainings]}"
     workers = world.here or range(world.n)
     earlier = [each for each in workers if each < world.me or (each == world.me and world.rank)]
     _wait_for_one(folder, world, earlier, call)

@@ -1,0 +1,47 @@
+"""Draw any number of pictures from owners' experts, some at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from decent.experts.data.decoding import Tell
+from decent.experts.model.strategy import Trajectories
+from decent.experts.owners.mixture import Mixture
+
+
+class Drawn(NamedTuple):
+    """The `pictures` [N, 3, H, W] with these `numbers`, and for each the expert that has done the
+    most."""
+
+    numbers: range
+    pictures: Tensor
+    experts: list[str]
+
+
+def draw_batches(
+    mixture: Mixture, strategy: str, count: int, at_once: int, seed: int, tell: Tell, **options: Any
+) -> Iterator[Drawn]:
+    """Yield `count` pictures. The `options` are those of `Base.draw`."""
+    generator = torch.Generator().manual_seed(seed)
+    steps: list[Tensor] = []
+
+    def on_step(weights: Tensor) -> None:
+        steps.append(weights)
+        tell(f"drawing: {start} of {count} pictures are done, step {len(steps)}")
+
+    for start in range(0, count, at_once):
+        steps.clear()
+        numbers = range(start, min(count, start + at_once))
+        denoise = mixture.denoiser(Trajectories.of(seed, numbers), strategy, on_step)
+        pictures = mixture.base.draw(denoise, len(numbers), generator=generator, **options)
+        leaders = torch.stack(steps).sum(0).argmax(1).tolist()
+        yield Drawn(numbers, pictures, [mixture.names[each] for each in leaders])
+
+
+def join_pictures(batches: list[Drawn]) -> Tensor:
+    """Return the pictures of all batches."""
+    return torch.cat([each.pictures for each in batches])
