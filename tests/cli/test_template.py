@@ -132,4 +132,4 @@ def test_an_unknown_template() -> None:
 def test_the_kind_of_template_is_not_taken_for_a_command() -> None:
     done = CliRunner().invoke(main, ["template", "slurm", "digits", "-n", "3"])
     assert done.exit_code == 0, done.output
-    assert re.search("decent worker.* digits", done.stdout)
+    assert done.stdout.endswith("-n 3 digits\n")
