@@ -41,6 +41,12 @@ def best_device() -> str:
     return find_devices(AUTO)[0]
 
 
+def inference_dtype(device: torch.device) -> torch.dtype:
+    """Return the precision for frozen weights: bfloat16 on a GPU that has it, else float32."""
+    has_bfloat16 = device.type == "cuda" and torch.cuda.is_bf16_supported(False)
+    return torch.bfloat16 if has_bfloat16 else torch.float32
+
+
 def describe_accelerators() -> list[str]:
     """Return the model of each accelerator, such as "Radeon RX 7900"; or its name in torch."""
     found = []

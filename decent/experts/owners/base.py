@@ -17,7 +17,7 @@ from torch import Tensor
 
 from decent.errors import ConfigError
 from decent.experts.extras import check_model_path, import_extra
-from decent.model.devices import find_device
+from decent.model.devices import find_device, inference_dtype
 
 PIPELINES = (
     "DDPMPipeline",
@@ -56,7 +56,11 @@ class Noised(NamedTuple):
 
 
 class _Called(Exception):
-    """Ends a pipeline at the first call of its denoiser."""
+    """Ends a pipeline at the first call of its denoiser. Its argument is the `Inputs`."""
+
+
+def _stop(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
+    raise _Called(map_inputs(Tensor.cpu, inputs, shared=True))
 
 
 class Base:
@@ -69,7 +73,9 @@ class Base:
     def __init__(self, name: str, device: str = "cpu", precision: str = "auto") -> None:
         self.name = str(Path(name).resolve()) if Path(name).is_dir() else name
         self.device = find_device(device)
-        self.dtype = _choose_dtype(precision, self.device)
+        self.dtype = (
+            inference_dtype(self.device) if precision == "auto" else getattr(torch, precision)
+        )
         self.pipeline = _load_pipeline(self.name, self.dtype)
         self.part = "unet" if hasattr(self.pipeline, "unet") else "transformer"
         self.denoiser: Any = getattr(self.pipeline, self.part).requires_grad_(False)
@@ -190,30 +196,26 @@ class Base:
             return (answer,) if as_tuple else _Output(answer)
 
         # If parts are moved to the device when they are used, that happens around `_old_forward`.
-        name = "_old_forward" if hasattr(denoiser, "_hf_hook") else "forward"
+        is_moved = hasattr(denoiser, "_hf_hook") and denoise is not _stop
+        name = "_old_forward" if is_moved else "forward"
         before = vars(denoiser).get(name)
         vars(denoiser)[name] = forward
         try:
             yield
         finally:
             vars(denoiser).pop(name, None)
-            if before is not None and name != "forward":
+            if before is not None:
                 vars(denoiser)[name] = before
 
     def inputs_for(self, caption: str, size: Size) -> Inputs:
         """Return what the pipeline gives its denoiser for one picture, without guidance."""
         found: Inputs = {}
-
-        def stop(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
-            found.update(map_inputs(Tensor.cpu, inputs, shared=True))
-            raise _Called
-
         if self.has_text:
             try:
                 with torch.random.fork_rng([]):
-                    self.draw(stop, 1, caption, size, steps=2, guidance=1.0)
-            except _Called:
-                pass
+                    self.draw(_stop, 1, caption, size, steps=2, guidance=1.0)
+            except _Called as called:
+                [found] = called.args
         return found
 
     def keep_only_denoiser(self) -> None:
@@ -325,14 +327,6 @@ def _fingerprint(model: torch.nn.Module) -> list[float]:
     weights = [each for _, each in sorted(model.named_parameters()) if each.dim() > 1]
     chosen = weights[:: -(-len(weights) // FINGERPRINT)]
     return [float(f"{each.flatten()[each.numel() // 2].item():.5g}") for each in chosen]
-
-
-def _choose_dtype(precision: str, device: torch.device) -> torch.dtype:
-    if precision == "auto":
-        has_bfloat16 = device.type == "cuda" and torch.cuda.is_bf16_supported(False)
-        precision = "bfloat16" if has_bfloat16 else "float32"
-    dtype: torch.dtype = getattr(torch, precision)
-    return dtype
 
 
 def _diffusers() -> Any:
