@@ -98,6 +98,9 @@ device = click.option(
     metavar="D",
     help="Device to compute on, such as cuda or cuda:1.",
 )
+any_device = click.option(
+    "--device", metavar="D", help="Device to compute on, such as cuda:1.  [a GPU if there is one]"
+)
 devices = click.option(
     "--device",
     default="cpu",

@@ -35,8 +35,10 @@ def experts() -> None:
 
 @experts.command(short_help="Divide the data among experts.")
 @click.argument("source", metavar="SETTINGS.toml | NAME | FOLDER")
-@options.option_group(options.folder, options.settings, options.as_json)
-def partition(source: str, out: Path | None, settings: tuple[str, ...], as_json: bool) -> None:
+@options.option_group(options.folder, options.settings, options.any_device, options.as_json)
+def partition(
+    source: str, out: Path | None, settings: tuple[str, ...], device: str | None, as_json: bool
+) -> None:
     """Divide the data among experts, and create the ensemble's folder.
 
     The data is described in a settings file, or by the name of included settings; or it is the
@@ -50,8 +52,11 @@ def partition(source: str, out: Path | None, settings: tuple[str, ...], as_json:
     from decent.experts.folder import partition as dividing
     from decent.experts.model import settings as reading
     from decent.experts.output import tables
+    from decent.model.devices import find_device
     from decent.observe.console import make_console
 
+    if device is not None:
+        find_device(device)
     former = Path(source).parent
     is_ensemble = Path(source).is_file() and (former / "manifest.json").is_file()
     if is_ensemble:
@@ -64,7 +69,7 @@ def partition(source: str, out: Path | None, settings: tuple[str, ...], as_json:
             dividing.reuse_results(folder.path, former, chosen)
         try:
             with observe.progress_line(console) as tell:
-                manifest = dividing.partition(chosen, folder.path, tell)
+                manifest = dividing.partition(chosen, folder.path, tell, device)
                 _tell_loss_of_latents(folder.path, chosen, tell)
         except BaseException:
             folder.keep = dividing.has_reusable_results(folder.path, chosen)

@@ -26,9 +26,6 @@ precision_option = click.option(
     type=click.Choice(["float32", "bfloat16"]),
     help="Precision of the pretrained model.  [bfloat16 on a GPU that has it, else float32]",
 )
-any_device = click.option(
-    "--device", metavar="D", help="Device to compute on, such as cuda:1.  [a GPU if there is one]"
-)
 
 
 def _load_base(name: str, device: str | None, precision: str | None) -> Base:
@@ -68,7 +65,7 @@ def _load_base(name: str, device: str | None, precision: str | None) -> Base:
 @click.option(
     "--gradient-checkpointing", is_flag=True, help="Need less memory, and a third more time."
 )
-@options.option_group(any_device, precision_option)
+@options.option_group(options.any_device, precision_option)
 def learn(
     pictures: str,
     base: str,
@@ -114,7 +111,7 @@ def learn(
     show_default=True,
     help="Pictures that each expert draws for the router.",
 )
-@options.option_group(base_option, any_device, precision_option)
+@options.option_group(base_option, options.any_device, precision_option)
 def combine(
     experts: tuple[Path, ...],
     out: Path,

@@ -214,7 +214,7 @@ def _conditions_of_samples(
         raise ConfigError(message, remedy="give --label or --text")
     labels = picture_grid.labels(label, count, pipeline.labels)
     if text is not None:
-        encoder = texts.load(folder / store.TEXT, pipeline.manifest.text)
+        encoder = texts.load(folder / store.TEXT, pipeline.manifest.text, given["device"])
         caption = encoder([text])
         return caption.expand(count, *caption.shape[1:]), [{"text": text}] * count
     if labels is None:

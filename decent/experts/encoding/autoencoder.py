@@ -85,8 +85,9 @@ class Autoencoder(Latent):
         return torch.cat(parts).to(z)
 
 
-def load_autoencoder(path: str, shape: tuple[int, ...]) -> Autoencoder:
-    """Load the autoencoder at `path` for images of `shape`, on a GPU if there is one."""
+def load_autoencoder(path: str, shape: tuple[int, ...], device: str | None = None) -> Autoencoder:
+    """Load the autoencoder at `path` for images of `shape`, on `device`, or else on a GPU if
+    there is one."""
     kind = model_class("AutoencoderKL")
     remedy = "give an AutoencoderKL of diffusers, such as the folder vae of a pipeline"
     with ConfigError.about(f"data.latent = {PRETRAINED}{path}", remedy=remedy):
@@ -96,4 +97,4 @@ def load_autoencoder(path: str, shape: tuple[int, ...]) -> Autoencoder:
         model = kind.from_pretrained(path)
     made = Autoencoder(shape, config=dict(model.config))
     made.model = model
-    return made.eval().to(best_device())
+    return made.eval().to(device or best_device())

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import math
+import warnings
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,7 @@ from decent.experts.model.captions import Encoded, Sizes, join_captions
 from decent.experts.model.records import ROUTER, is_trained, read_record
 from decent.files import digests
 from decent.files.writing import write_json
-from decent.model.devices import best_device
+from decent.model.devices import best_device, find_device, inference_dtype
 
 PRETRAINED = "transformers:"
 PIPELINE = "diffusers:"
@@ -76,13 +77,15 @@ class Encoder:
 
 
 class TextEncoder(Encoder):
-    """The text encoder that transformers loads from `path`, on a GPU if there is one.
+    """The text encoder that transformers loads from `path`, on `device`, or else on a GPU if there
+    is one.
 
     Raises MissingExtra if transformers is not installed, and ConfigError if `path` is not a text
     encoder.
     """
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, device: str | None = None) -> None:
+        place = find_device(device or best_device())
         library = _import_quietly("transformers", path)
         with ConfigError.about(
             path, remedy="give a text encoder of transformers with its tokenizer"
@@ -95,7 +98,7 @@ class TextEncoder(Encoder):
             )
             if found["missing_keys"]:  # they would get random values
                 raise ValueError(f"its weights lack {min(found['missing_keys'])}")
-            self.model.eval().to(best_device())
+            self.model.eval().to(place)
             self.longest = longest_text(self.model, self.tokenizer)
             self.sizes = self.encode(["a text"]).sizes()
 
@@ -123,13 +126,15 @@ class VectorEncoder(TextEncoder):
 
 
 class PipelineEncoder(Encoder):
-    """The text encoders of the pipeline that diffusers loads from `path`, on a GPU if there is one.
+    """The text encoders of the pipeline that diffusers loads from `path`, on `device`, or else on a
+    GPU if there is one. They have bfloat16 where the device has it.
 
     Nothing else of the pipeline is loaded. Raises MissingExtra if diffusers or transformers is not
     installed, and ConfigError if `path` is not a pipeline that encodes texts.
     """
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, device: str | None = None) -> None:
+        place = find_device(device or best_device())
         _import_quietly("transformers", path)
         library = _import_quietly("diffusers", path)
         with ConfigError.about(path, remedy="give a text-to-image pipeline of diffusers"):
@@ -146,7 +151,12 @@ class PipelineEncoder(Encoder):
             if not Path(path).is_dir():
                 path = library.DiffusionPipeline.download(path, **others)
             self.folder = Path(path)
-            loaded = library.DiffusionPipeline.from_pretrained(path, **others)
+            dtype = inference_dtype(place)
+            with warnings.catch_warnings():  # its new name is unknown to older versions
+                warnings.filterwarnings("ignore", "`torch_dtype` is deprecated")
+                loaded = library.DiffusionPipeline.from_pretrained(
+                    path, torch_dtype=dtype, **others
+                )
             self.name = type(loaded).__name__
             if not hasattr(loaded, "encode_prompt"):
                 raise ValueError(f"{self.name} does not encode texts")
@@ -158,7 +168,7 @@ class PipelineEncoder(Encoder):
             own = {name: getattr(loaded, name) for name in self.index}
             made = make_text_pipeline(type(loaded), own, self.configs)
             self._empty_is_zero = bool(loaded.config.get("force_zeros_for_empty_prompt"))
-            self.pipeline = made.to(best_device(), torch.float32)
+            self.pipeline = made.to(place, dtype)
             self.sizes = self.encode(["a text"]).sizes()
 
     def encode(self, texts: Sequence[str]) -> Encoded:
@@ -195,13 +205,13 @@ class PipelineEncoder(Encoder):
                     link_or_copy(file.resolve(), target)  # of a cache, it is a link itself
 
 
-def load_pretrained_encoder(text: str) -> Encoder:
+def load_pretrained_encoder(text: str, device: str | None = None) -> Encoder:
     """Load the text encoder named by the setting `data.text`. Raises ConfigError for an invalid
     name."""
     if text.startswith(PRETRAINED):
-        return TextEncoder(text.removeprefix(PRETRAINED))
+        return TextEncoder(text.removeprefix(PRETRAINED), device)
     if text.startswith(PIPELINE):
-        return PipelineEncoder(text.removeprefix(PIPELINE))
+        return PipelineEncoder(text.removeprefix(PIPELINE), device)
     raise ConfigError(
         f"data.text = {text!r} is not a text encoder",
         remedy='use the form "transformers:PATH" for an encoder of transformers, or '
@@ -209,7 +219,7 @@ def load_pretrained_encoder(text: str) -> Encoder:
     )
 
 
-def load(folder: Path, expected: str) -> Encoder:
+def load(folder: Path, expected: str, device: str | None = None) -> Encoder:
     """Load the text encoder in an ensemble's folder. Its captions have the sizes of those that the
     ensemble was trained with.
 
@@ -225,9 +235,9 @@ def load(folder: Path, expected: str) -> Encoder:
             raise ValueError(f"the text encoder has the digest {found}, not {expected}")
     sizes = caption_file.read_sizes(folder.parent) or _sizes_of_router(folder.parent)
     if sizes is None:
-        return VectorEncoder(str(folder))
+        return VectorEncoder(str(folder), device)
     encoder = PipelineEncoder if (folder / INDEX).exists() else TextEncoder
-    made = encoder(str(folder))
+    made = encoder(str(folder), device)
     made.sizes = sizes
     return made
 

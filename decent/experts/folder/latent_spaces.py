@@ -23,13 +23,13 @@ def is_fitted(name: str) -> bool:
     return not name.startswith((PRETRAINED, ENSEMBLE))
 
 
-def open_space(name: str, shape: tuple[int, ...]) -> Latent:
+def open_space(name: str, shape: tuple[int, ...], device: str | None = None) -> Latent:
     """Return the latent space called `name` for samples of `shape`, before it is fitted to them.
 
     Raises ConfigError if no space has this name, or if it was made for samples of another shape.
     """
     if name.startswith(PRETRAINED):
-        return load_autoencoder(name.removeprefix(PRETRAINED), shape)
+        return load_autoencoder(name.removeprefix(PRETRAINED), shape, device)
     if is_fitted(name):
         return Latent(shape, size=parse_components(name))
     folder = Path(name.removeprefix(ENSEMBLE)) / store.LATENT

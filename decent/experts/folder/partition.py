@@ -232,12 +232,20 @@ def reuse_results(folder: Path, old_folder: Path, settings: Settings) -> None:
             cache.link_or_copy(slow, folder / slow.name)
 
 
-def partition(settings: Settings, folder: Path, tell: Tell = decoding.ignore_message) -> Manifest:
+def partition(
+    settings: Settings,
+    folder: Path,
+    tell: Tell = decoding.ignore_message,
+    device: str | None = None,
+) -> Manifest:
     """Divide the data among the experts and write everything that later steps read to `folder`.
 
-    `tell` is called with messages about the progress. Raises ConfigError and TaskError for settings
-    that do not fit the data, such as more experts than samples, and for a folder that has a
-    partition already, because its experts would belong to another one.
+    `tell` is called with messages about the progress. Text encoders and an autoencoder work on
+    `device`, or else on a GPU if there is one.
+
+    Raises ConfigError and TaskError for settings that do not fit the data, such as more experts
+    than samples, and for a folder that has a partition already, because its experts would belong
+    to another one.
     """
     if (folder / manifest.FILE).exists():
         raise ConfigError(f"{folder} has a partition already", remedy="give a new folder")
@@ -251,7 +259,9 @@ def partition(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
             f"expert.batch_size = {size} is small: the learning rate may be too high for it",
             lasting=True,
         )
-    text_encoder = texts.load_pretrained_encoder(settings.data.text) if settings.data.text else None
+    text_encoder = None
+    if settings.data.text:
+        text_encoder = texts.load_pretrained_encoder(settings.data.text, device)
     source = settings.data.source
     tell(f"reading {source}")
     data = read_data(settings, folder, tell)
@@ -266,7 +276,7 @@ def partition(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
         encoder = latent.fit_latent_space(latent_name, data)
     else:
         tell(f"loading the latent space {latent_name}")
-        encoder = open_space(latent_name, data.shape)
+        encoder = open_space(latent_name, data.shape, device)
     text_sizes: Any = text_encoder.sizes._asdict() if text_encoder else 0
     checks.check_networks(settings, data.classes, encoder.shape, text_sizes)
     saved = store.save_latent(folder / store.LATENT, encoder)

@@ -16,6 +16,8 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -94,30 +96,40 @@ def load(folder: Path, device: str = "cpu", digest: str | None = None) -> tuple[
     the given `digest`, and if there is not enough memory. Raises ConfigError for an unknown device.
     """
     place = find_device(device)
-    path = folder / WEIGHTS
     found = record(folder)
-    if digest is not None and digest != found.digest:
-        raise ModelError(
-            f"{folder} has the digest {found.digest}, not {digest}",
-            remedy="copy the right network",
-        )
-    with ModelError.about(path, remedy=f"copy the folder {folder} again, or train it again"):
-        if (there := digests.compute_digest(path)) != found.digest:
-            raise ModelError(
-                f"{path} has the digest {there}, not {found.digest}: the file was changed, or not "
-                "copied completely",
-                remedy="copy the folder again, or train it again",
-            )
+    with _explaining_damage(folder):
+        tensors = _read_tensors(folder, found, digest)
         trust.check([found.network, found.options], folder)
         with torch.random.fork_rng(devices=[]):  # the initial weights are not used
             module = found.build()
-        tensors = formats.upgrade_tensors("weights", load_state(path), load_metadata(path), path)
         if found.base:
             for name, parameter in module.named_parameters():
                 parameter.requires_grad_(name in tensors)
             tensors = _load_base_model_tensors(folder, found.base, module) | tensors
         module.load_state_dict(tensors)
     return module.to(place).eval(), found
+
+
+def _explaining_damage(folder: Path) -> AbstractContextManager[object]:
+    remedy = f"copy the folder {folder} again, or train it again"
+    return ModelError.about(folder / WEIGHTS, remedy=remedy)
+
+
+def _read_tensors(folder: Path, found: Record, digest: str | None) -> dict[str, Tensor]:
+    """Return the tensors in a network's folder, if they match its record and the given `digest`."""
+    path = folder / WEIGHTS
+    if digest is not None and digest != found.digest:
+        raise ModelError(
+            f"{folder} has the digest {found.digest}, not {digest}",
+            remedy="copy the right network",
+        )
+    if (there := digests.compute_digest(path)) != found.digest:
+        raise ModelError(
+            f"{path} has the digest {there}, not {found.digest}: the file was changed, or not "
+            "copied completely",
+            remedy="copy the folder again, or train it again",
+        )
+    return formats.upgrade_tensors("weights", load_state(path), load_metadata(path), path)
 
 
 def _load_base_model_tensors(folder: Path, digest: str, module: nn.Module) -> dict[str, Tensor]:
@@ -236,7 +248,9 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
         for name in names
     ]
     return Pipeline(
-        experts=lazily(loaders, device=device) if lazy else _load_all(loaders),
+        experts=lazily(loaders, device=device)
+        if lazy
+        else _load_all(folder, names, records, device),
         router=load(folder / ROUTER, device)[0] if ROUTER in records else None,
         manifest=divided,
         settings=settings.read_settings(folder),
@@ -245,24 +259,39 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
     )
 
 
-def _load_all(loaders: Sequence[Callable[[], nn.Module]]) -> list[nn.Module]:
-    """Load all experts. If they are adapters, the model below them is in memory once."""
-    experts = list[nn.Module]()
-    for load_expert in loaders:
-        expert = load_expert()
-        if experts:
-            shared = dict(experts[0].named_parameters())
-            for name, own in expert.named_parameters():
-                first = shared.get(name)
-                if not own.requires_grad and first is not None and not first.requires_grad:
-                    own.data = first.data
-        experts.append(expert)
-    return experts
+def _load_all(
+    folder: Path, names: Sequence[str], records: dict[str, Record], device: str
+) -> list[nn.Module]:
+    """Load the experts `names`. If they are adapters, the model below them is loaded once."""
+    first = records[names[0]]
+    modules = [load(folder / names[0], device, first.digest)[0]]
+    for name in names[1:]:
+        own = records[name]
+        if own.base and (own.base, own.options) == (first.base, first.options):
+            modules.append(_with_adapters(modules[0], folder / name, own))
+        else:
+            modules.append(load(folder / name, device, own.digest)[0])
+    return [_as_velocity(each, records[name]) for each, name in zip(modules, names, strict=True)]
+
+
+def _with_adapters(module: nn.Module, folder: Path, found: Record) -> nn.Module:
+    """Return a network with the adapters in `folder`, which shares the rest with `module`."""
+    frozen = {id(each): each for each in module.parameters() if not each.requires_grad}
+    made = deepcopy(module, memo=frozen)
+    with _explaining_damage(folder):
+        tensors = _read_tensors(folder, found, None)
+        if tensors.keys() - {"no_caption"} != learnable(made).keys() - {"no_caption"}:
+            raise ValueError("it has other adapters than the first expert")
+        made.load_state_dict(tensors, strict=False)
+    return made
 
 
 def _load_as_velocity(folder: Path, device: str, digest: str | None) -> nn.Module:
-    """Load an expert as a velocity on the linear path."""
-    module, found = load(folder, device, digest)
+    return _as_velocity(*load(folder, device, digest))
+
+
+def _as_velocity(module: nn.Module, found: Record) -> nn.Module:
+    """Return an expert as a velocity on the linear path."""
     return module if found.prediction == Prediction() else AsVelocity(module, found.prediction)
 
 
