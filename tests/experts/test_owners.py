@@ -22,9 +22,10 @@ from safetensors.torch import load_file
 from decent.cli import main
 from decent.errors import ConfigError, InputWarning, ModelError
 from decent.experts.model.strategy import Trajectories
-from decent.experts.owners import adapters, ensemble
-from decent.experts.owners.base import Base, Size
+from decent.experts.owners import adapters, ensemble, unfinished
+from decent.experts.owners.base import Base, Size, join_inputs
 from decent.experts.owners.learning import Lesson, learn
+from decent.experts.owners.mixture import Mixture, adapter_name
 from decent.experts.owners.pictures import bucket_sizes, nearest_size
 from experts import small_pipelines
 
@@ -166,20 +167,105 @@ def test_an_adapter_of_other_scripts_is_an_expert(saved: Saved, form: str) -> No
         by_decent("theirs", saved("stable_diffusion"))
 
 
+@pytest.mark.filterwarnings("ignore:Already found")
+@pytest.mark.parametrize("kind", KINDS)
+def test_in_one_batch_each_row_gets_what_peft_computes_for_its_adapter(
+    saved: Saved, kind: str
+) -> None:
+    base = Base(saved(kind))
+    configs = [
+        peft.LoraConfig(r=2, lora_alpha=6, target_modules=["to_q", "conv1"]),
+        peft.LoraConfig(r=3, target_modules=["to_q", "to_v", "linear_1"], lora_dropout=0.5),
+        peft.LoraConfig(r=2, target_modules=["to_v"], use_dora=True),
+    ]
+    for number, config in enumerate(configs):
+        config.init_lora_weights = False
+        peft.inject_adapter_in_model(config, base.denoiser, adapter_name(number))
+    base.denoiser.eval()
+    mixture = Mixture(base, ["a", "b", "c"], torch.tensor([0.2, 0.3, 0.5]), None)
+    x = base.encode(torch.rand(4, 3, 16, 16) - 0.5)
+    timesteps = torch.tensor([10.0, 300.0, 600.0, 900.0])
+    inputs = join_inputs([base.inputs_for(each, SIZE) for each in ("a", "cat", "a cat", "")])
+    answers = []
+    chosen = []
+    with torch.no_grad():
+        for number in range(len(configs)):
+            for layer in base.denoiser.modules():
+                if isinstance(layer, peft.tuners.lora.LoraLayer):
+                    layer.set_adapter(adapter_name(number))
+            answers.append(base.denoise(x, timesteps, inputs))
+        for how in ("full", "sample:1", "sample:2"):
+            denoise = mixture.denoiser(Trajectories.of(1, range(4)), how, chosen.append)
+            mixed = denoise(x, timesteps, inputs)
+            expected = torch.einsum("nk,knchw->nchw", chosen[-1].float(), torch.stack(answers))
+            torch.testing.assert_close(mixed, expected, atol=1e-4, rtol=1e-4)
+    assert len({*chosen[1].argmax(1).tolist()}) > 1
+
+
+def test_experts_that_the_router_cannot_tell_apart_draw_their_shares(saved: Saved) -> None:
+    mixture = Mixture(Base(saved("ddpm")), ["a", "b"], torch.tensor([0.7, 0.3]), None)
+    chosen = []
+    denoise = mixture.denoiser(Trajectories.of(0, range(200)), on_step=chosen.append)
+    for timestep in (990.0, 100.0):
+        denoise(torch.randn(200, 3, 4, 4), torch.full((200,), timestep), {})
+    assert torch.equal(*chosen)
+    assert chosen[0].mean(0).tolist() == pytest.approx([0.7, 0.3], abs=0.07)
+
+
+def test_an_interrupted_training_resumes_to_the_same_expert(
+    saved: Saved, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(message: str, lasting: bool = False) -> None:
+        if message.startswith("step 4 "):
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(unfinished, "EVERY_S", 0)
+    source = photos("photos", "red", ((20, 20), (40, 20), (41, 20)))
+    lesson = Lesson(steps=6, batch_size=2, lr=0.003)
+    learn(source, Base(saved("ddpm")), Path("whole"), lesson)
+    with pytest.raises(KeyboardInterrupt):
+        learn(source, Base(saved("ddpm")), Path("anna"), lesson, interrupt)
+    command = "learn", source, "--base", saved("ddpm"), "-o", "anna", "--batch-size", "2"
+    assert "begun with steps 6, not 7" in decent(*command, "--steps", "7", code=2)
+    assert "resuming after step 3" in decent(*command, "--steps", "6")
+    assert (
+        Path("anna", adapters.WEIGHTS).read_bytes() == Path("whole", adapters.WEIGHTS).read_bytes()
+    )
+    assert {each.name for each in Path("anna").iterdir()} == {adapters.CARD, adapters.WEIGHTS}
+    assert "not empty" in decent(*command, "--steps", "6", code=2)
+
+
 def decent(*words: str, code: int = 0) -> str:
     done = CliRunner().invoke(main, ["experts", *words])
     assert done.exit_code == code, (done.output, done.exception)
     return done.output
 
 
+def pretrain_on_colours(folder: str) -> None:
+    """Write a pipeline that draws plain pictures of any colour."""
+    pipeline = small_pipelines.make("ddpm")
+    pipeline.scheduler.register_to_config(prediction_type="sample")
+    optimizer = torch.optim.Adam(pipeline.unet.parameters(), 0.01)
+    torch.manual_seed(0)
+    for _ in range(100):
+        x = torch.randn(8, 3, 1, 1).sign().expand(-1, -1, 16, 16)
+        t = torch.randint(1000, (8,))
+        answer = pipeline.unet(pipeline.scheduler.add_noise(x, torch.randn_like(x), t), t).sample
+        optimizer.zero_grad()
+        (answer - x).square().mean().backward()
+        optimizer.step()
+    pipeline.save_pretrained(folder)
+
+
 @pytest.mark.slow
 def test_owners_come_and_go_and_pictures_are_like_those_of_their_expert(
-    saved: Saved, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    pretrain_on_colours("base")
     monkeypatch.setattr(ensemble, "RouterLesson", partial(ensemble.RouterLesson, steps=150))
     colours = {"anna": "red", "ben": "lime", "carl": "blue"}
     for name, colour in colours.items():
-        options = "--steps", "40", "--lr", "0.03", "--base", saved("ddpm"), "-o", name
+        options = "--steps", "40", "--lr", "0.03", "--base", "base", "-o", name
         decent("learn", photos(colour, colour), *options)
         shutil.rmtree(colour)
     decent("combine", "anna", "ben", "--examples", "8", "-o", "all")
@@ -193,11 +279,8 @@ def test_owners_come_and_go_and_pictures_are_like_those_of_their_expert(
     decent("sample", "all", "-n", "12", "--method", "ddim", "--steps", "10", "-o", "x.safetensors")
     names = json.loads(Path("x.json").read_text())["drawn_by"]
     assert {*names} == {"anna", "carl"}
-    own = [load_file(f"all/experts/{name}/examples.safetensors") for name in ("anna", "carl")]
-    means = torch.stack([each["latents"].float().mean((0, 2, 3)) for each in own])
-    nearest = torch.cdist(load_file("x.safetensors")["x"].mean((2, 3)), means).argmin(1)
-    agreeing = sum(("anna", "carl")[k] == name for k, name in zip(nearest, names, strict=True))
-    assert agreeing >= 9
+    brightest = load_file("x.safetensors")["x"].mean((2, 3)).argmax(1)
+    assert [[*colours][channel] for channel in brightest] == names
 
 
 def test_an_expert_of_another_base_is_refused_by_name(saved: Saved) -> None:

@@ -85,17 +85,21 @@ def learn(
     """
     from decent import observe
     from decent.experts.owners import learning
+    from decent.experts.owners.unfinished import UNFINISHED
     from decent.files.outputs import check_folder, explaining_write_errors
     from decent.observe.console import make_console
 
-    check_folder(out)
+    check_folder(out, replace=os.path.isfile(out / UNFINISHED))
     if not (Path(pictures).exists() or pictures.startswith("datasets:")):
         raise ConfigError(f"there is no file or folder {pictures}", remedy="check the path")
     model = _load_base(base, device, precision)
     lesson = learning.Lesson(lr=lr or (1e-4 if model.has_text else 3e-3), side=size or 0, **given)
     with observe.progress_line(make_console(stderr=True)) as tell, explaining_write_errors(out):
         learning.learn(pictures, model, out, lesson, tell)
-    click.echo(f"{out}: your expert. To see what it draws: decent experts sample {out}")
+    quickly = "" if model.has_text else " --method ddim --steps 20"
+    click.echo(
+        f"{out}: your expert. To see what it draws: decent experts sample {out} -n 4{quickly}"
+    )
 
 
 @click.command(short_help="Combine the experts of several owners.")

@@ -140,7 +140,7 @@ def load(base: Base, file: Path, name: str) -> None:
             denoiser.load_lora_adapter(
                 tensors, base.part, adapter_name=name, network_alphas=alphas, metadata=settings
             )
-    denoiser.requires_grad_(False)
+    denoiser.requires_grad_(False).eval()
     others = sorted({key.partition(".")[0] for key in tensors.keys() - own})
     if others:
         message = (
@@ -174,10 +174,3 @@ def _check_layers(base: Base, keys: set[str]) -> None:
         layer = re.sub(r"\.processor\.(to_out)$", r".\1.0", layer).replace(".processor", "")
         if not factor or layer not in layers:
             raise ValueError(f"the base has no layer for its tensor {printable(key)}")
-
-
-def activate(base: Base, name: str) -> None:
-    """Let the denoiser use the adapter `name`, and no other."""
-    for module in base.denoiser.modules():
-        if hasattr(module, "lora_A"):
-            module._active_adapter = [name]  # set_adapter would also unfreeze it

@@ -158,7 +158,7 @@ class Base:
     # the denoiser
 
     def denoise(self, x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
-        """Call the denoiser, with whichever adapter is active. This is a `Denoise`."""
+        """Call the denoiser, with whichever adapters are active. This is a `Denoise`."""
         given = map_inputs(lambda each: each.to(self.device), inputs, shared=True)
         own = x.to(self.device, self.dtype)
         timesteps = timesteps.to(self.device)

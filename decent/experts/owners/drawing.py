@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -11,6 +12,7 @@ from torch import Tensor
 from decent.experts.data.decoding import Tell
 from decent.experts.model.strategy import Trajectories
 from decent.experts.owners.mixture import Mixture
+from decent.runtime.shared.waiting import format_duration
 
 
 class Drawn(NamedTuple):
@@ -28,10 +30,14 @@ def draw_batches(
     """Yield `count` pictures. The `options` are those of `Base.draw`."""
     generator = torch.Generator().manual_seed(seed)
     steps: list[Tensor] = []
+    begun_s = time.perf_counter()
 
     def on_step(weights: Tensor) -> None:
         steps.append(weights)
-        tell(f"drawing: {start} of {count} pictures are done, step {len(steps)}")
+        share = len(steps) / len(mixture.base.pipeline.scheduler.timesteps)
+        done = (start + share * len(weights)) / count
+        left_s = (time.perf_counter() - begun_s) * (1 / done - 1)
+        tell(f"drawing: {done:.0%}, {format_duration(left_s)} left")
 
     for start in range(0, count, at_once):
         steps.clear()

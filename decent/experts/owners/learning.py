@@ -8,7 +8,8 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from itertools import islice
 from pathlib import Path
 
 import torch
@@ -19,6 +20,7 @@ from decent.experts.data.decoding import Tell, ignore_message
 from decent.experts.owners import adapters
 from decent.experts.owners.base import Base, Inputs, Size, join_inputs
 from decent.experts.owners.pictures import Bucket, read_pictures
+from decent.experts.owners.unfinished import UNFINISHED, Unfinished
 from decent.learning.recipe import Recipe, learning_rate_factor
 from decent.runtime.shared.waiting import format_duration
 from decent.runtime.training.gossip import Gossip
@@ -45,7 +47,7 @@ class Lesson:
 
 def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignore_message) -> None:
     """Train an expert on the pictures in `source`, and write it to the folder `out`. Only the
-    denoiser of `base` is left afterwards."""
+    denoiser of `base` is left afterwards. An interrupted training resumes."""
     caption = next(iter(lesson.captions), "")
     buckets = read_pictures(source, base, lesson.side or base.side, caption, tell)
     inputs = _encode_captions(base, buckets, tell)
@@ -54,12 +56,25 @@ def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignor
     adapters.add_new(base, lesson.rank)
     if lesson.gradient_checkpointing:
         base.denoiser.enable_gradient_checkpointing()
-    _train(base, _batches(buckets, inputs, lesson), lesson, tell)
+    adapter = _trained_part(base.denoiser)
+    optimizer = torch.optim.AdamW(adapter.parameters(), lesson.lr, weight_decay=0.0)
+    pictures = sum(len(each.latents) for each in buckets)
+    facts = asdict(lesson) | {"base": base.name, "pictures": pictures}
+    del facts["gradient_checkpointing"]
+    unfinished = Unfinished(out, optimizer, facts)
     world = here()
+    is_alone = world.folder is None  # a run has checkpoints of its own
+    done = unfinished.restore() if is_alone else 0
+    if done:
+        tell(f"resuming after step {done}", lasting=True)
+    batches = islice(_batches(buckets, inputs, lesson), done, None)
+    for steps in _train(base, adapter, optimizer, batches, lesson, done, tell):
+        if is_alone and steps < lesson.steps:
+            unfinished.save_if_due(steps)
     if world.me == min(world.here, default=0):
-        pictures = sum(len(each.latents) for each in buckets)
         card = adapters.Card(base.name, base.fingerprint, pictures, [*lesson.captions])
         adapters.save_trained(base, out, card)
+        (out / UNFINISHED).unlink(missing_ok=True)
 
 
 def _encode_captions(
@@ -101,19 +116,23 @@ def _batches(
 
 
 def _train(
-    base: Base, batches: Iterator[tuple[Tensor, Inputs]], lesson: Lesson, tell: Tell
-) -> None:
-    trained = {k: each for k, each in base.denoiser.named_parameters() if each.requires_grad}
-    adapter = nn.Module()  # without the base, which need not be exchanged or saved
-    for name, parameter in trained.items():
-        _add_parameter(adapter, name, parameter)
-    optimizer = torch.optim.AdamW(adapter.parameters(), lesson.lr, weight_decay=0.0)
+    base: Base,
+    adapter: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batches: Iterator[tuple[Tensor, Inputs]],
+    lesson: Lesson,
+    done: int,
+    tell: Tell,
+) -> Iterator[int]:
+    """Take the steps that are not `done`. After each, yield the number of all so far."""
     recipe = Recipe(steps=lesson.steps, warmup=lesson.steps // 10, decay=0.5)
     is_mixed = base.dtype != torch.float32
     begun_s = time.perf_counter()
-    with Gossip(adapter, optimizer, steps=lesson.steps, batch_size=lesson.batch_size) as gossip:
-        first = gossip.steps
-        for step, (latents, inputs) in zip(gossip.range(), batches, strict=False):
+    planned = lesson.steps - done
+    with Gossip(adapter, optimizer, steps=planned, batch_size=lesson.batch_size) as gossip:
+        first = done + gossip.steps
+        for number, (latents, inputs) in zip(gossip.range(), batches, strict=False):
+            step = done + number
             timesteps = base.random_timesteps(len(latents))
             noised = base.add_noise(latents, timesteps, torch.randn_like(latents))
             with torch.autocast(base.device.type, base.dtype, enabled=is_mixed):
@@ -130,13 +149,21 @@ def _train(
             step_s = (time.perf_counter() - begun_s) / (step + 1 - first)
             left = format_duration(step_s * (lesson.steps - step - 1))
             tell(f"step {step + 1} of {lesson.steps}, loss {loss:.3g}, {left} left")
+            yield step + 1
 
 
-def _add_parameter(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
-    """Register a parameter under a name with dots."""
-    *path, last = name.split(".")
-    for part in path:
-        if not hasattr(module, part):
-            module.add_module(part, nn.Module())
-        module = module.get_submodule(part)
-    module.register_parameter(last, parameter)
+def _trained_part(denoiser: nn.Module) -> nn.Module:
+    """Return a module with only the trained parameters, by their names. The base need not be
+    exchanged or saved."""
+    adapter = nn.Module()
+    for name, parameter in denoiser.named_parameters():
+        if not parameter.requires_grad:
+            continue
+        *path, last = name.split(".")
+        module = adapter
+        for part in path:
+            if not hasattr(module, part):
+                module.add_module(part, nn.Module())
+            module = module.get_submodule(part)
+        module.register_parameter(last, parameter)
+    return adapter

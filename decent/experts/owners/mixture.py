@@ -7,6 +7,7 @@ them the base predicts (McAllister et al., arXiv 2501.05450).
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -16,12 +17,14 @@ from torch import Tensor
 
 from decent.errors import ConfigError
 from decent.experts.model.strategy import Trajectories, strategy
-from decent.experts.owners import adapters
 from decent.experts.owners.base import Base, Denoise, Inputs, map_inputs
+from decent.experts.owners.mixed_batch import using_adapters
 from decent.experts.owners.router import Router, caption_vectors
 
-STRATEGY = "ancestral@0.8, top_k:1"
-"""one expert at a time: drawn by lot while a picture is still noise, and then the router's best"""
+STRATEGY = "steady"
+"""one expert at a time: the best by the router's logits plus a picture's own Gumbel noise. So a
+picture starts with an expert that is drawn by lot, and keeps it until the router prefers another.
+Plain top-1 gives all pictures to one expert if the router can hardly tell them apart."""
 
 
 def adapter_name(number: int) -> str:
@@ -41,8 +44,14 @@ class Mixture:
 
     def denoise_with(self, expert: int, x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
         """Return the prediction of one expert."""
-        adapters.activate(self.base, adapter_name(expert))
-        return self.base.denoise(x, timesteps, inputs)
+        return self._denoise_rows([expert] * len(x), x, timesteps, inputs)
+
+    def _denoise_rows(
+        self, experts: list[int], x: Tensor, timesteps: Tensor, inputs: Inputs
+    ) -> Tensor:
+        """Return for each row the prediction of its expert. The `experts` are sorted."""
+        with using_adapters(self.base.denoiser, Counter(map(adapter_name, experts))):
+            return self.base.denoise(x, timesteps, inputs)
 
     def logits(self, x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
         """Return for each row the logits of the experts whose picture it may become."""
@@ -60,24 +69,28 @@ class Mixture:
         on_step: Callable[[Tensor], object] = lambda weights: None,
     ) -> Denoise:
         """Return the mixture for some pictures. `on_step` gets the weights of each step."""
-        choose = strategy(how)
+        choose = strategy("top_k:1" if how == STRATEGY else how)
         if any(word in how for word in ("travel", "oracle")):
             raise ConfigError(f"the strategy {how!r} is not for owners' experts")
         count = len(trajectories.rows)
+        lots = torch.zeros(count, len(self.names))
+        if how == STRATEGY:
+            lots -= trajectories.uniform(len(self.names)).log().neg().log()
 
         def denoise(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
             # With guidance, the rows with the caption come last, and choose for both halves.
-            logits = self.logits(x, timesteps, inputs)[-count:]
+            logits = self.logits(x, timesteps, inputs)[-count:] + lots
             t = self.base.share_of_noise(timesteps[-count:]).cpu()
             weights = choose(logits, t, trajectories)
             on_step(weights)
             weights = weights.repeat(len(x) // count, 1).to(x.device)
             mixed = torch.zeros_like(x, dtype=torch.float32)
-            for expert in weights.any(0).nonzero().flatten().tolist():
-                rows = weights[:, expert].nonzero().flatten()
+            for pairs in torch.split(weights.T.nonzero(), len(x)):  # no batch is larger than x
+                experts, rows = pairs.unbind(1)
                 own = map_inputs(_rows(rows), inputs)
-                answer = self.denoise_with(expert, x[rows], timesteps[rows.cpu()], own)
-                mixed[rows] += weights[rows, expert, None, None, None] * answer.to(mixed)
+                answer = self._denoise_rows(experts.tolist(), x[rows], timesteps[rows.cpu()], own)
+                shares = weights[rows, experts][:, None, None, None]
+                mixed.index_add_(0, rows, shares.float() * answer.to(mixed))
             return mixed
 
         return denoise

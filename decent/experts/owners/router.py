@@ -7,7 +7,13 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import adaptive_avg_pool2d, cross_entropy, layer_norm
+from torch.nn.functional import (
+    adaptive_avg_pool2d,
+    affine_grid,
+    cross_entropy,
+    grid_sample,
+    layer_norm,
+)
 
 from decent.experts.data.decoding import Tell
 from decent.experts.owners.base import Base, Inputs
@@ -17,6 +23,8 @@ SIDE = 16
 WIDTH = 32
 FREQUENCIES = 8
 BATCH = 64
+DISTORTION = 0.08
+"""the deviation of the entries of an affine map from those of the identity"""
 NO_CAPTION = 0.3
 """the share of the samples whose caption is hidden, so that the pictures have to be looked at"""
 
@@ -74,7 +82,7 @@ def train_router(base: Base, examples: Sequence[Examples], steps: int, tell: Tel
             tell(f"training the router: step {step + 1} of {steps}")
             experts = torch.randint(len(examples), (BATCH,))
             rows = [(examples[k], int(torch.randint(len(examples[k][0]), ()))) for k in experts]
-            latents = torch.stack([each.latents[row] for each, row in rows]).float()
+            latents = _distort(torch.stack([each.latents[row] for each, row in rows]).float())
             captions = torch.stack([each.captions[row] for each, row in rows])
             captions *= torch.rand(BATCH, 1) >= NO_CAPTION
             timesteps = 1000 * torch.rand(BATCH) if base.is_flow else base.random_timesteps(BATCH)
@@ -85,3 +93,12 @@ def train_router(base: Base, examples: Sequence[Examples], steps: int, tell: Tel
             optimizer.step()
             schedule.step()
     return router.eval().requires_grad_(False)
+
+
+def _distort(latents: Tensor) -> Tensor:
+    """Mirror, move and stretch latents [N, C, H, W] at random. The examples are few, and only
+    similar to the owners' pictures."""
+    maps = torch.eye(2, 3) + DISTORTION * torch.randn(len(latents), 2, 3)
+    maps[:, 0] *= torch.randn(len(latents), 1).sign()
+    places = affine_grid(maps, [*latents.shape], align_corners=False)
+    return grid_sample(latents, places, padding_mode="border", align_corners=False)
