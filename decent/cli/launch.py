@@ -71,7 +71,7 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
     if word in included_files("launch") or PYTHON.fullmatch(word):
         return False
     if Path(word).is_file():
-        return word.endswith(".sh")
+        return word.endswith(".sh") or is_command(Path(word).name.removesuffix(".exe"))
     has_argument = bool(later) and not later[0].startswith("-") and not later[0].endswith(".py")
     return is_command(word) or has_argument or bool(later and shutil.which(word))
 
@@ -256,7 +256,7 @@ def config_and_script(
     targets: tuple[str, ...], module: str | None, arguments: tuple[str, ...]
 ) -> tuple[options.Target, Script]:
     """Return the configuration (a name, a file or both) and the script of a command line."""
-    from decent.inputs.script import NONE, PYTHON, Script
+    from decent.inputs.script import NONE, PYTHON, Script, command_name
 
     words = [each for each in targets if not PYTHON.fullmatch(each)]
     file = next((each for each in words if each.endswith(".py")), None)
@@ -264,8 +264,8 @@ def config_and_script(
     if file or module:
         script = Script(file=file, module=module, arguments=arguments)
     elif words and _is_program(words[-1], arguments):
-        script = Script(command=words[-1], arguments=arguments)
-    target = options.target_of([each for each in words if each not in (file, script.command)])
+        script = Script(command=command_name(words.pop()), arguments=arguments)
+    target = options.target_of([each for each in words if each != file])
     if "--set" in arguments:
         message = f"--set after {script.program} is an argument of the script"
         click.echo(f"decent: warning: {message}, not an option of decent", err=True)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+import sysconfig
 from importlib import metadata
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -108,6 +109,13 @@ NONE = Script()
 def is_command(word: str) -> bool:
     """Return whether a package in this Python environment has installed this command."""
     return bool(metadata.entry_points(group="console_scripts", name=word))
+
+
+def command_name(word: str) -> str:
+    """Return the name of a command of this environment, which may be given by its path."""
+    path = Path(word)
+    is_own = path.parent.resolve() == Path(sysconfig.get_path("scripts")).resolve()
+    return path.name.removesuffix(".exe") if is_own else word
 
 
 def find_command(name: str) -> metadata.EntryPoint:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
 
+from decent.cli.launch import config_and_script
 from decent.errors import ConfigError
 from decent.inputs.script import Script
 from decent.launcher.friends.invitation import Offer
@@ -137,3 +140,10 @@ def test_an_invitation_sends_the_settings_of_a_command_but_not_its_data(
     Path("sft.yaml").write_text("hub_token: hf_abcdefghij\n")
     with pytest.raises(ConfigError, match="hub_token"):
         Offer.of(run)
+
+
+def test_a_command_may_be_given_by_its_path() -> None:
+    path = shutil.which("torchrun", path=sysconfig.get_path("scripts"))
+    assert path is not None
+    target, script = config_and_script((path,), None, ("train.py",))
+    assert (target, script.words) == (None, ["torchrun", "train.py"])
