@@ -97,15 +97,20 @@ def merge(
         check_folder(out)
     else:
         check_file(out)
-    from decent.merging import folder_merge  # late: the checks above work without torch
+    from decent.experts.owners import adapters  # late: the checks above work without torch
+    from decent.merging import folder_merge
     from decent.merging.file_merge import merge_models
 
     def merge_files(files: Sequence[Path], target: Path, start: Path | None) -> MergedFile:
         return merge_models(files, target, numbers, operator, start, wanted_rank)
 
+    card = adapters.merge_cards(models) if (models[0] / adapters.CARD).is_file() else None
     with explaining_write_errors(out):
         if folders:
             files, copied, warnings = folder_merge.merge_folders(models, out, base, merge_files)
+            if card is not None:
+                adapters.write_card(out, card)
+                copied.remove(adapters.CARD)
         else:
             given = [*map(folder_merge.model_file, models)]
             files = {out: merge_files(given, out, base and folder_merge.model_file(base))}

@@ -289,6 +289,16 @@ def test_an_expert_of_another_base_is_refused_by_name(saved: Saved) -> None:
         decent("learn", photos(f"of-{name}", "red"), "--steps", "1", "--base", base, "-o", name)
     assert "ben was trained on" in decent("combine", "anna", "ben", "-o", "all", code=2)
     assert not Path("all").exists()
+    merged = CliRunner().invoke(main, ["merge", "anna", "ben", "-o", "all"])
+    assert "ben was trained on" in merged.output
+    assert not Path("all").exists()
+    assert CliRunner().invoke(main, ["merge", "anna", "anna", "-o", "twice"]).exit_code == 0
+    assert adapters.read_card(Path("twice")).pictures == 8
+    shutil.move("other", "moved")
+    assert "with --base" in decent("sample", "ben", code=2)
+    assert "1 by ben" in decent(
+        "sample", "ben", "--base", "moved", "-n1", "--steps=1", "-o", "b.png"
+    )
     assert "has no expert carl" in decent(
         "combine", "anna", "--remove", "carl", "-o", "all", code=2
     )

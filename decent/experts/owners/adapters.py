@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import re
 import warnings
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +79,21 @@ def read_card(path: Path) -> Card:
 def write_card(folder: Path, card: Card) -> None:
     """Write the card of the expert in `folder`."""
     write_stored(folder / CARD, msgspec.to_builtins(card))
+
+
+def merge_cards(folders: Sequence[Path]) -> Card:
+    """Return the card of the merge of some experts. Raises ModelError if their bases differ."""
+    cards = [*map(read_card, folders)]
+    first = cards[0]
+    for folder, card in zip(folders, cards, strict=True):
+        if card.fingerprint and not are_same_weights(card.fingerprint, first.fingerprint):
+            raise ModelError(
+                f"{folder} was trained on {printable(card.base)}, whose weights are not those of "
+                f"the base of {folders[0]}",
+                remedy="merge only experts of one base",
+            )
+    captions = dict.fromkeys(caption for card in cards for caption in card.captions)
+    return Card(first.base, first.fingerprint, sum(card.pictures for card in cards), [*captions])
 
 
 def check_base(name: str, card: Card, base: Base) -> None:

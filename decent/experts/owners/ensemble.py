@@ -10,11 +10,12 @@ folder.
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -30,7 +31,7 @@ from decent.experts.owners.base import Base, Size
 from decent.experts.owners.mixture import Mixture, adapter_name
 from decent.experts.owners.router import Examples, Router, caption_vectors, train_router
 from decent.files import digests
-from decent.files.text_files import normalise_text
+from decent.files.text_files import normalise_text, printable
 from decent.files.writing import read_stored, write_atomic, write_stored
 
 FILE = "ensemble.json"
@@ -76,12 +77,18 @@ def read_index(folder: Path) -> Index:
 
 
 def name_of_base(folder: Path, experts: Sequence[Path] = ()) -> str:
-    """Return the base that an ensemble, or else the first expert, names."""
-    cards = (adapters.read_card(each) for each in (folder, *experts))
-    name = read_index(folder).base or next((card.base for card in cards if card.base), "")
-    if not name:
-        raise ConfigError("no expert names its base", remedy="give it with --base")
-    return name
+    """Return the base that an ensemble, or else an expert, names and this machine can load."""
+    cards = [adapters.read_card(each) for each in (folder, *experts)]
+    names = [*filter(None, [read_index(folder).base, *(card.base for card in cards)])]
+    for name in names:
+        if os.path.isdir(name) or not PureWindowsPath(name).root:  # of either system
+            return name
+    if names:
+        raise ConfigError(
+            f"the base is {printable(names[0])}, a folder that this machine does not have",
+            remedy="give your copy of that model with --base",
+        )
+    raise ConfigError("no expert names its base", remedy="give it with --base")
 
 
 def batch_size(size: Size) -> int:
