@@ -87,7 +87,7 @@ class Fake(texts.Encoder):
 
     sizes = Sizes(tokens=3, width=4, pooled=8)
 
-    def __init__(self, path: str = "") -> None:
+    def __init__(self, path: str = "", device: str | None = None) -> None:
         assert not path or Path(path).is_dir()
         self.asked: list[str] = []
 

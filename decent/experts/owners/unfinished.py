@@ -29,7 +29,7 @@ class Unfinished:
         self._optimizer = optimizer
         self._parameters = optimizer.param_groups[0]["params"]
         self._facts = {name: json.dumps(value) for name, value in facts.items()}
-        self._saved_s = time.monotonic()
+        self._saved_s = time.perf_counter()
 
     def restore(self) -> int:
         """Load the state, if there is one, and return the number of steps that are done.
@@ -60,11 +60,11 @@ class Unfinished:
 
     def save_if_due(self, steps: int) -> None:
         """Save the state after so many `steps`, unless that was done a short time ago."""
-        if time.monotonic() - self._saved_s < EVERY_S:
+        if time.perf_counter() - self._saved_s < EVERY_S:
             return
         tensors = {"steps": torch.tensor(steps), "random": torch.get_rng_state()}
         for number, parameter in enumerate(self._parameters):
             for name, each in {"value": parameter, **self._optimizer.state[parameter]}.items():
                 tensors[f"{number}.{name}"] = each.detach().cpu().contiguous()
         write_atomic(self._file, save(tensors, self._facts))
-        self._saved_s = time.monotonic()
+        self._saved_s = time.perf_counter()
