@@ -187,6 +187,31 @@ def test_the_fastest_worker_makes_the_given_steps(job: Job, trainer: str) -> Non
     assert max(final_rate(job, 0), final_rate(job, 1)) < 0.07
 
 
+AXOLOTL = """
+class Axolotl(Trainer):
+    __module__ = "axolotl.core.trainers"
+
+    def get_train_dataloader(self):
+        if "packed" not in more:
+            return super().get_train_dataloader()
+        rows = range(len(self.train_dataset))
+        packs = [rows[start : start + 6] for start in rows[::6]]
+        loader = torch.utils.data.DataLoader(self.train_dataset, batch_sampler=packs)
+        return self.accelerator.prepare(loader)
+
+trainer = Axolotl("""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "words", [("plain", "33"), pytest.param(("packed", "10"), marks=pytest.mark.exhaustive)]
+)
+def test_steps_that_axolotl_has_estimated_are_epochs(job: Job, words: tuple[str, str]) -> None:
+    outcome = train(job, TRANSFORMERS.replace("trainer = Trainer(", AXOLOTL), "0", *words)
+    assert Counter(samples_of(job, 0) + samples_of(job, 1)) == dict.fromkeys(range(SAMPLES), 2)
+    assert [each["data_seen"] for each in outcome["results"]] == [1, 1]
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_workers_in_pairs_have_fixed_shares(job: Job, trainer: str) -> None:

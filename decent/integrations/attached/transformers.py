@@ -12,6 +12,7 @@ from unittest.mock import patch
 import torch
 from accelerate.utils import send_to_device
 from torch.utils.data import DataLoader, IterableDataset
+from transformers.trainer_utils import has_length
 
 from decent.integrations import transformers as callbacks
 from decent.integrations.attached.data import Share, has_plain_sampler, with_batches
@@ -30,25 +31,30 @@ def train(original: Callable[..., Any], trainer: Any, *arguments: Any, **options
     _prepare_output(trainer)
     with ExitStack() as changes:
         loader = trainer.get_train_dataloader()
+        if _has_epochs_as_steps(trainer, loader):
+            changes.enter_context(patch.object(trainer.args, "max_steps", -1))
         if _can_divide(loader) and not trainer.args.auto_find_batch_size:
             callback = _Divided(trainer, loader)
             callback.replace_methods(changes)
             present.insert(1, callback)  # before the progress bar, which shows its step
-            return _with_mean_loss(original(trainer, *arguments, **options), trainer, callback)
+            output = original(trainer, *arguments, **options)
+            return output._replace(training_loss=output.metrics["train_loss"])
+        trainer.add_callback(_FixedShares(trainer, loader))
         if trainer.train_dataset is not None:
             own = shard(trainer.train_dataset)
             changes.enter_context(patch.object(trainer, "train_dataset", own))
-        trainer.add_callback(_FixedShares(trainer))
         return original(trainer, *arguments, **options)
 
 
-def _with_mean_loss(output: Any, trainer: Any, callback: _Divided) -> Any:
-    """Return the `output` of `train`. Older Trainers divide the sum of this worker's losses by the
-    steps of all workers, which is corrected."""
-    if hasattr(trainer, "_initial_global_step") or not callback.own_steps:
-        return output
-    loss = output.training_loss * output.global_step / callback.own_steps
-    return output._replace(training_loss=loss, metrics=output.metrics | {"train_loss": loss})
+def _has_epochs_as_steps(trainer: Any, loader: Any) -> bool:
+    """Return whether `max_steps` only repeats the epochs. axolotl estimates it from them, unless
+    its user has given steps."""
+    args = trainer.args
+    is_axolotl = any(each.__module__.startswith("axolotl.") for each in type(trainer).__mro__)
+    if not is_axolotl or not has_length(loader):
+        return False
+    steps = args.num_train_epochs * len(loader) / args.gradient_accumulation_steps
+    return math.isclose(args.max_steps, steps, rel_tol=0.05, abs_tol=2 * args.num_train_epochs)
 
 
 def _can_divide(loader: Any) -> bool:
@@ -87,8 +93,15 @@ class _FixedShares(callbacks.Gossip):
     """The callback for a data set that was divided before. It leaves the output folder as it is,
     and merges before the last evaluation and checkpoint."""
 
-    def __init__(self, trainer: Any) -> None:
-        super().__init__()
+    def __init__(self, trainer: Any, loader: Any) -> None:
+        args = trainer.args
+        samples = 0  # in a batch
+        if has_length(loader) and has_length(trainer.train_dataset):
+            samples = math.ceil(len(trainer.train_dataset) / max(1, len(loader)))
+        if samples > args.train_batch_size:  # the loader packs them
+            super().__init__(batch_size=samples * args.gradient_accumulation_steps)
+        else:
+            super().__init__()
         self._name = type(trainer).__name__
         self._is_divided = trainer.train_dataset is not None
 
@@ -132,7 +145,7 @@ class _Divided(callbacks.Evaluations):
         self._share = Share(loader.base_dataloader)
         self._training: Training
         self._batches_in_step = 1
-        self.own_steps = 0
+        self._own_steps = 0
 
     def replace_methods(self, changes: ExitStack) -> None:
         """Let the Trainer read this worker's batches, until `changes` is closed."""
@@ -141,6 +154,7 @@ class _Divided(callbacks.Evaluations):
         get_batches = trainer.get_batch_samples
         train_on = trainer.training_step
         plan = trainer.set_initial_training_values
+        log = trainer.log
 
         # The Trainer steps after a complete group of batches, and a pass may end in the middle of
         # one. So the group is filled up with empty batches.
@@ -159,6 +173,13 @@ class _Divided(callbacks.Evaluations):
             epochs, *more = plan(*given, **options)
             return _WithSparePasses(epochs), *more
 
+        # Older Trainers divide the sum of this worker's losses by the steps of all workers.
+        def log_mean_loss(figures: dict[str, float], *more: Any, **options: Any) -> None:
+            if "train_loss" in figures and not hasattr(trainer, "_initial_global_step"):
+                figures["train_loss"] *= trainer.state.global_step / max(1, self._own_steps)
+            log(figures, *more, **options)
+
+        changes.enter_context(patch.object(trainer, "log", log_mean_loss))
         changes.enter_context(
             patch.object(trainer, "set_initial_training_values", plan_with_spare_passes)
         )
@@ -185,7 +206,7 @@ class _Divided(callbacks.Evaluations):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         training = self._training
-        self.own_steps += 1
+        self._own_steps += 1
         is_stopped = control.should_training_stop and state.global_step < state.max_steps
         training.step(state.log_history[-1].get("loss") if state.log_history else None)
         step = training.gossip.steps
