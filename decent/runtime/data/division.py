@@ -187,9 +187,21 @@ class Division:
             return False
         if self._wait_for_samples():
             self._go_to(self.leases.first_epoch(self.leases.me) or 0)
+            self._go_to_epoch_of_step()
             return True
         self._go_to(self.epochs)
         return False
+
+    def _go_to_epoch_of_step(self) -> None:
+        """Continue in the epoch of the run's step, and keep the samples of those before. Peers may
+        give such samples to a process that has joined late."""
+        if not self.epochs or self.data.lanes == 1:
+            return
+        while self.epoch < self._last_epoch:
+            if self._run.step <= self._first_step_of(self.epoch + 1):
+                return
+            self.epoch += 1
+            self._surplus += 1
 
     def _go_to(self, epoch: int) -> None:
         """Continue in a later epoch, without this worker's samples of those before."""
