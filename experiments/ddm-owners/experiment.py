@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import Any
 
 import torch
-from contenders import OWNERS, STRATEGIES, Trial, pictures_of
+from owner_trials import OWNERS, STRATEGIES, Trial, pictures_of
 
 from decent.experts.encoding.latent import Latent, make_feature_model
 from decent.experts.output import picture_grid
@@ -113,7 +113,7 @@ def _cost(trial: Trial) -> Figures:
         ensemble.combine(folder, trial.new_base(), copies, (), ensemble.RouterLesson(1, 1, 1))
 
     def run(what: str) -> float:
-        words = [sys.executable, Path(__file__).with_name("cost.py"), folder, "2", what]
+        words = [sys.executable, Path(__file__).with_name("drawing_cost.py"), folder, "2", what]
         return float(subprocess.run(words, capture_output=True, check=True).stdout.split()[-1])
 
     return {"memory": run("experts") / run("base"), "time": run("both")}

@@ -1,7 +1,7 @@
 """Compare the memory and time of eight experts with those of the base in diffusers alone.
 
-python cost.py ENSEMBLE STEPS base|experts      prints the peak memory of one drawing
-python cost.py ENSEMBLE STEPS both              prints the ratio of their times
+python drawing_cost.py ENSEMBLE STEPS base|experts      prints the peak memory of one drawing
+python drawing_cost.py ENSEMBLE STEPS both              prints the ratio of their times
 """
 
 from __future__ import annotations
