@@ -265,7 +265,8 @@ def config_and_script(
         script = Script(file=file, module=module, arguments=arguments)
     elif words and _is_program(words[-1], arguments):
         script = Script(command=command_name(words.pop()), arguments=arguments)
-    target = options.target_of([each for each in words if each != file])
+    config_words = [each for each in words if each != file]
+    target = options.target_of(config_words)
     if "--set" in arguments:
         message = f"--set after {script.program} is an argument of the script"
         click.echo(f"decent: warning: {message}, not an option of decent", err=True)

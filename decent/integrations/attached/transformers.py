@@ -38,7 +38,8 @@ def train(original: Callable[..., Any], trainer: Any, *arguments: Any, **options
             callback.replace_methods(changes)
             present.insert(1, callback)  # before the progress bar, which shows its step
             output = original(trainer, *arguments, **options)
-            return output._replace(training_loss=output.metrics["train_loss"])
+            corrected_loss = output.metrics["train_loss"]  # by `log_mean_loss`
+            return output._replace(training_loss=corrected_loss)
         trainer.add_callback(_FixedShares(trainer, loader))
         if trainer.train_dataset is not None:
             own = shard(trainer.train_dataset)
