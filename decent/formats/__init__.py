@@ -6,7 +6,7 @@ when a reader of the release before could not read what is written now.
     1    what the release 4103461 wrote, without a number
     2    what the release 3ad193f wrote, without a number
     3    what the release 2bbe3a4 wrote, the first with its number
-    4    configurations and summaries say how workers average
+    4    what the release 04b5e068 wrote: configurations and summaries say how workers average
 
 Readers call `upgrade_data`, and know nothing of older formats. A kind of file that has changed has
 a module here with its upgrade steps: `from_1` takes what a file of format 1 holds and returns it as

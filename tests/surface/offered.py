@@ -84,12 +84,15 @@ EXAMPLES = {
     "topology.file": "graph.toml",
     "topology.models": 10.0,
     "exchange.bandwidth": "20Mbit",
+    "runtime.checkpoint_s": 60.0,
     "runtime.keys": "keys",
     "runtime.min_workers": 2,
     "runtime.tracker": "tensorboard",
+    "script.command": "trl",
     "script.file": "train.py",
     "script.module": "package.train",
     "simulation.bandwidth_mbps": 100.0,
+    "work.until": "2100-01-01T07:00:00+00:00",
 }
 """a value for each key that is not set by default"""
 

@@ -20,7 +20,7 @@ HERE = Path(__file__).resolve().parent
 def record(release: str) -> Path:
     """Write what the commit `release` offers into its file, and return the file."""
     git = ["git", "-C", str(HERE)]
-    name = subprocess.check_output([*git, "rev-parse", "--short=7", f"{release}^{{commit}}"])
+    name = subprocess.check_output([*git, "rev-parse", "--short", f"{release}^{{commit}}"])
     top = subprocess.check_output([*git, "rev-parse", "--show-toplevel"], text=True).strip()
     files = subprocess.check_output(["git", "-C", top, "archive", release])
     with tempfile.TemporaryDirectory() as tree:

@@ -14,7 +14,7 @@ from decent.formats import FORMAT
 ROOT = Path(__file__).resolve().parents[2]
 CHANGELOG = (ROOT / "CHANGELOG.md").read_text()
 COMPATIBILITY = (ROOT / "docs/compatibility.md").read_text()
-RELEASED = re.findall(r"^## (\S+) \(([0-9a-f]{7}), ", CHANGELOG, re.MULTILINE)[::-1]
+RELEASED = re.findall(r"^## (\S+) \(([0-9a-f]{7,}), ", CHANGELOG, re.MULTILINE)[::-1]
 """the version and the commit of each release, oldest first"""
 
 
@@ -22,7 +22,7 @@ def test_each_release_has_its_surface_its_files_and_its_rows() -> None:
     assert [commit for _, commit in RELEASED] == RELEASES
     assert {path.stem for path in ROOT.glob("tests/surface/*.json")} == {*RELEASES}
     assert {path.parent.name for path in ROOT.glob("tests/formats/*/finished-run")} == {*RELEASES}
-    assert re.findall(r"^\| (\S+) \| ([0-9a-f]{7}) \|", COMPATIBILITY, re.MULTILINE) == RELEASED
+    assert re.findall(r"^\| (\S+) \| ([0-9a-f]{7,}) \|", COMPATIBILITY, re.MULTILINE) == RELEASED
     assert f"This version writes format {FORMAT}." in COMPATIBILITY
 
 
