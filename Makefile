@@ -11,20 +11,22 @@ DEV := $(VENV)/.installed-dev
 DOCS := $(VENV)/.installed-docs
 PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c constraints.txt $(PIP_OPTIONS)
 
+# The tests start hundreds of processes. Each would compile all that it imports again.
+unexport PYTHONDONTWRITEBYTECODE
+
 # `$(call timed,WORD,COMMAND)`: the command, then how many seconds it took, whatever its outcome.
 timed = start=$$(date +%s); code=0; $(2) || code=$$?; \
 	echo "$(1): $$(($$(date +%s) - start)) s"; test $$code = 0 || exit $$code
 
-.PHONY: help install demo test test-slow test-lowest test-windows fuzz chaos bench-gpu check \
-	surface format tables docs clean
+.PHONY: help install demo test test-all test-lowest fuzz chaos bench-gpu check surface \
+	format tables docs clean
 
 help:
 	@echo "make install    set up .venv with all that tests, checks and documentation need"
 	@echo "make demo       set up .venv and run the main job, decent launch"
-	@echo "make test       set up .venv and run the fast tests"
-	@echo "make test-slow  the other tests: several machines, Slurm, Ray, Trainers, long runs"
+	@echo "make test       set up .venv and test the core; another part: make test PART=experts"
+	@echo "make test-all   all parts of the tests, with their times and what they skipped"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
-	@echo "make test-windows   what users do, with Python for Windows under Wine"
 	@echo "make fuzz       malformed frames by the million; make fuzz FRAMES=50000000 for as many"
 	@echo "make chaos      500 faults in a real run with means, then 200 in pairs: 12 minutes"
 	@echo "make bench-gpu  what gossip costs training on a GPU, for three sizes"
@@ -41,14 +43,18 @@ demo:
 	@$(call timed,set-up,$(MAKE) --no-print-directory $(BASE))
 	@$(call timed,run,$(BIN)/decent launch)
 
-# Tests of real runs wait for much of their time, so there are two pytest processes for each core.
-# A file stays in one process, where its tests share fixtures; tests/conftest.py orders the files.
-JOBS ?= $(shell echo $$((2 * $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN))))
-PARALLEL = -n $(JOBS) --maxprocesses 8 --dist loadfile --no-loadscope-reorder
-MARKS ?= not slow and not exhaustive
+# tests/suite/parts.py lists the parts.
+PART = core
+RUN_PARTS = PYTHON=$(PYTHON) $(BIN)/python tests/run_parts.py
 test:
 	@$(call timed,set-up,$(MAKE) --no-print-directory $(DEV))
-	@$(call timed,tests,$(BIN)/python -m pytest $(PARALLEL) -m "$(MARKS)")
+	@$(call timed,tests,$(RUN_PARTS) $(PART))
+
+test-all: $(DEV)
+	@$(RUN_PARTS) all
+
+test-lowest:
+	@$(call timed,tests,PYTHON=$(PYTHON) $(PYTHON) tests/run_parts.py lowest)
 
 chaos: $(BASE)
 	$(BIN)/decent dev chaos --rate 1.25 --duration 420 --loss-within 5
@@ -59,41 +65,8 @@ bench-gpu: $(BASE)
 		$(BIN)/decent dev bench gossip --device cuda --dtype bfloat16 --case spare --params $$params \
 			--rate $$rate --batch-size 65536 --rounds 3 || exit $$?; done; done
 
-test-slow: $(DEV)
-	@$(call timed,slow tests,$(BIN)/python -m pytest $(PARALLEL) -m "slow or exhaustive")
-
-test-windows: $(DEV) .wine/python
-	@$(call timed,tests,$(BIN)/python -m pytest tests/system -k wine)
-
 .wine/python: pyproject.toml constraints.txt tests/system/make_wine.sh | $(BASE)
 	tests/system/make_wine.sh .wine $(BIN)/python
-
-# The lowest versions that pyproject.toml allows, in an environment of their own. All have wheels for
-# Python 3.11 only. torch is the same as in .venv, and not the lowest, whose Linux wheel needs
-# gigabytes of CUDA libraries. Commit tests/lowest_passed.txt afterwards: .ci/run repeats this
-# target only if the bounds differ from those in that file.
-LOWEST := .venv-lowest
-LOWEST_TESTS := $(addprefix tests/,topology/test_spectrum.py topology/test_families.py merge \
-	transport/test_protocol.py transport/test_shared.py transport/test_zeromq.py test_text_files.py \
-	learning/test_file_merge.py learning/test_model_files.py observe/test_tampering.py \
-	cli/test_bad_input.py cli/test_commands.py)
-test-lowest:
-	@$(call timed,set-up,$(MAKE) --no-print-directory $(LOWEST)/.installed)
-	@$(call timed,tests,$(LOWEST)/bin/python -m pytest -n auto --maxprocesses 8 -m "$(MARKS)" \
-		-W ignore::DeprecationWarning $(LOWEST_TESTS))
-	@$(call timed,commands,tests/main_commands.sh $(LOWEST)/bin/decent)
-	@cp $(LOWEST)/versions.txt tests/lowest_passed.txt
-
-$(LOWEST)/.installed: pyproject.toml constraints.txt tests/lowest_versions.py
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11))' || { \
-		echo "make: the lowest versions need Python 3.11, and $(PYTHON) is another." \
-			"Name it: make PYTHON=python3.11 test-lowest" >&2; exit 1; }
-	@$(PYTHON) -m venv --clear $(LOWEST)
-	@$(PYTHON) tests/lowest_versions.py >$(LOWEST)/versions.txt
-	@$(LOWEST)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile \
-		-c constraints.txt -c $(LOWEST)/versions.txt -e '.[testing]' \
-		msgpack pytest pytest-timeout pytest-xdist
-	@touch $@
 
 FRAMES ?= 20000000
 fuzz: $(DEV)
@@ -121,7 +94,7 @@ docs: $(DOCS)
 	@echo "docs/_build/html/index.html"
 
 clean:
-	rm -rf $(VENV) $(LOWEST) .wine .mypy_cache .ruff_cache .pytest_cache .hypothesis docs/_build build dist
+	rm -rf $(VENV) .venv-lowest .wine .mypy_cache .ruff_cache .pytest_cache .hypothesis docs/_build build dist
 	find decent tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Dependency groups need pip 25.1; the pip that comes with a Python is often older.

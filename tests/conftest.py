@@ -1,4 +1,4 @@
-"""Settings of all tests, and the order in which their files run.
+"""Settings of all tests. tests/suite divides them into parts.
 
 Property tests draw the same examples each time, so that a pass is a pass; `EXAMPLES=2500 pytest`
 searches further, at random.
@@ -16,15 +16,14 @@ from hypothesis import settings
 
 from decent.launcher.rendezvous import RendezvousAddress
 
+pytest_plugins = ["suite.plugin"]
+
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # tests run side by side, and start processes
 os.environ["DECENT_NO_DISCOVERY"] = "1"  # only tests in their own network namespaces turn it on
 more = os.environ.get("EXAMPLES")
 settings.register_profile("same", deadline=None, derandomize=True)
 settings.register_profile("more", deadline=None, max_examples=int(more or 100))
 settings.load_profile("more" if more else "same")
-
-REAL_RUNS = ("chaos", "integrations", "launcher", "testbed", "finetune", "bench", "runtime")
-"""folders whose tests start processes and wait for them"""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -36,20 +35,6 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the files that take long and wait much.
-
-    The short files that only compute come last, and keep all cores busy until the end.
-    """
-    slow = {item.path for item in items if item.get_closest_marker("slow")}
-
-    def rank(item: pytest.Item) -> tuple[bool, bool]:
-        return item.path not in slow, item.path.parent.name not in REAL_RUNS
-
-    items.sort(key=rank)
 
 
 @pytest.fixture

@@ -337,7 +337,7 @@ def test_an_untrained_expert_of_a_real_model_draws_what_its_pipeline_draws() -> 
     try:
         base = Base(name)
     except ConfigError as error:
-        pytest.skip(f"the model cannot be loaded: {error}")
+        pytest.skip(f"{name} cannot be downloaded: {error}")
     expected = by_diffusers(base.pipeline)
     adapters.add_new(base, 8)
     adapters.save_trained(base, Path("anna"), adapters.Card(base.name, base.fingerprint))

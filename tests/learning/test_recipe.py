@@ -181,7 +181,6 @@ def test_a_batch_has_equal_parts() -> None:
         digits(micro_batch=5)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler")
 def test_a_compiled_model_is_trained_in_the_same_way() -> None:
     torch.testing.assert_close(after_steps(digits(compile=True)), after_steps(digits()))

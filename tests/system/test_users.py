@@ -16,8 +16,11 @@ import pytest
 from decent.launcher.friends.entrance import free_port
 from system.machines import WINE, Machine, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-needs_wine = pytest.mark.skipif(not WINE.exists(), reason="see `make test-windows`")
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+MISSING = [f"{each} is not installed" for each in ("wine", "micromamba") if not shutil.which(each)]
+needs_wine = pytest.mark.skipif(
+    not WINE.exists(), reason=MISSING[0] if MISSING else "run `make test PART=wine`"
+)
 IN_CI = ["portable", pytest.param("wine", marks=needs_wine)]
 BY_HAND = ["portable", pytest.param("wine", marks=[needs_wine, pytest.mark.exhaustive])]
 

@@ -1,0 +1,108 @@
+"""Run parts of the tests, and record those that pass. The Makefile and .ci/run call this.
+
+It needs only the standard library, so that CI can ask it what to install.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from suite import changes
+from suite.parts import CORE, LOWEST, PARTS, SEPARATE, TESTS, WINE, Part
+
+ROOT = TESTS.parent
+PARALLEL = ("-n", "auto", "--maxprocesses", "4", "--dist", "loadgroup", "--no-loadscope-reorder")
+
+
+@dataclass
+class Outcome:
+    part: Part
+    passed: bool
+    seconds: float
+    skips: list[str]
+
+
+def run(part: Part) -> Outcome:
+    """Run a part. If it passes and skips nothing, record the files with which it began."""
+    start_s = time.monotonic()
+    digest = changes.digest_of(part, ROOT)
+    with tempfile.TemporaryDirectory() as folder:
+        skips_file = Path(folder, "skips")
+        skips_file.touch()
+        passed = all(subprocess.call(each, cwd=ROOT) == 0 for each in commands(part, skips_file))
+        skips = skips_file.read_text("utf-8").splitlines()
+    if passed and not skips and part is not CORE:
+        changes.record_pass(part, digest, ROOT)
+    return Outcome(part, passed, time.monotonic() - start_s, skips)
+
+
+def commands(part: Part, skips_file: Path) -> list[list[str]]:
+    """Return the commands that run a part."""
+    if part is LOWEST:
+        return [[os.environ.get("PYTHON", "python3"), "tests/lowest.py"]]
+    pytest = [sys.executable, "-m", "pytest", f"--part={part.name}", f"--skips-to={skips_file}"]
+    if not (part.all_real or part.only_real):
+        pytest += PARALLEL
+    if part is WINE and shutil.which("wine") and shutil.which("micromamba"):
+        return [["make", "--no-print-directory", ".wine/python"], pytest]
+    return [pytest]
+
+
+def print_outcomes(outcomes: list[Outcome]) -> None:
+    print("== parts")
+    for each in outcomes:
+        verdict = "passed" if each.passed else "FAILED"
+        print(f"{each.part.name:<16} {each.seconds:5.0f} s  {verdict}, {len(each.skips)} skipped")
+    print(f"{'total':<16} {sum(each.seconds for each in outcomes):5.0f} s")
+    for each in outcomes:
+        for skip in each.skips:
+            print(f"skipped in {each.part.name}: {skip}")
+
+
+def changed_parts() -> list[Part]:
+    """Return the separate parts that CI has to run, and say why on stderr."""
+    changed = [part for part in SEPARATE if changes.has_changed(part, ROOT)]
+    for part in SEPARATE:
+        if part in changed:
+            why = f"runs: {changes.RECORD} has no pass with its present files"
+        else:
+            why = "does not run: it has passed with these files"
+        print(f"{part.name:<16} {why}", file=sys.stderr)
+    return changed
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", help=f"all, or some of: {', '.join(PARTS)}")
+    parser.add_argument("--changed", action="store_true", help="print the parts that have changed")
+    parser.add_argument("--separate", action="store_true", help="print all parts but the core")
+    parser.add_argument("--packages", action="store_true", help="print the packages that they need")
+    options = parser.parse_args()
+    if options.changed or options.separate:
+        print(*(part.name for part in (changed_parts() if options.changed else SEPARATE)))
+        return 0
+    names = list(PARTS) if options.parts == ["all"] else options.parts
+    if not names or not PARTS.keys() >= set(names):
+        parser.error(f"name all, or some of these parts: {', '.join(PARTS)}")
+    if options.packages:
+        print(*sorted({package for name in names for package in PARTS[name].packages}))
+        return 0
+    outcomes = []
+    for name in names:
+        print(f"== {name}", flush=True)
+        outcomes.append(run(PARTS[name]))
+    if len(outcomes) > 1:
+        print_outcomes(outcomes)
+    return 0 if all(each.passed for each in outcomes) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
