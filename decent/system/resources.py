@@ -134,6 +134,14 @@ def children(pid: int) -> list[int]:
     return []
 
 
+def is_running(pid: int) -> bool:
+    """Return whether a process exists and is not suspended. It may be waiting for something."""
+    not_running = psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP, psutil.STATUS_ZOMBIE
+    with suppress(psutil.Error):
+        return pid > 0 and psutil.Process(pid).status() not in not_running
+    return False
+
+
 def cpu_s() -> float:
     """Return the CPU time of this process and its living descendants, in seconds."""
     total_s = time.process_time()

@@ -46,6 +46,9 @@ class Limits:
     """silence after which a peer is not contacted any more, until it is heard again"""
     dead_s: float = 15.0
     """silence after which a peer counts as dead"""
+    stall_s: float = 0.1
+    """if a worker's own heartbeat is later than this, it could not listen either, and the delay
+    does not count as silence of its peers"""
     start_s: float = 60.0
     """time in which a peer has to appear at the start"""
     trees: int = 64

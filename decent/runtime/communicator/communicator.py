@@ -44,6 +44,7 @@ import numpy as np
 
 from decent.runtime.communicator.background_tasks import DriftTask, KeepAlive
 from decent.runtime.communicator.communicator_files import CommunicatorFiles
+from decent.runtime.communicator.connections import Finding
 from decent.runtime.communicator.demand import Demand
 from decent.runtime.communicator.network import Network
 from decent.runtime.shared.communicator_process import Spec, decode, encode
@@ -139,6 +140,9 @@ class Communicator:
 
     def _arrived(self) -> Iterator[Packet]:
         return self.network.arrived()
+
+    def _findings(self) -> list[Finding]:
+        return self.network.reconnect()
 
     def _send_packets(self) -> None:
         self.network.flush()
@@ -308,7 +312,8 @@ class Communicator:
             self.shared.publish(self.worker.context.stats.as_dict())
             self.shared.publish_progress(self.worker.run_progress)
             self.records.flush()
-            self.network.reconnect()
+            for finding in self._findings():
+                finding.tell(self.worker)
             self._name_left_out()
 
     def _name_left_out(self) -> None:

@@ -2,13 +2,17 @@
 
 Workers of the same machine have one address each, and the one with the higher number connects. On
 several machines, either may have to connect, or both may need a relay (see `search`).
+
+What is found out here about a peer reaches the worker as a `Finding`, so that a recording has it.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections import defaultdict
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -16,6 +20,7 @@ from decent.errors import ConfigError
 from decent.runtime.communicator.search import Route, Search
 from decent.runtime.shared.communicator_process import Spec
 from decent.runtime.shared.contacts import Contact, Contacts
+from decent.system.resources import is_running
 from decent.transport.tunnels import Tunnels
 from decent.transport.zeromq import LOOPBACK, Arrival, ZeroMQ
 from decent.worker import Worker
@@ -30,8 +35,30 @@ MORE_REPEATS = 2
 """the same for the next connection"""
 RELAY_S = 300.0
 """how long a relay may be gone before silent peers behind it count as dead"""
+BUSY_S = 120.0
+"""how long a peer on this machine may be silent while its process runs, before the silence counts:
+it may hang"""
 WAIT = Route("")
 """gives the peer time to connect"""
+
+
+class Finding(NamedTuple):
+    """News about a `peer` that no message has brought: there is a new connection to it, it is gone
+    for the reason `why`, or `silence_s` of its silence have a harmless cause."""
+
+    peer: int
+    what: Literal["connected", "gone", "excused"]
+    why: str = ""
+    silence_s: float = 0.0
+
+    def tell(self, worker: Worker) -> None:
+        """Let `worker` act on this finding."""
+        if self.what == "connected":  # a peer that counts as dead gets no other message
+            worker.membership.greet(worker.peers[self.peer])
+        elif self.what == "gone":
+            worker.membership.on_end(self.peer, self.why)
+        else:
+            worker.membership.excuse(self.peer, self.silence_s)
 
 
 class Connections:
@@ -42,7 +69,8 @@ class Connections:
         self._sockets = sockets
         self._contacts = contacts
         self._host, self._port = split_address(own.address)
-        self._own = msgspec.structs.replace(own, outside=self._public_address(spec.announced))
+        outside = self._public_address(spec.announced)
+        self._own = msgspec.structs.replace(own, outside=outside, pid=os.getpid())
         contacts.publish(spec.me, self._own)
         self._searches: dict[int, Search] = defaultdict(Search)  # by peer
         self._dialled: dict[int, Route] = {}  # the latest connections that we have made
@@ -52,28 +80,31 @@ class Connections:
         """peers whose machines were removed from the run"""
         self._local: tuple[str, int] | None = None  # where our tunnels connect to our sockets
         self._relayed: set[int] = set()  # peers that were last heard through a relay
+        self._busy_s: dict[int, float] = defaultdict(float)  # excused of a peer's present silence
         self._checked_s = 0.0
+        self._findings: list[Finding] = []
 
     def close(self) -> None:
         for tunnels in self._tunnels.values():
             tunnels.close()
 
-    def check(self, worker: Worker, now_s: float) -> None:
+    def check(self, worker: Worker, now_s: float) -> list[Finding]:
         """Look for silent peers at their next address. Give up peers that never connected if their
         supervisor says that they will not come."""
         passed_s = now_s - self._checked_s
         if passed_s < CHECK_S:
-            return
+            return []
         self._checked_s = now_s
+        self._findings = []
         self._use_relays()
         for peer in worker.peers.values():
             if self._give_up_if_gone(worker, peer):
                 continue
             if self._search_if_silent(worker, peer, now_s, passed_s):
-                # a peer that counts as dead gets no other message
-                worker.membership.greet(peer)
+                self._findings.append(Finding(peer.id, "connected"))
         for peer in worker.reductions.tree_neighbours.values():
             self._search_if_silent(worker, peer, now_s, passed_s)
+        return self._findings
 
     def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
         """End a peer that will not come, or that was removed. Return whether it is."""
@@ -88,22 +119,35 @@ class Connections:
         if not (contact.gone and (is_awaited or contact.removed)):
             return False
         if not peer.gone:
-            worker.membership.on_end(peer.id, contact.gone)
+            self._findings.append(Finding(peer.id, "gone", contact.gone))
         return True
 
     def _search_if_silent(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
         """If `peer` is silent, or gets no payloads, try its next address. Return whether there is a
         new connection."""
         if now_s - peer.heard_s <= 2 * self._spec.settings.limits.beat_s:
+            self._busy_s.pop(peer.id, None)
             search = self._searches[peer.id]
             search.heard(now_s)
             if peer.round_trip.repeats >= REPEATS:
                 return self._avoid_link(worker, peer, now_s)
             return search.start_again(now_s) and self.dial(worker, peer.id, now_s)
-        if self._lacks_relay(peer.id):
-            peer.discount(min(passed_s, 2 * CHECK_S))
+        excuse = Finding(peer.id, "excused", silence_s=min(passed_s, 2 * CHECK_S))
+        if self._is_busy(peer):
+            self._busy_s[peer.id] += excuse.silence_s
+            self._findings.append(excuse)
+        elif self._lacks_relay(peer.id):
+            self._findings.append(excuse)
             self._searches[peer.id].heard(now_s)  # keep the route: it works when the relay is back
         return self.dial(worker, peer.id, now_s)
+
+    def _is_busy(self, peer: Peer) -> bool:
+        """Return whether a silent peer is only kept waiting by this machine: its process runs here,
+        and no network is between the two."""
+        is_here = not self._spec.here or peer.id in self._spec.here
+        if not is_here or peer.state != "alive" or self._busy_s[peer.id] > BUSY_S:
+            return False
+        return not self._contacts.find_proxy() and is_running(self._contacts.find(peer.id).pid)
 
     def _avoid_link(self, worker: Worker, peer: Peer, now_s: float) -> bool:
         """Connect through a relay, because signs of life pass between two workers, but no payloads.

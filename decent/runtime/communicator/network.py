@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from decent.errors import PeerRefused, ProtocolError, WrongKey
-from decent.runtime.communicator.connections import Connections
+from decent.runtime.communicator.connections import Connections, Finding
 from decent.runtime.shared.communicator_process import Spec
 from decent.runtime.shared.contacts import Contact, Contacts
 from decent.runtime.shared.shared_state import SharedState
@@ -107,9 +107,10 @@ class Network:
                 final = refusal.final and not self._connections.has_other_routes(refusal.by)
                 self.worker.membership.on_refusal(refusal.by, refusal.why, final)
 
-    def reconnect(self) -> None:
-        """Keep this worker connected to its peers. Call it often."""
-        self._connections.check(self.worker, self._now())
+    def reconnect(self) -> list[Finding]:
+        """Keep this worker connected to its peers, and return what it has to learn about them.
+        Call it often."""
+        return self._connections.check(self.worker, self._now())
 
     def close(self) -> None:
         self._connections.close()

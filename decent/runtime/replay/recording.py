@@ -11,6 +11,7 @@ line for each event, a list that begins with the kind of the event:
     turn, n           the shared state was locked, after training had locked it n times
     busy              the shared state could not be locked
     in, peer, mark    a packet has arrived (see `frames.fingerprint`)
+    found, peer, what, why, seconds           news about a peer (see `connections.Finding`)
     out, peer, mark, what, exchange, chunk    a packet was sent
     stop, why         the end
 
@@ -32,6 +33,7 @@ from decent.files import digests
 from decent.files.journal import Journal
 from decent.formats.tape import earlier_protocol, is_header
 from decent.runtime.communicator.communicator import Communicator
+from decent.runtime.communicator.connections import Finding
 from decent.runtime.communicator.network import Network
 from decent.runtime.shared.communicator_process import Spec
 from decent.runtime.shared.locks import ChunkLock
@@ -49,6 +51,7 @@ DESCRIPTIONS = {
     "turn": "locks the parameters",
     "busy": "waits for the parameters",
     "in": "receives a packet",
+    "found": "finds out something about a peer",
     "out": "sends a packet",
     "stop": "ends",
 }
@@ -110,6 +113,12 @@ class RecordedCommunicator(Communicator):
         for packet in super()._arrived():
             self.records.tape(["in", packet.message.src, frames.fingerprint(packet)])
             yield packet
+
+    def _findings(self) -> list[Finding]:
+        findings = super()._findings()
+        for finding in findings:
+            self.records.tape(["found", *finding])
+        return findings
 
     def _send_packets(self) -> None:
         for packet in self.worker.outbox:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import threading
 from base64 import b64decode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -33,6 +33,7 @@ from decent.learning.scaled_rates import power_for
 from decent.model.arithmetic import arithmetic_environment
 from decent.model.model_file import load_state
 from decent.runtime.communicator.communicator import Communicator
+from decent.runtime.communicator.connections import Finding
 from decent.runtime.communicator.network import Network
 from decent.runtime.replay.mailbox import Mailbox, ReplayEnded
 from decent.runtime.replay.recording import Line, Tape, described, same_message
@@ -256,7 +257,7 @@ class Replayed(Communicator):
                 f"{self._run} was resumed at step {steps}, so it cannot be replayed",
                 remedy="replay a run that was not interrupted",
             )
-        return NoNetwork(self.now), ReplayedLock(self), epoch
+        return NoNetwork(), ReplayedLock(self), epoch
 
     def now(self) -> float:
         self.now_s = float(self.take("s")[1])
@@ -283,6 +284,13 @@ class Replayed(Communicator):
                 )
             self.tape.advance()
             yield packet
+
+    def _findings(self) -> list[Finding]:
+        self.now()  # the real network reads the clock, and the recording has that
+        findings = []
+        while self.tape.next[0] == "found":
+            findings.append(Finding(*self.take("found")[1:]))
+        return findings
 
     def train(self, locks: int) -> None:
         """Let training proceed until it has locked the state so many times."""
@@ -362,12 +370,8 @@ class ReplayedLock(ChunkLock):
 class NoNetwork(Network):
     """Replaces the network, as packets are passed on within the process."""
 
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
+    def __init__(self) -> None:
         self.near = SharedPayloads(0, [], 0, lambda peer: None, shared=False)
-
-    def reconnect(self) -> None:
-        self._now()  # the real one reads the clock, and the recording has that
 
     def refusals(self) -> None: ...
 

@@ -44,6 +44,8 @@ class Contact(msgspec.Struct, frozen=True, omit_defaults=True):
     """why it will not take part any more, as its supervisor has found out"""
     removed: bool = False
     """whether its machine was removed from the run; then its messages are ignored"""
+    pid: Annotated[int, msgspec.Meta(ge=0, lt=2**31)] = 0
+    """of its communicator, for peers on the same machine"""
 
 
 class Relays(msgspec.Struct, frozen=True):
@@ -93,8 +95,11 @@ class Contacts:
         contact = self.find(worker)
         if contact.phase != self._phase:
             return contact
-        proxy = _read_contact(self._files.proxy).address
-        return msgspec.structs.replace(contact, address=proxy or contact.address)
+        return msgspec.structs.replace(contact, address=self.find_proxy() or contact.address)
+
+    def find_proxy(self) -> str:
+        """Return the address of the proxy between the workers; empty if there is none."""
+        return _read_contact(self._files.proxy).address
 
     def find_relays(self) -> Relays:
         """Return the relays of the run. Runs on one machine have none."""

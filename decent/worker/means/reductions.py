@@ -53,6 +53,12 @@ class Reductions(dict[int, Reduction]):
         """Whether this worker's contribution to any mean is fixed."""
         return any(reduction.started for reduction in self.values())
 
+    @property
+    def complete(self) -> bool:
+        """Whether this worker has taken part in a mean, and has the results of all. No peer ends
+        normally before that."""
+        return bool(self) and all(reduction.result is not None for reduction in self.values())
+
     def begin(
         self,
         round: int,
@@ -150,7 +156,8 @@ class Reductions(dict[int, Reduction]):
         if self.context.me in dead:
             self._fail_excluded()
         elif reduction.exclude(worker for worker in dead if 0 <= worker < self.topology.n):
-            if reduction.round < FIRST_MEAN:  # means lack workers that have finished, too
+            # Means lack workers that have finished, too. A complete result lacks no further worker.
+            if reduction.round < FIRST_MEAN and reduction.result is None:
                 self.context.trace("fault", what="merging without", dead=[*reduction.dead])
             self._watch_tree(reduction)
 

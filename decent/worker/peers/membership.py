@@ -10,6 +10,9 @@ to its previous epoch is accepted.
 Heartbeats measure the round trip: some ask the peer to send their time back. They have a connection
 of their own (see `transport.zeromq`), so they do not wait behind payloads, but they do see the
 queues that other traffic causes on the link.
+
+Silence counts only while this worker listens. If its own heartbeat is late, its machine was busy or
+asleep, and the messages of its peers may still lie unread.
 """
 
 from __future__ import annotations
@@ -145,25 +148,37 @@ class Membership:
 
     # signs of life
 
-    def send_heartbeats(self) -> float:
-        """Send heartbeats if they are due. Return by how many seconds they are late, negative if
-        they are not due."""
-        late_s = self.context.now_s - self.beat_at_s
-        if late_s >= 0:
-            self.beat_at_s = self.context.now_s + self.context.limits.beat_s
-            measured = self.context.stats.round_trips_s
-            asks = self._beats % self.context.limits.beats_per_answer == 0
-            report = self.progress.report()
-            for peer in self.peers.values():
-                if peer.met:
-                    answer = asks or str(peer.id) not in measured
-                    asked_s = self.context.now_s if answer else None
-                    self.context.send(
-                        peer.id, m.Beat, asked_s=asked_s, answer=answer, progress=report
-                    )
-            self._beats += 1
-            self.reductions.send_heartbeats()
-        return late_s
+    def send_heartbeats(self) -> bool:
+        """Send heartbeats if they are due, and return whether they were."""
+        now_s = self.context.now_s
+        late_s = now_s - self.beat_at_s
+        if late_s < 0:
+            return False
+        if self.context.limits.stall_s < late_s < math.inf:
+            for peer in self._watched():
+                peer.discount(late_s, now_s)
+        self.beat_at_s = now_s + self.context.limits.beat_s
+        measured = self.context.stats.round_trips_s
+        asks = self._beats % self.context.limits.beats_per_answer == 0
+        report = self.progress.report()
+        for peer in self.peers.values():
+            if peer.met:
+                answer = asks or str(peer.id) not in measured
+                asked_s = now_s if answer else None
+                self.context.send(peer.id, m.Beat, asked_s=asked_s, answer=answer, progress=report)
+        self._beats += 1
+        self.reductions.send_heartbeats()
+        return True
+
+    def _watched(self) -> list[Peer]:
+        """Return the peers from which this worker expects heartbeats."""
+        return [*self.peers.values(), *self.reductions.tree_neighbours.values()]
+
+    def excuse(self, worker: int, silence_s: float) -> None:
+        """Do not count so much silence of `worker`: the driver knows a harmless cause."""
+        for peer in self._watched():
+            if peer.id == worker:
+                peer.discount(silence_s, self.context.now_s)
 
     def send_progress(self) -> None:
         """Tell the peers this worker's progress before the next heartbeat is due."""
@@ -205,17 +220,15 @@ class Membership:
 
     def poll(self) -> None:
         """If heartbeats are due, send them, greet peers that are missing, and look for silence."""
-        late_s = self.send_heartbeats()
-        if late_s < 0:
+        if not self.send_heartbeats():
             return
         for peer in self.peers.values():
             if not peer.met and peer.state != "dead":
                 self.greet(peer)
-        for peer in (*self.peers.values(), *self.reductions.tree_neighbours.values()):
-            if self.context.limits.silent_s < late_s < math.inf:
-                peer.discount(late_s)  # this worker was suspended
+        may_have_ended = self.reductions.complete  # then silence is no fault
+        for peer in self._watched():
             change = peer.check_silence(self.context.now_s, self.context.limits)
-            if change:
+            if change and not may_have_ended:
                 self.context.trace("fault", what=f"peer {change}", peer=peer.id)
             if change == "dead" and peer.doubt and not peer.greeted:
                 self.context.fail(PeerRefused(peer.doubt))
@@ -223,8 +236,8 @@ class Membership:
                 self._on_death(peer)
             elif change:
                 self.reductions.means.on_silence(peer.id)
-        suspended = [peer for peer in self.peers.values() if peer.state in ("silent", "dead")]
-        self.context.stats.silent = len(suspended)
+        if not may_have_ended:
+            self.context.stats.silent = len(self.peers.suspended)
 
     # the end of a peer
 

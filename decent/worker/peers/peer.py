@@ -87,10 +87,10 @@ class Peer:
         self.heard_s = now_s
         self.answers.last_s = now_s
 
-    def discount(self, silence_s: float) -> None:
+    def discount(self, silence_s: float, now_s: float) -> None:
         """Do not count so much silence: the peer could not be heard, whatever its state."""
-        self.since_s += silence_s
-        self.heard_s += silence_s
+        self.since_s = min(now_s, self.since_s + silence_s)
+        self.heard_s = min(now_s, self.heard_s + silence_s)
 
     def hear(self, now_s: float) -> bool:
         """Note a sign of life. Return True if the peer was silent before. A dead peer stays
