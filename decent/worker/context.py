@@ -65,6 +65,8 @@ class Limits:
     """whether workers report their changes before a mean, so that some may be left out"""
     skips_silent: bool = True
     """whether means during the run continue without a peer that is silent, and not yet dead"""
+    asks_about_missed: bool = True
+    """whether the merge asks other workers before it leaves out a dead one (see `missed_peers`)"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
     weighs_by_speed: bool = False

@@ -487,6 +487,6 @@ class Worker:
         self.refresh(now_s)
         self.exchanges.mixing.check(vector)
         self.means.end()
-        reduction = self.reductions.begin(round, vector, weight)
+        reduction = self.reductions.join(round, vector, weight)
         self.poll(now_s)
         return reduction

@@ -4,6 +4,7 @@
 line for each event, a list that begins with the kind of the event:
 
     format, n         the format of this file (see `formats.tape`)
+    limits, values    those in `EARLIER_LIMITS`, as this run has them
     epoch, n, steps   of this process; steps that were done before it started
     s, seconds        the clock was read
     steps, n, s       training has done n steps, the last at s
@@ -43,7 +44,10 @@ from decent.worker.deferred import Busy
 from decent.worker.wire import frames
 
 Line = list[Any]
+EARLIER_LIMITS: dict[str, Any] = {"stall_s": 3.0, "asks_about_missed": False}
+"""values of `worker.Limits` for recordings that have no line about them"""
 DESCRIPTIONS = {
+    "limits": "says its limits",
     "epoch": "starts",
     "s": "reads the clock",
     "steps": "asks how many steps are done",
@@ -91,6 +95,8 @@ class RecordedCommunicator(Communicator):
     def _connected(self) -> tuple[Network, ChunkLock, int]:
         network, _, epoch = super()._connected()
         self.records.tape([formats.KEY, formats.FORMAT])
+        limits = self.spec.settings.limits
+        self.records.tape(["limits", {name: getattr(limits, name) for name in EARLIER_LIMITS}])
         self.records.tape(["epoch", epoch, self.shared.steps])
         return network, RecordedLock(self.shared, self.records.tape), epoch
 
@@ -148,13 +154,19 @@ class Tape:
         self._protocol = earlier_protocol(self.next, self.path)
         if is_header(self.next):
             self.advance()
+        self._limits = EARLIER_LIMITS
+        if self.next[0] == "limits":
+            with DamagedFile.about(f"{self.path}, line {self.count}"):
+                self._limits = {name: self.next[1][name] for name in EARLIER_LIMITS}
+            self.advance()
 
     def as_recorded(self, spec: Spec) -> Spec:
         """Return `spec` for a worker that follows the protocol of this recording."""
-        if self._protocol is None:
-            return spec
-        dynamics = self._protocol.dynamics(spec.dynamics)
-        limits = replace(spec.settings.limits, **self._protocol.limits)
+        dynamics = spec.dynamics
+        limits = replace(spec.settings.limits, **self._limits)
+        if self._protocol is not None:
+            dynamics = self._protocol.dynamics(dynamics)
+            limits = replace(limits, **self._protocol.limits)
         return replace(spec, settings=replace(spec.settings, limits=limits), dynamics=dynamics)
 
     def line_of(self, packet: Packet) -> Line:

@@ -8,8 +8,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from decent.worker.means.missed_peers import ANSWER, QUESTION, MissedPeers
 from decent.worker.means.reduction import Reduction
 from decent.worker.means.reductions import Reductions
+from decent.worker.peers.peer import Peer
+from decent.worker.slots import Array
+from decent.worker.wire import messages as m
 
 
 class RunningMeans(Protocol):
@@ -59,10 +63,44 @@ class Merges(Reductions):
 
     means: RunningMeans
 
+    def __post_init__(self) -> None:
+        self._missed = MissedPeers(self.context, self.topology, self.peers)
+
+    def join(self, round: int, vector: Array, weight: float) -> Reduction:
+        """Contribute `vector` with `weight` to the merge, or to a mean after it."""
+        if not self and self.context.limits.asks_about_missed:
+            self._missed.begin()
+        return self.begin(round, vector, weight)
+
+    def _is_absent(self, peer: Peer) -> bool:
+        return super()._is_absent(peer) and peer.id not in self._missed.undecided
+
+    def _decide_about_missed(self) -> None:
+        """Keep the missed neighbours that are heard again, and leave out those that are lost."""
+        missed = self._missed
+        missed.undecided -= {peer.id for peer in self.peers.values() if peer.state != "dead"}
+        super().exclude(missed.to_leave_out())
+        missed.ask()
+
+    def _on_excluded(self, reduction: Reduction, workers: set[int]) -> None:
+        """Trace a fault, unless the workers were dead before the merge or its result has them."""
+        if workers - self._missed.undecided and reduction.result is None:
+            self.context.trace("fault", what="merging without", dead=[*reduction.dead])
+        self._missed.undecided -= workers
+
+    def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
+        if message.round in (QUESTION, ANSWER):
+            self._missed.receive(message)
+        else:
+            super().receive(message, payload)
+
     def poll(self, exchanging: bool = False) -> None:
-        """Send what is due. A merge waits while this worker has an open exchange or mean."""
+        """Send what is due. A merge waits while this worker has an open exchange or mean, or
+        asks about a neighbour that it misses."""
         self.means.poll()
-        if exchanging or self.means.open:
+        if self._missed.undecided:
+            self._decide_about_missed()
+        if exchanging or self.means.open or self._missed.undecided:
             return
         if 0 in self and not self[0].polled:
             self.means.prepare_merge(self[0])
@@ -70,6 +108,8 @@ class Merges(Reductions):
 
     def next_s(self, exchanging: bool = False) -> float:
         """Return when `poll` has something to do."""
+        if self._missed.undecided:
+            return min(self.means.next_s(), self._missed.next_s())
         waits = exchanging or self.means.open
         return min(self.means.next_s(), math.inf if waits else super().next_s())
 

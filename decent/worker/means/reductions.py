@@ -155,11 +155,15 @@ class Reductions(dict[int, Reduction]):
     def _exclude(self, reduction: Reduction, dead: set[int]) -> None:
         if self.context.me in dead:
             self._fail_excluded()
-        elif reduction.exclude(worker for worker in dead if 0 <= worker < self.topology.n):
-            # Means lack workers that have finished, too. A complete result lacks no further worker.
-            if reduction.round < FIRST_MEAN and reduction.result is None:
-                self.context.trace("fault", what="merging without", dead=[*reduction.dead])
+            return
+        further = {worker for worker in dead if 0 <= worker < self.topology.n} - {*reduction.dead}
+        if reduction.exclude(further):
+            self._on_excluded(reduction, further)
             self._watch_tree(reduction)
+
+    def _on_excluded(self, reduction: Reduction, workers: set[int]) -> None:
+        """Note that a mean has started again without these `workers`. That is no fault of means
+        during the run, which also lack workers that have finished."""
 
     def _fail_excluded(self) -> None:
         problem = "did not answer for so long that its peers merged without it"

@@ -1,0 +1,84 @@
+"""Asks the other workers before the final merge leaves out a neighbour that counts as dead.
+
+A worker that returns reaches its neighbours one after another, and a merge never takes back a
+worker that one of them has left out. So a worker begins the merge with the neighbours that it
+misses, does not say yet that it is ready, and asks the common neighbours whom they miss. It leaves
+one out when all of them miss it too, or after `dead_s` if only its own link to it stays cut.
+
+Question and answer are `DeadWorkers` of two rounds that no mean has.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from decent.topology import Topology
+from decent.worker.context import Context
+from decent.worker.peers.peer import Peer
+from decent.worker.wire import messages as m
+
+QUESTION = (1 << 40) - 1
+ANSWER = QUESTION - 1
+"""the last two rounds before those of the means during the run"""
+
+
+@dataclass
+class MissedPeers:
+    """The neighbours `undecided`, which count as dead here and may be heard elsewhere."""
+
+    context: Context
+    topology: Topology
+    peers: Mapping[int, Peer]
+    undecided: set[int] = field(default_factory=set)
+    _answers: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    _ask_at_s: float = -math.inf
+    _end_s: float = math.inf
+
+    def begin(self) -> None:
+        """Begin to ask about the dead neighbours that another neighbour could hear."""
+        dead = [peer.id for peer in self.peers.values() if peer.state == "dead"]
+        self.undecided = {worker for worker in dead if self._witnesses(worker)}
+        self._end_s = self.context.now_s + self.context.limits.dead_s
+
+    def _witnesses(self, worker: int) -> list[int]:
+        """Return the living neighbours that have an edge to `worker`."""
+        neighbours = self.topology.neighbours(worker)
+        return [
+            peer.id
+            for peer in self.peers.values()
+            if peer.state == "alive" and peer.id in neighbours
+        ]
+
+    def receive(self, message: m.ReduceMessage) -> None:
+        """Answer a question, or note an answer."""
+        if message.src not in self.peers:
+            return
+        if message.round == ANSWER:
+            self._answers[message.src] = message.dead
+        else:
+            missed = sorted(peer.id for peer in self.peers.values() if peer.state != "alive")
+            self.context.send(message.src, m.DeadWorkers, round=ANSWER, dead=tuple(missed))
+
+    def to_leave_out(self) -> set[int]:
+        """Return the undecided neighbours for which the merge need not wait any longer."""
+        if self.context.now_s >= self._end_s:
+            return set(self.undecided)
+        return {
+            worker
+            for worker in self.undecided
+            if all(worker in self._answers.get(each, ()) for each in self._witnesses(worker))
+        }
+
+    def ask(self) -> None:
+        """Ask the witnesses, if it is time."""
+        if self.context.now_s < self._ask_at_s:
+            return
+        self._ask_at_s = self.context.now_s + self.context.limits.retry_s
+        for peer in sorted({each for worker in self.undecided for each in self._witnesses(worker)}):
+            self.context.send(peer, m.DeadWorkers, round=QUESTION, dead=())
+
+    def next_s(self) -> float:
+        """Return when there is something to ask or to decide."""
+        return self.context.now_s if self.to_leave_out() else self._ask_at_s
