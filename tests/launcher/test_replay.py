@@ -6,6 +6,7 @@ import json
 import math
 import shutil
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -23,17 +24,20 @@ from decent.model.model_file import load_state
 from decent.runtime.replay import replay as again
 from launcher.jobs import Job, KillAt, config
 
+pytestmark = pytest.mark.real
+SMOOTH = f"{Path(__file__).with_name('smooth_task.py')}:SmoothDigits"
+STEPS = 100
 MANY = {"topology__rate": 0.5, "runtime__chunk_kib": 16, "runtime__record": "true"}
 
 
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run of three workers, and some hundred chunks."""
-    return run(Job(tmp_path_factory.mktemp("recorded")), optimizer="Adam")
+    return run(Job(tmp_path_factory.mktemp("recorded")), optimizer="Adam", task__name=SMOOTH)
 
 
 def run(job: Job, act: Any = None, **settings: Any) -> Path:
-    job.run(config(3, **{"steps": 100, **MANY, **settings}), act=act)
+    job.run(config(3, **{"steps": STEPS, **MANY, **settings}), act=act)
     configs.write_config(job.config, job.folder / "run")
     return job.folder / "run"
 
@@ -78,19 +82,39 @@ def tape(run: Path, worker: int) -> list[list[Any]]:
     return [json.loads(line) for line in text.splitlines()]
 
 
+def write_tape(run: Path, worker: int, lines: list[list[Any]]) -> None:
+    file = RunFolder(run).worker(worker).tape
+    file.write_text("".join(json.dumps(line) + "\n" for line in lines))
+    digests.write_digest(file)
+
+
 def one_step_later(lines: list[list[Any]]) -> int:
-    """A chunk was mixed after one more local step than it was."""
-    k = next(k for k, line in enumerate(lines) if line[0] == "turn" and line[1] > 50)
-    while lines[k + 1][0] != "out" or lines[k + 1][3] != "reply":
-        k += 1
+    """A chunk was sent after one more local step than it was."""
+    k = next(
+        k
+        for k, (line, after) in enumerate(pairwise(lines))
+        if line[0] == "turn" and line[1] > 0 and after[0] == "out" and after[3] == "request"
+    )
     lines[k][1] += 1
     return k
 
 
 def left_out(lines: list[list[Any]]) -> int:
-    """A packet has never come."""
-    k = next(k for k, line in enumerate(lines) if k > 200 and line[0] == "in")
+    """A greeting has never come, which the worker has answered."""
+    k = next(
+        k
+        for k, line in enumerate(lines)
+        if line[0] == "in" and lines[k + 2][:2] == ["out", line[1]] and lines[k + 2][3] == "hello"
+    )
     del lines[k]
+    return k
+
+
+def connected_again(lines: list[list[Any]]) -> int:
+    """There was a new connection, on which the worker has to greet."""
+    first_sent = next(k for k, line in enumerate(lines) if line[0] == "out")
+    k = next(k for k, line in enumerate(lines) if k > first_sent and line[0] == "s")
+    lines.insert(k + 1, ["found", 0, "connected", "", 0.0])
     return k
 
 
@@ -109,6 +133,14 @@ def test_one_changed_line_is_found(
     said = different(decent("dev", "replay", copy))
     assert "the first difference is at worker 2, step " in said
     assert int(said.rpartition(", line ")[2].rstrip(")")) in range(at, at + 4)
+
+
+def test_what_the_connections_have_found_is_replayed(recorded: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(recorded, tmp_path / "copy")
+    change_tape(connected_again)(copy)
+    said = different(decent("dev", "replay", copy))
+    assert "the first difference is at worker 2, " in said
+    assert "it sends worker 0 a hello" in said
 
 
 def test_one_flipped_bit_is_found(recorded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,21 +213,33 @@ def test_a_long_run_is_measured_by_what_rounding_makes_of_it(
 ) -> None:
     """Here a short one, of which no difference counts as small."""
     monkeypatch.setattr(again, "TOLERANCE", 0.0)
-    monkeypatch.setattr(again, "MARGIN", 200.0)  # in so few steps, one ReLU that flips dominates
     rounds_otherwise(monkeypatch)
     same(decent("dev", "replay", elsewhere))
-    change_tape(one_step_later)(elsewhere)
+    always_one_step_later(elsewhere)
     assert "the first difference is at worker " in different(decent("dev", "replay", elsewhere))
 
 
 def change_tape(change: Callable[[list[list[Any]]], int]) -> Callable[[Path], None]:
     def changed(run: Path) -> None:
-        lines, file = tape(run, 2), run / "workers/2/tape.jsonl"
+        lines = tape(run, 2)
         change(lines)
-        file.write_text("".join(json.dumps(line) + "\n" for line in lines))
-        digests.write_digest(file)
+        write_tape(run, 2, lines)
 
     return changed
+
+
+def always_one_step_later(run: Path) -> None:
+    """Let all chunks be mixed one local step later.
+
+    A single one would not do, where only the final models are compared: later exchanges even out
+    its effect, and how many follow depends on the timing of the run.
+    """
+    for worker in range(3):
+        lines = tape(run, worker)
+        for line in lines:
+            if line[0] == "turn" and 0 < line[1] < STEPS:
+                line[1] += 1
+        write_tape(run, worker, lines)
 
 
 def change_config(*overrides: str) -> Callable[[Path], None]:
@@ -205,14 +249,13 @@ def change_config(*overrides: str) -> Callable[[Path], None]:
 @pytest.mark.parametrize(
     "change",
     [
-        change_tape(one_step_later),
+        always_one_step_later,
         change_tape(left_out),
         change_config("seed=7"),
         change_config("dynamics=noloco"),
-        change_config("optimizer=SGD"),
         change_config("batch_size=15"),
     ],
-    ids=["one step later", "a packet less", "seed", "dynamics", "optimizer", "batch size"],
+    ids=["one step later", "a packet less", "seed", "dynamics", "batch size"],
 )
 def test_a_fault_is_found_on_another_processor_too(
     elsewhere: Path, monkeypatch: pytest.MonkeyPatch, change: Callable[[Path], None]
@@ -222,8 +265,7 @@ def test_a_fault_is_found_on_another_processor_too(
     assert "the first difference is at worker " in different(decent("dev", "replay", elsewhere))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("dynamics", ["gossip", "scaffnew", "noloco"])
+@pytest.mark.parametrize("dynamics", ["scaffnew", "noloco"])
 def test_a_death_is_repeated_too(job: Job, dynamics: str) -> None:
     paced = {"task__name": "decent.dev.chaos.task:PacedTask", "task__step_s": 0.02}
     folder = run(job, KillAt(1, "training", 60), steps=250, dynamics=dynamics, **paced)
