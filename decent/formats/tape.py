@@ -5,8 +5,9 @@ sent, so a replay has to follow the protocol of the release that wrote it. `PROT
 these for each earlier format.
 
 If a change of the protocol alters which messages are sent or when, give it a value in
-`worker.Limits` that restores the earlier behaviour, and set that value here. New fields of messages
-and a new protocol version need nothing.
+`worker.Limits` that restores the earlier behaviour, and set that value here. A recording says its
+format and not its protocol, so raise `FORMAT` with `frames.VERSION`, unless it was raised since the
+last release, and describe the former format here.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ from decent.inputs.trust import is_reference
 from decent.launcher.resume import digest_of, flatten_settings
 from decent.runtime.shared.project import find_modules
 from decent.system import shell
-from decent.worker.wire import frames
+from decent.transport.versions import OWN, Version, remedy_for
 
 MAY_DIFFER = (
     "batch_size",
@@ -78,15 +78,15 @@ PATIENCE_S = 15.0
 
 
 class Terms(msgspec.Struct, frozen=True):
-    """The version, settings and code with which a machine was started. Later versions may add
-    fields."""
+    """The version, settings and code with which a machine was started. All versions read the first
+    four fields (see `other_versions`)."""
 
     decent: str
     """its version"""
     workers: list[int]
     """those of this machine"""
     protocol: int
-    """the version of the messages between workers"""
+    """of all that machines send (see `transport.versions`)"""
     format: int
     """the format of the files that decent writes"""
     settings: dict[str, Any] = {}
@@ -118,7 +118,7 @@ class Terms(msgspec.Struct, frozen=True):
         return cls(
             decent=__version__,
             workers=[*workers],
-            protocol=frames.VERSION,
+            protocol=OWN.protocol,
             format=FORMAT,
             settings={key: value for key, value in settings.items() if must_agree(key, value)},
             graph=digest_of(config.make_topology()),
@@ -169,11 +169,12 @@ class Terms(msgspec.Struct, frozen=True):
     def check_version(self, whose: str) -> None:
         """Raise ConfigError if these terms are those of a version that cannot exchange with this
         one."""
-        if (self.protocol, self.format) != (frames.VERSION, FORMAT):
+        if (self.protocol, self.format) != (OWN.protocol, FORMAT):
+            theirs = Version(self.decent, self.protocol)
             raise ConfigError(
-                f"this machine has version {__version__} of decent and {whose} has version "
-                f"{_printable(self.decent)}, which cannot take part in one run",
-                remedy="install the same version on all machines",
+                f"this machine has {OWN} and {whose} has {theirs}, which cannot take part in one "
+                "run",
+                remedy=remedy_for(theirs),
             )
 
 

@@ -7,24 +7,25 @@ status, to several servers, and reads those of other machines from all of these.
 Large texts that rarely change are *documents*. They are stored under their digest, and only read on
 request.
 
-Messages and documents are encrypted with the run's token, because a relay belongs to anybody.
+Messages and documents are encrypted with the run's token, because a relay belongs to anybody. Each
+message says its protocol. Of one with another protocol, the owner gets only the sender's terms.
 """
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from decent.files.machines import Member
+from decent.launcher.other_versions import TERMS, Heading, read_heading, terms_in
 from decent.transport.rendezvous_server import (
     ANSWER_S,
     STATUS,
@@ -33,9 +34,8 @@ from decent.transport.rendezvous_server import (
     Request,
     Response,
 )
-
-if TYPE_CHECKING:
-    from cryptography.fernet import Fernet
+from decent.transport.sealing import seal, unseal
+from decent.transport.versions import EARLIER, OWN, RecentVersions, Version
 
 Place = tuple[str, int]
 """a host and a port"""
@@ -51,6 +51,8 @@ ATTEMPTS = 30
 """after which the search is slower"""
 ALL_KNOWN = 1 << 62
 """the count of a client that wants no texts"""
+TOLD_S = 10.0
+"""a machine with another protocol is mentioned again if it returns after so long"""
 
 
 class Message(msgspec.Struct, omit_defaults=True):
@@ -126,6 +128,7 @@ class Servers:
         self._on_message = on_message
         self._links: dict[Place, Link] = {}
         self._threads: dict[Place, threading.Thread] = {}
+        self._told = RecentVersions(TOLD_S)
         self._closing = threading.Event()
         self._lock = threading.Lock()
 
@@ -196,6 +199,10 @@ class Servers:
             return response
 
     def _exchange_texts(self, link: Link, leaving: Leaving) -> Response | None:
+        if not link.server:
+            first = self._ask(link, Request(self._name, (), self._location, self.run))
+            if first is None or self._leave_earliest_run_alone(link, first):
+                return first
         files = self.files
         status = self.status
         text = "" if files is link.files else self._seal_message(files)
@@ -213,7 +220,9 @@ class Servers:
             link.forget()
             return response
         for each in response.texts:
-            self._on_message(self._open_message(each), link.count > 0 and link.answers)
+            self._receive(each, link.count > 0 and link.answers)
+        for version in response.versions:
+            self._tell_of(version)
         link.server = response.server
         link.count = response.count
         link.files = files
@@ -224,6 +233,23 @@ class Servers:
             if self._ask(link, Request(self._name, (), location, self.run, text, ALL_KNOWN)):
                 link.status = status
         return response
+
+    def _leave_earliest_run_alone(self, link: Link, response: Response) -> bool:
+        """Return whether the server and a machine there are of the release 2bbe3a4, whose run would
+        end at a message of ours.
+
+        If so, read their messages, and send a text that they cannot decrypt. They then print that
+        token or version differ.
+        """
+        if response.server:
+            return False
+        headings = [read_heading(self._open(each) or "") for each in response.texts]
+        if all(each is None or each.protocol for each in headings):
+            return False
+        for each in response.texts:
+            self._receive(each, is_new=True)
+        self._ask(link, Request(self._name, (), self._location, text=str(OWN), since=ALL_KNOWN))
+        return True
 
     def _ask(self, link: Link, request: Request) -> Response | None:
         try:
@@ -281,34 +307,58 @@ class Servers:
     def _digest(self, text: str) -> str:
         return hashlib.sha256(f"{self._token}\n{text}".encode()).hexdigest()[:32]
 
-    # encryption
+    # encryption and versions
 
     def _seal_message(self, message: Message | None) -> str:
-        return "" if message is None else self._seal(msgspec.json.encode(message).decode())
+        if message is None:
+            return ""
+        fields = {**msgspec.to_builtins(message), "protocol": OWN.protocol}
+        return self._seal(msgspec.json.encode(fields).decode())
 
-    def _open_message(self, sealed: str) -> Message | None:
-        text = self._open(sealed)
-        with suppress(msgspec.DecodeError):  # of another version
-            return None if text is None else msgspec.json.decode(text, type=Message)
-        return None
+    def _receive(self, sealed: str, is_new: bool) -> None:
+        """Hand a message of another machine to the owner."""
+        text = self._open(sealed) or ""
+        heading = read_heading(text)
+        message = None
+        if heading is not None and heading.protocol != OWN.protocol:
+            message = self._reduce_to_terms(heading, is_new)
+        elif heading is not None:
+            with suppress(msgspec.DecodeError):
+                message = msgspec.json.decode(text, type=Message)
+        self._on_message(message, is_new)
+
+    def _reduce_to_terms(self, heading: Heading, is_new: bool) -> Message:
+        """Return the message of a machine with another protocol: it has failed, has no workers in
+        this run, and publishes only its terms."""
+        terms = terms_in(heading)
+        sender = Member(name=heading.sender.name, id=heading.sender.id, state="failed")
+        if is_new:
+            for each in terms.values():
+                self._tell_of(each.version)
+        files = {
+            worker: {TERMS: msgspec.json.encode(each).decode()} for worker, each in terms.items()
+        }
+        return Message(sender, files or None)
+
+    def _tell_of(self, version: Version) -> None:
+        """Print a line if a machine with another protocol has come. If this machine is the one
+        that comes, it gets an error instead."""
+        status = self.status
+        is_coming = status is None or (status.sender.state == "waiting" and 0 not in self.workers)
+        if version.protocol == OWN.protocol or is_coming or self._closing.is_set():
+            return
+        with self._lock:
+            is_new = self._told.add(version if version.protocol > EARLIER.protocol else EARLIER)
+        if is_new:
+            text = f"a machine with {version} cannot train with this one, which has {OWN}"
+            remedy = "Install the same version on all machines"
+            print(f"decent: warning: {text}. {remedy}", file=sys.stderr, flush=True)
 
     def _seal(self, text: str) -> str:
-        return self._cipher().encrypt(text.encode()).decode()
+        return seal(text, self._name, self._token)
 
     def _open(self, sealed: str) -> str | None:
-        """Return the text in a sealed one; None if it was written with another token."""
-        from cryptography.fernet import InvalidToken
-
-        try:
-            return self._cipher().decrypt(sealed).decode()
-        except (InvalidToken, ValueError):
-            return None
-
-    def _cipher(self) -> Fernet:
-        from cryptography.fernet import Fernet  # late, as runs on one machine do not need it
-
-        digest = hashlib.sha256(f"{self._name}\n{self._token}".encode()).digest()
-        return Fernet(base64.urlsafe_b64encode(digest))
+        return unseal(sealed, self._name, self._token)
 
 
 def accepts_connections(place: Place) -> bool:

@@ -8,6 +8,9 @@ theirs again.
 Each request has a proof of the client's token. Clients with another token than the server's are
 *guests*: their runs are kept apart, so they can neither read nor disturb the others.
 
+The server serves machines of any version, and tells them which versions have asked about their run.
+So requests and responses only ever get further fields, at their end and with a default.
+
 A relay serves at the same port (see `relay`), so one open port connects all workers of a run.
 """
 
@@ -28,9 +31,12 @@ from typing import Literal
 import msgspec
 import zmq
 
+from decent.formats import FORMAT
 from decent.system.sockets import LocalAddress, unused_local_address
 from decent.transport import tcp
 from decent.transport.relay import Relay
+from decent.transport.sealing import seal, unseal
+from decent.transport.versions import EARLIER, OWN, RecentVersions, Version
 
 MAX_TEXT_BYTES = 1 << 22
 """size of one text: that of a large model lists many parameters"""
@@ -64,10 +70,13 @@ class Request(msgspec.Struct, array_like=True):
     since: int = 0
     leaving: Leaving = ""
     proof: str = ""
+    version: Version = EARLIER
 
     def signed(self, token: str) -> Request:
         """Return this request with the proof that its sender knows `token`."""
-        data = msgspec.msgpack.encode(msgspec.structs.replace(self, proof=""))
+        # only the fields up to the proof, because a server of an earlier version drops the others
+        before = self.__struct_fields__.index("proof")
+        data = msgspec.msgpack.encode((*msgspec.structs.astuple(self)[:before], ""))
         proof = hmac.new(token.encode(), data, hashlib.sha256).hexdigest()
         return msgspec.structs.replace(self, proof=proof)
 
@@ -77,7 +86,7 @@ class Response(msgspec.Struct, array_like=True):
     elsewhere already, `occupied_by` is the location of that worker, and there are no texts.
 
     `server` tells servers apart, which may have several addresses. A client with another token than
-    the run's is `refused`.
+    the run's is `refused`. `versions` are those of the clients that have just asked about the run.
     """
 
     run: str
@@ -86,6 +95,7 @@ class Response(msgspec.Struct, array_like=True):
     occupied_by: str = ""
     server: str = ""
     refused: bool = False
+    versions: list[Version] = []
 
 
 class _Run:
@@ -94,11 +104,13 @@ class _Run:
     def __init__(self, run: str) -> None:
         self.run = run or token_hex(8)
         self.count = 0
+        self.versions = RecentVersions(ALIVE_S)
         self._texts: dict[str, tuple[int, str]] = {}  # by location, with the count at that time
         self._locations: dict[int, tuple[str, float]] = {}  # of workers, and until when it is valid
 
     def answer(self, request: Request) -> Response:
         now_s = time.perf_counter()
+        self.versions.add(request.version)
         for worker in request.workers:
             location, until_s = self._locations.get(worker, (request.location, 0.0))
             if location != request.location and now_s < until_s:
@@ -112,7 +124,7 @@ class _Run:
         own = request.location, request.location + STATUS
         texts = sorted(counted for location, counted in self._texts.items() if location not in own)
         new = [text for count, text in texts if count > request.since]
-        return Response(self.run, self.count, new)
+        return Response(self.run, self.count, new, versions=self.versions.all)
 
     @property
     def active(self) -> bool:
@@ -177,6 +189,10 @@ class RendezvousServer:
             request = msgspec.msgpack.decode(message, type=Request)
         except (ValueError, RecursionError):
             return b""
+        if not request.proof:
+            refusal = self._refuse_without_proof(request)
+            if refusal is not None:
+                return msgspec.msgpack.encode(refusal)
         runs = self._runs_for(request)
         if runs is None:
             return msgspec.msgpack.encode(Response("", 0, [], refused=True))
@@ -188,6 +204,31 @@ class RendezvousServer:
         response = runs[request.name].answer(request)
         response.server = self.id
         return msgspec.msgpack.encode(response)
+
+    def _refuse_without_proof(self, request: Request) -> Response | None:
+        """Return a response on which a client of the release 2bbe3a4 ends with an error; None if
+        no machine of a later version is in its run.
+
+        Such a client sends no proof, and knows no `refused`. It checks the terms of worker 0, and
+        prints `occupied_by`.
+        """
+        run = self._runs.get(request.name) or self._guest_runs.get(request.name)
+        later = [] if run is None else [each for each in run.versions.all if each != EARLIER]
+        if run is None or not later:
+            return None
+        run.versions.add(EARLIER)
+        if request.since and not request.text:  # the count of 0 makes it send its text again
+            return Response("", 0, [], refused=True)
+        # With a sealed text a stranger could try tokens offline. But a private server has a random
+        # token, or its run has a random name.
+        knows_token = unseal(request.text, request.name, self._token) is not None
+        if 0 in request.workers or not (knows_token or self._private):
+            where = f"a run with {later[0]}, which this machine has to install first"
+            return Response("", 0, [], occupied_by=where, refused=True)
+        terms = {**msgspec.structs.asdict(later[0]), "workers": [0], "format": FORMAT}
+        files = {0: {"terms.json": msgspec.json.encode(terms).decode(), "offer.json": "{}"}}
+        text = seal(msgspec.json.encode(files).decode(), request.name, self._token)
+        return Response("", 0, [text], refused=True)
 
     def _runs_for(self, request: Request) -> dict[str, _Run] | None:
         """Return the runs among which the sender of a request belongs; None if it is refused."""
@@ -227,8 +268,9 @@ class RendezvousClient:
             return self._ask(request)
 
     def _ask(self, request: Request) -> Response | None:
+        request = msgspec.structs.replace(request, version=OWN).signed(self._token)
         try:
-            self._socket.send(msgspec.msgpack.encode(request.signed(self._token)))
+            self._socket.send(msgspec.msgpack.encode(request))
             return msgspec.msgpack.decode(self._socket.recv(), type=Response)
         except (zmq.Again, ValueError):  # no server, or one of another kind
             pass

@@ -7,24 +7,23 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
-from pathlib import Path
 
 import msgspec
 
-from decent.errors import ConfigError, DamagedFile, RuntimeFault
+from decent.errors import DamagedFile, RuntimeFault
 from decent.files.machines import Member
-from decent.files.run_folder import WorkerFolder
 from decent.files.text_files import printable
 from decent.launcher.agreement import Terms
 from decent.launcher.friends import succession
 from decent.launcher.friends.entrance import how_to_be_reached
 from decent.launcher.friends.invitation import Code, Offer
 from decent.launcher.friends.nearby import announced_servers
+from decent.launcher.other_versions import TERMS
 from decent.launcher.roster import Roster
 from decent.launcher.servers import Message, Place, Servers, places_in
 from decent.transport.local_network import LocalNetwork
+from decent.transport.versions import PROTOCOL
 
-TERMS = WorkerFolder(Path(), 0).terms.name
 OFFER = "offer"
 """the name of the document with the source files"""
 SEARCH_S = 5.0
@@ -70,18 +69,22 @@ class _Search:
         self._code = code
         self._network = network
         self._roster = Roster(known)
-        self._terms: dict[str, str] = {}  # by machine
-        self._has_other_version = False
+        self._terms: dict[str, Terms] = {}  # by machine
+        self._other_terms: dict[str, Terms] = {}  # of the machines with another protocol
+        self._senders: dict[str, str] = {}  # names by id, of the machines that send now
 
     def _on_message(self, message: Message | None, is_new: bool) -> None:
         if message is None:
-            self._has_other_version = True
             return
+        if is_new:
+            self._senders[message.sender.id] = message.sender.name
         for member in (*message.absent, message.sender):
             self._roster.hear(member, is_new and member is message.sender)
         for files in (message.files or {}).values():
-            if TERMS in files:
-                self._terms[message.sender.id] = files[TERMS]
+            with suppress(KeyError, msgspec.DecodeError):
+                terms = msgspec.json.decode(files[TERMS], type=Terms)
+                known = self._terms if terms.protocol == PROTOCOL else self._other_terms
+                known[message.sender.id] = terms
 
     def run(self) -> FoundRun:
         end_s = time.perf_counter() + SEARCH_S
@@ -98,6 +101,7 @@ class _Search:
             if found is not None:
                 return found
             time.sleep(0.1)
+        self._check_versions()
         self._check_not_ended()
         raise self._failure(has_server)
 
@@ -111,12 +115,17 @@ class _Search:
             if offer is None:
                 continue
             with DamagedFile.about("the description of the run"):
-                terms = msgspec.json.decode(self._terms[machine.id], type=Terms)
-                terms.check_version(machine.name)
                 places = [link.place for link in self.servers.in_use]
                 decoded = msgspec.json.decode(offer, type=Offer)
-                return FoundRun(terms, decoded, self._roster.others, places)
+                return FoundRun(self._terms[machine.id], decoded, self._roster.others, places)
         return None
+
+    def _check_versions(self) -> None:
+        """Raise ConfigError if a machine that is there now has another protocol. Servers also have
+        the messages of earlier days."""
+        for id, name in self._senders.copy().items():
+            if id in self._other_terms:
+                self._other_terms[id].check_version(name)
 
     def _check_not_ended(self) -> None:
         reason = succession.reason_of_end(self._roster.others, self._roster.present)
@@ -124,11 +133,6 @@ class _Search:
             raise RuntimeFault(f"{reason}. It is too late to join: ask for a copy")
 
     def _failure(self, has_server: bool) -> Exception:
-        if self._has_other_version and not self._terms:
-            return ConfigError(
-                "the machines of this run have another version of decent",
-                remedy="install the same version on all machines",
-            )
         if has_server:
             newest = max(self._roster.others, key=lambda each: each.step, default=None)
             text = "no machine of this run trains at the moment"

@@ -1,0 +1,63 @@
+"""Reads the messages of machines with another protocol, as far as all versions agree on them.
+
+That is the sender's name and id, and its published terms. `Terms.check_version` then refuses these.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from decent.files.run_folder import WorkerFolder
+from decent.transport.versions import Version
+
+TERMS = WorkerFolder(Path(), 0).terms.name
+Files = dict[int, dict[str, str]]
+
+
+class Sender(msgspec.Struct):
+    name: str
+    id: str
+
+
+class Heading(msgspec.Struct):
+    """The fields that a message has in every version. Those up to 0.4.0 have no `protocol`."""
+
+    sender: Sender
+    files: Files | None = None
+    protocol: int = 0
+
+
+class TermsHeading(msgspec.Struct):
+    """The fields that terms have in every version."""
+
+    decent: str
+    workers: list[int]
+    protocol: int
+    format: int
+
+    @property
+    def version(self) -> Version:
+        return Version(self.decent, self.protocol)
+
+
+def read_heading(text: str) -> Heading | None:
+    """Return the heading of a message of any version; None if the text is no message."""
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(text, type=Heading)
+    with suppress(msgspec.DecodeError):  # the release 2bbe3a4 sends only its files
+        files = msgspec.json.decode(text, type=Files)
+        first = min(files, default=0)
+        return Heading(Sender(f"the machine of worker {first}", id=f"worker {first}"), files)
+    return None
+
+
+def terms_in(heading: Heading) -> dict[int, TermsHeading]:
+    """Return the terms among the files of a message, by worker."""
+    found = {}
+    for worker, files in (heading.files or {}).items():
+        with suppress(KeyError, msgspec.DecodeError):
+            found[worker] = msgspec.json.decode(files[TERMS], type=TermsHeading)
+    return found

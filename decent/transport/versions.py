@@ -1,0 +1,67 @@
+"""Which machines can take part in one run: those with the same `PROTOCOL`.
+
+docs/protocol.md, under "Versions", says when it changes.
+"""
+
+from __future__ import annotations
+
+from time import perf_counter
+
+import msgspec
+
+from decent.files.text_files import printable
+from decent.version import VERSION
+
+PROTOCOL = 12_007564
+"""a number, and six digits that follow from the schemas of all that machines send.
+tests/transport/test_versions.py computes the digits. Raise the number if a meaning changes"""
+MOST_VERSIONS = 8
+"""that `RecentVersions` keeps"""
+
+
+class Version(msgspec.Struct, frozen=True, array_like=True):
+    """The version of `decent` on a machine, and its `protocol`."""
+
+    decent: str
+    protocol: int
+
+    def __str__(self) -> str:
+        name = f"decent {printable(self.decent)[:32]}"
+        return name if self == EARLIER else f"{name} (protocol {self.protocol})"
+
+
+OWN = Version(VERSION, PROTOCOL)
+EARLIER = Version("0.4.0 or earlier", 11)
+"""stands for the releases whose requests do not say their version"""
+
+
+def remedy_for(other: Version) -> str:
+    """Return what to do about a machine with another protocol."""
+    own_number = OWN.protocol // 10**6
+    other_number = other.protocol // 10**6
+    remedy = "install the same version on all machines"
+    if own_number == other_number:
+        return remedy
+    return f"{remedy}. The version here is {'older' if own_number < other_number else 'newer'}"
+
+
+class RecentVersions:
+    """The versions that were seen in the last `keep_s` seconds, one for each protocol."""
+
+    def __init__(self, keep_s: float) -> None:
+        self._keep_s = keep_s
+        self._seen: dict[int, tuple[Version, float]] = {}
+
+    @property
+    def all(self) -> list[Version]:
+        since_s = perf_counter() - self._keep_s
+        return [version for version, at_s in self._seen.values() if at_s > since_s]
+
+    def add(self, version: Version) -> bool:
+        """Note that `version` is seen now. Return whether its protocol is new."""
+        is_new = all(each.protocol != version.protocol for each in self.all)
+        self._seen.pop(version.protocol, None)
+        self._seen[version.protocol] = version, perf_counter()
+        if len(self._seen) > MOST_VERSIONS:
+            del self._seen[next(iter(self._seen))]
+        return is_new

@@ -1,0 +1,258 @@
+"""Machines with different protocols meet at a rendezvous server, and both learn of it.
+
+Machines of earlier releases are played by the bytes that these send.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import zmq
+
+from decent import config as configs
+from decent.errors import ConfigError
+from decent.files.machines import Member
+from decent.launcher.agreement import Terms
+from decent.launcher.friends import join
+from decent.launcher.friends.invitation import Code
+from decent.launcher.servers import Message, Servers
+from decent.transport.local_network import LocalNetwork
+from decent.transport.rendezvous_server import RendezvousServer, Request, Response
+from decent.transport.sealing import seal, unseal
+from decent.transport.versions import OWN, Version
+
+HOST = "127.0.0.1"
+TOKEN = "the token"
+RELEASE_4 = Version("0.4.0", 11)
+RELEASE_3 = Version("0.1.0", 10)
+LATER = Version("9.0.0", 99_000000)
+
+
+def files_of(version: Version, worker: int) -> dict[int, dict[str, str]]:
+    terms = {**msgspec.structs.asdict(version), "workers": [worker], "format": 4, "settings": 1}
+    return {worker: {"terms.json": json.dumps(terms), "ready.json": "in another form"}}
+
+
+def text_of(version: Version, worker: int) -> str:
+    """Return the sealed message of a machine with this version."""
+    message: Any = files_of(version, worker)
+    if version != RELEASE_3:
+        message = {"sender": {"name": "laptop", "id": "1", "state": "unknown"}, "files": message}
+    if version == LATER:
+        message["protocol"] = version.protocol
+    return seal(json.dumps(message), "run", TOKEN)
+
+
+def ask(
+    server: RendezvousServer, version: Version, workers: list[int], text: str = "", since: int = 0
+) -> Response:
+    """Send a request as a machine with this version does."""
+    fields = ["run", workers, "laptop", "", text, since, ""]
+    if version != RELEASE_3:
+        signed = msgspec.msgpack.encode([*fields, ""])
+        fields.append(hmac.new(TOKEN.encode(), signed, hashlib.sha256).hexdigest())
+    if version == LATER:
+        fields += [version, "a further field"]
+    with zmq.Context() as context, context.socket(zmq.REQ) as socket:
+        socket.connect(f"tcp://{HOST}:{server.port}")
+        socket.send(msgspec.msgpack.encode(fields))
+        return msgspec.msgpack.decode(socket.recv(), type=Response)
+
+
+class OurMachine:
+    """A machine of this version that runs one worker."""
+
+    def __init__(self, server: RendezvousServer, worker: int = 0) -> None:
+        self.heard: list[Message | None] = []
+        self.servers = Servers("run", TOKEN, "pc", lambda message, _: self.heard.append(message))
+        self._link = self.servers.link_to((HOST, server.port))
+        terms = msgspec.json.encode(Terms.of(configs.load(None, ["workers=2"]), [worker]))
+        member = Member(name="pc", id="0", workers=[worker])
+        self.servers.workers = (worker,)
+        self.servers.files = Message(member, {worker: {"terms.json": terms.decode()}})
+        self.servers.status = Message(member)
+        self.exchange()
+
+    def exchange(self) -> None:
+        assert self.servers.exchange(self._link) is not None
+
+    def close(self) -> None:
+        self.servers.close()
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[RendezvousServer]:
+    monkeypatch.setattr("decent.transport.rendezvous_server.ALIVE_S", 300.0)
+    with closing(RendezvousServer(HOST, 0, TOKEN)) as made:
+        yield made
+
+
+@pytest.fixture
+def ours(server: RendezvousServer) -> Iterator[OurMachine]:
+    with closing(OurMachine(server)) as made:
+        yield made
+
+
+@contextmanager
+def running(server: RendezvousServer, version: Version) -> Iterator[None]:
+    """Send the message of worker 0 again and again, as a machine that is there does."""
+    stop = threading.Event()
+
+    def repeat() -> None:
+        while not stop.wait(0.1):
+            ask(server, version, [0], text_of(version, 0))
+
+    ask(server, version, [0], text_of(version, 0))
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+def opened(texts: list[str]) -> list[Any]:
+    return [json.loads(unseal(text, "run", TOKEN) or "") for text in texts]
+
+
+# the other machine comes
+
+
+@pytest.mark.parametrize("workers", [[], [1]], ids=["join", "worker"])
+@pytest.mark.parametrize("version", [RELEASE_3, RELEASE_4, LATER], ids=str)
+def test_one_line_names_a_version_that_has_come(
+    server: RendezvousServer,
+    ours: OurMachine,
+    version: Version,
+    workers: list[int],
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    for _ in range(2):
+        ask(server, version, workers, text_of(version, 1) if workers else "")
+        ours.exchange()
+    [line] = capsys.readouterr().err.splitlines()
+    assert str(OWN) in line
+    assert (str(LATER) if version == LATER else "0.4.0") in line
+
+
+def test_the_same_version_is_not_mentioned(
+    server: RendezvousServer, ours: OurMachine, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ours.servers.status = Message(Member(name="pc", id="0", state="training"))
+    with closing(Servers("run", TOKEN, "friend", lambda *_: None)) as friend:
+        friend.status = Message(Member(name="friend", id="1", state="training"))
+        friend.exchange(friend.link_to((HOST, server.port)))
+    ours.exchange()
+    assert ours.heard == [friend.status]
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("version", [RELEASE_4, LATER], ids=str)
+def test_only_the_terms_of_another_protocol_are_read(
+    server: RendezvousServer, ours: OurMachine, version: Version
+) -> None:
+    ask(server, version, [1], text_of(version, 1))
+    ours.exchange()
+    [message] = ours.heard
+    assert (message.sender.state, message.sender.workers) == ("failed", [])
+    assert [*message.files[1]] == ["terms.json"]
+    with pytest.raises(ConfigError, match=version.decent):
+        msgspec.json.decode(message.files[1]["terms.json"], type=Terms).check_version("laptop")
+
+
+@pytest.mark.usefixtures("ours")
+def test_release_4_finds_the_terms_that_it_checks(server: RendezvousServer) -> None:
+    message, _ = opened(ask(server, RELEASE_4, []).texts)
+    terms = json.loads(message["files"]["0"]["terms.json"])
+    assert {"name", "id"} <= message["sender"].keys()
+    assert Version(terms["decent"], terms["protocol"]) == OWN
+    assert {"workers", "format"} <= terms.keys()
+
+
+@pytest.mark.usefixtures("ours")
+def test_release_3_gets_terms_in_its_own_form(server: RendezvousServer) -> None:
+    assert ask(server, RELEASE_3, [1], since=1) == Response("", 0, [], refused=True)
+    [files] = opened(ask(server, RELEASE_3, [1], text_of(RELEASE_3, 1)).texts)
+    terms = msgspec.json.decode(files["0"]["terms.json"], type=Terms)
+    assert Version(terms.decent, terms.protocol) == OWN
+
+
+@pytest.mark.usefixtures("ours")
+def test_without_the_token_release_3_gets_no_sealed_text(server: RendezvousServer) -> None:
+    response = ask(server, RELEASE_3, [1], seal("{}", "run", "another token"))
+    assert response.texts == []
+    assert str(OWN) in response.occupied_by
+
+
+def test_release_3_may_use_a_relay_by_itself(server: RendezvousServer) -> None:
+    for _ in range(2):
+        response = ask(server, RELEASE_3, [0], text_of(RELEASE_3, 0))
+    assert (response.count, response.refused) == (2, False)
+
+
+# this machine comes
+
+
+def test_a_server_of_release_4_accepts_our_proof() -> None:
+    request = Request("run", (1,), "pc", version=OWN).signed(TOKEN)
+    as_it_signs = msgspec.msgpack.encode(["run", [1], "pc", "", "", 0, "", ""])
+    assert request.proof == hmac.new(TOKEN.encode(), as_it_signs, hashlib.sha256).hexdigest()
+
+
+def test_a_run_of_release_3_gets_no_message_that_would_end_it(
+    server: RendezvousServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.id = ""  # like a server of that release, which also tells no clients apart
+    monkeypatch.setattr(server, "_runs_for", lambda request: server._runs)
+    monkeypatch.setattr(server, "_refuse_without_proof", lambda request: None)
+    ask(server, RELEASE_3, [0], text_of(RELEASE_3, 0))
+    with closing(OurMachine(server, worker=1)) as ours:
+        [message] = ours.heard
+    assert json.loads(message.files[0]["terms.json"])["protocol"] == RELEASE_3.protocol
+    [text] = ask(server, RELEASE_3, [0]).texts
+    assert unseal(text, "run", TOKEN) is None
+
+
+def find_run(server: RendezvousServer) -> join.FoundRun:
+    return join.find_run(Code((f"{HOST}:{server.port}",), "run", TOKEN), LocalNetwork([]))
+
+
+@pytest.mark.parametrize(("version", "here"), [(RELEASE_4, "newer"), (LATER, "older")], ids=str)
+def test_join_names_both_versions(server: RendezvousServer, version: Version, here: str) -> None:
+    with running(server, version), pytest.raises(ConfigError) as raised:
+        find_run(server)
+    assert f"this machine has {OWN} and laptop has {version}" in str(raised.value)
+    assert str(raised.value).endswith(f"on all machines. The version here is {here}")
+
+
+def test_the_version_of_a_machine_that_has_gone_does_not_count(
+    server: RendezvousServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(join, "SEARCH_S", 1.0)
+    ask(server, RELEASE_4, [0], text_of(RELEASE_4, 0))
+    with pytest.raises(join.NobodyThere):
+        find_run(server)
+
+
+@pytest.mark.real
+def test_a_worker_ends_with_one_error(server: RendezvousServer, tmp_path: Path) -> None:
+    words = ["worker", "--place", "1", "-n", "2", "--rendezvous", f"{HOST}:{server.port}", "digits"]
+    with running(server, LATER), pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DECENT_TOKEN", TOKEN)
+        command = [sys.executable, "-m", "decent", *words]
+        ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    [line] = [each for each in ended.stderr.splitlines() if each.startswith("decent:")]
+    assert ended.returncode == 2
+    assert f"this machine has {OWN} and the machine of worker 0 has {LATER}" in line

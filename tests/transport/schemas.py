@@ -1,0 +1,93 @@
+"""All that machines send each other, and digests of its schemas.
+
+A type that one of these contains is found by itself. A new kind of request, document or published
+file has to be added here.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from typing import Any
+
+import msgspec
+from msgspec import inspect
+
+from decent.experts.remote import protocol as experts
+from decent.files.records import WorkerResult
+from decent.formats import FORMAT
+from decent.launcher.agreement import Terms
+from decent.launcher.friends import invitation
+from decent.launcher.servers import Message
+from decent.runtime.shared.contacts import Contact
+from decent.runtime.training import schedulers
+from decent.runtime.training.common_start import FirstModel
+from decent.transport.local_network import Announcement
+from decent.transport.rendezvous_server import Request, Response
+from decent.worker.wire import frames, messages
+
+PUBLISHED = {
+    "terms.json": Terms,
+    "endpoint.json": Contact,
+    "initial.json": FirstModel,
+    "ready.json": dict[str, bool],
+    "alive.txt": str,
+    "result.json": WorkerResult,
+    "schedulers.json": schedulers.Progress,
+    "checkpoints.json": dict[str, list[Any]],
+}
+"""the files that workers publish, with their types"""
+OF_MACHINES = [Request, Response, Message, invitation.Code, invitation.Offer, Announcement]
+
+
+def describe(info: Any) -> Any:
+    """Return what `msgspec.inspect` says of a type, without the names of classes and docstrings."""
+    if isinstance(info, inspect.Metadata):
+        return describe(info.type)
+    if isinstance(info, inspect.EnumType):
+        return {each.name: each.value for each in info.cls}
+    if isinstance(info, inspect.Field):
+        default = info.default
+        if info.default_factory is not msgspec.NODEFAULT:
+            default = info.default_factory()
+        stated = [] if default is msgspec.NODEFAULT else [msgspec.to_builtins(default)]
+        return [info.encode_name, describe(info.type), info.required, *stated]
+    if isinstance(info, inspect.Type):
+        facts = msgspec.structs.asdict(info)
+        facts.pop("cls", None)
+        stated = {
+            name: describe(fact)
+            for name, fact in facts.items()
+            if fact is not None and fact is not False  # a later msgspec may know further ones
+        }
+        return [type(info).__name__, stated]
+    if isinstance(info, tuple):
+        return [describe(each) for each in info]
+    return info
+
+
+def digits_of(types: list[Any], *constants: Any) -> int:
+    """Return six digits that change with the schema of any of these types, and with a constant."""
+    described = [describe(inspect.type_info(each)) for each in types]
+    text = json.dumps([described, constants], sort_keys=True)
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()) % 10**6
+
+
+def _subclasses(base: type) -> list[type]:
+    found = [each for child in base.__subclasses__() for each in (child, *_subclasses(child))]
+    return [each for each in found if each.__module__ == base.__module__]
+
+
+def digits_of_workers() -> int:
+    """Return the digits of the messages of workers and of served experts."""
+    kinds = [
+        sorted(classes, key=lambda each: each.__struct_config__.tag)
+        for classes in (messages.message_classes(), _subclasses(experts.Message))
+    ]
+    return digits_of([frames.Header, *kinds[0], *kinds[1]])
+
+
+def digits_of_machines() -> int:
+    """Return the digits of all that machines send, which includes the messages of their workers."""
+    constants = [*PUBLISHED], FORMAT, invitation.VERSION, frames.VERSION, digits_of_workers()
+    return digits_of([*OF_MACHINES, *PUBLISHED.values()], *constants)
