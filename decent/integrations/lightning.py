@@ -27,6 +27,7 @@ from decent.integrations.lightning_callbacks import (
     Evaluations,
     move_behind_averaging,
     replace_averages,
+    skip_epochs,
 )
 from decent.runtime.training import gossip
 
@@ -90,9 +91,7 @@ class Gossip(Evaluations, Callback):
             return
         if trainer.num_training_batches < math.inf:
             in_epoch = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
-            progress = trainer.fit_loop.epoch_progress
-            progress.total.increment_by(steps // in_epoch)
-            progress.current.increment_by(steps // in_epoch)
+            skip_epochs(trainer, steps // in_epoch)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, *_: Any

@@ -156,9 +156,7 @@ class _Hooks(callbacks.Evaluations):
         self.gossip.keep(**{f"scheduler_{k}": each for k, each in enumerate(schedulers)})
         if self.gossip.steps > plan.done and in_epoch < math.inf:  # it has resumed, or joined
             complete = (self.gossip.steps - plan.done) // math.ceil(in_epoch)
-            progress = trainer.fit_loop.epoch_progress
-            progress.total.increment_by(complete)
-            progress.current.increment_by(complete)
+            callbacks.skip_epochs(trainer, complete)
         self._steps = trainer.global_step
         trainer.should_stop |= self._training.is_over
 
