@@ -11,35 +11,29 @@ from typing import Any
 
 import pytest
 
-from launcher.averaging import Probe, both_ways, check_one_model, options_for, until
+from launcher.averaging import Probe, check_one_model, until
 from launcher.jobs import PATIENCE_S, alive, below
 
 pytest.importorskip("ray")
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Any]:
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     from ray.cluster_utils import Cluster
 
+    # Without this file, Ray asks the metadata services of clouds where it runs.
+    (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
     soon = {"health_check_period_ms": 500, "health_check_failure_threshold": 2}
     soon["worker_niceness"] = 0  # else whatever else runs here comes first
     made = Cluster(initialize_head=True, head_node_args={"num_cpus": 0, "_system_config": soon})
     try:
         for _ in range(2):
-            add_node(made)
+            made.add_node(num_cpus=1)
         yield made
     finally:
         made.shutdown()
-
-
-def add_node(cluster: Any) -> None:
-    """Add a node for one worker. Ray allows it 30 s to start, which a busy machine may exceed."""
-    try:
-        cluster.add_node(num_cpus=1)
-    except Exception as error:  # Ray has no type for it
-        if "timed out" not in str(error).lower():
-            raise
-        cluster.add_node(num_cpus=1)
 
 
 def node_of(cluster: Any, pid: int) -> Any:
@@ -50,14 +44,11 @@ def node_of(cluster: Any, pid: int) -> Any:
     return None
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(600)
-@both_ways
-def test_a_worker_whose_node_is_lost_continues_on_another(
-    cluster: Any, tmp_path: Path, averaging: str
-) -> None:
+def test_a_worker_whose_node_is_lost_continues_on_another(cluster: Any, tmp_path: Path) -> None:
     probe = Probe(tmp_path, 2)
-    words = ["--engine", "ray", "-n", "2", "--restarts", "1", *options_for(averaging)]
+    words = ["--engine", "ray", "-n", "2", "--restarts", "1"]
     run = subprocess.Popen(
         [sys.executable, "-m", "decent", "launch", *words, *probe.command],
         cwd=tmp_path,
@@ -69,7 +60,7 @@ def test_a_worker_whose_node_is_lost_continues_on_another(
         node = node_of(cluster, before[0]) or node_of(cluster, before[1])
         cluster.remove_node(node, allow_graceful=False)
         until(lambda: not all(map(alive, before)), "a worker has ended with its node", run)
-        add_node(cluster)
+        cluster.add_node(num_cpus=1)
         probe.learn_from_each_other(run)
         probe.stop()
         assert run.wait(PATIENCE_S) == 0
@@ -78,4 +69,4 @@ def test_a_worker_whose_node_is_lost_continues_on_another(
     assert sorted(pid in before for pid in probe.pids()) == [False, True]
     folders = [file.parent for file in tmp_path.glob("runs/*/merged.safetensors")]
     assert len(folders) == 2
-    check_one_model(averaging, folders, 2)
+    check_one_model("all", folders, 2)

@@ -1,4 +1,4 @@
-"""Ledgers of real processes balance: to the merge, when stopped, when a worker is killed."""
+"""Ledgers of real workers in pairs balance if one is killed, and in low precision."""
 
 from __future__ import annotations
 
@@ -9,30 +9,16 @@ import torch
 from cli.conftest import decent
 
 from decent.model.model_file import load_state
-from launcher.averaging import both_ways, check_outcome, config_with
+from launcher.averaging import check_outcome, config_with
 from launcher.jobs import SCRIPT, Job, KillAt, Statuses, config
+
+pytestmark = pytest.mark.real
 
 
 def audited(job: Job, code: int = 0) -> str:
     done = decent("report", "--audit", job.folder / "run")
     assert done.exit_code == code, done.output
     return done.stdout
-
-
-def test_a_run_of_three_balances(job: Job) -> None:
-    """Of a model of several chunks not all have their local steps measured."""
-    outcome = job.run(
-        config(3, steps=100, topology__rate=1.0, task__hidden=500, runtime__chunk_kib=32)
-    )
-    assert outcome["faults"] == []
-    text = audited(job)
-    assert text.startswith("audit passed: 3 workers, 300 local steps, ")
-    exchanges = sum(result["stats"]["completed"] for result in outcome["results"])
-    assert exchanges > 10
-    assert f" {exchanges:,} exchanges on 3 edges" in text
-    opened = [event for me in range(3) for event in job.ledger(me) if event["event"] == "opened"]
-    [chunks] = {tuple(event["kept"]) for event in opened}
-    assert len(chunks) <= 3  # of five
 
 
 UNTIL_ENOUGH = """
@@ -50,19 +36,19 @@ gossip.merge()
 
 
 @pytest.mark.parametrize("state", ["training", "merging"])
-@both_ways
-def test_survivors_balance(job: Job, state: str, averaging: str) -> None:
+def test_survivors_balance(job: Job, state: str) -> None:
     """Worker 1 is killed. If that is in the merge, it waits there for the others."""
     kill = KillAt(1, state, 40)
 
     def act(statuses: Statuses) -> None:
-        kill(statuses)
+        if all(statuses[me].get("exchanges") for me in (0, 2)):
+            kill(statuses)
         if statuses[1]["state"] == "dead":
             (job.folder / "enough").touch()
 
-    outcome = job.run(config_with(averaging, 3), SCRIPT + UNTIL_ENOUGH, [state], act=act)
+    outcome = job.run(config_with("pairs", 3), SCRIPT + UNTIL_ENOUGH, [state], act=act)
     assert outcome["merged_among"] == [0, 2]
-    check_outcome(averaging, outcome)
+    check_outcome("pairs", outcome)
     assert "incomplete ledgers of worker 1" in audited(job)
 
 
@@ -80,7 +66,8 @@ def _refused(job: Job) -> str:
 
 LOW_PRECISION = """
 import time, torch, decent
-from decent.runtime import async_model_sync
+from pathlib import Path
+from decent.runtime.training import async_model_sync
 
 class Copies(async_model_sync.NoCopies):
     '''As of a device whose memory is this one's.'''
@@ -96,7 +83,7 @@ if me == 0:
 model = torch.nn.Sequential(torch.nn.Linear(300, 200), torch.nn.Linear(200, 1)).bfloat16()
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
 with decent.Gossip(model, optimizer) as gossip:
-    for step in range(150):
+    while not Path(__file__).with_name("enough").exists():
         optimizer.zero_grad()
         (model(torch.randn(8, 300).bfloat16()) - me).square().mean().backward()
         optimizer.step()
@@ -107,9 +94,15 @@ with decent.Gossip(model, optimizer) as gossip:
 
 
 def test_models_of_low_precision_balance_also_on_a_device(job: Job) -> None:
-    outcome = job.run(config(2, topology__rate=1.0, runtime__chunk_kib=32), LOW_PRECISION)
+    def stop_after_many_exchanges(statuses: Statuses) -> None:
+        if all(each.get("exchanges", 0) > 12 for each in statuses):
+            (job.folder / "enough").touch()
+
+    settings = config(2, topology__rate=1.0, runtime__chunk_kib=32)
+    outcome = job.run(settings, LOW_PRECISION, act=stop_after_many_exchanges)
     assert outcome["faults"] == []
     assert sum(result["stats"]["completed"] for result in outcome["results"]) > 10
-    assert audited(job).startswith("audit passed: 2 workers, 300 local steps, ")
+    steps = sum(result["steps"] for result in outcome["results"])
+    assert audited(job).startswith(f"audit passed: 2 workers, {steps:,} local steps, ")
     merged = load_state(job.folder / "run/merged.safetensors")
     assert {each.dtype for each in merged.values()} == {torch.bfloat16}

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from .averaging import PROBE, both_ways, check_outcome, config_with
+import pytest
+
+from .averaging import PROBE, check_outcome, config_with
 from .jobs import Job, Statuses
+
+pytestmark = pytest.mark.real
 
 DELAYED = """
 from decent.runtime.training import async_model_sync
@@ -13,13 +17,12 @@ async_model_sync.copies_for = lambda inventory, several: DelayedCopies(looks=3)
 """
 
 
-@both_ways
-def test_they_learn_from_each_other(job: Job, averaging: str) -> None:
+def test_they_learn_from_each_other_in_pairs(job: Job) -> None:
     def stop_when_both_have_learned(statuses: Statuses) -> None:
         if len([*job.folder.glob("learned-0-*")]) == 2:
             (job.folder / "enough").touch()
 
-    settings = config_with(averaging, 2)
+    settings = config_with("pairs", 2)
     outcome = job.run(settings, DELAYED + PROBE, [str(job.folder)], stop_when_both_have_learned)
     assert outcome["faults"] == []
-    check_outcome(averaging, outcome)
+    check_outcome("pairs", outcome)

@@ -87,6 +87,7 @@ torch.save(model.state_dict(), f"{decent.world().folder}/../{me}.pt")
 """
 
 
+@pytest.mark.real
 def test_the_summary_names_the_differences(job: Job) -> None:
     outcome = job.run(config(2), SCRIPT, ["differ"])
     warnings = observe.find_warnings(outcome)
@@ -94,6 +95,7 @@ def test_the_summary_names_the_differences(job: Job) -> None:
     assert sum("lr is 0.02 there, and 0.01 at worker 0" in each for each in warnings) == 1
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("how", ["script", "trace"])
 def test_a_torchscript_model_is_merged(job: Job, how: str) -> None:
     outcome = job.run(config(2), SCRIPT, [how])

@@ -29,6 +29,7 @@ def listed(folder: Path) -> list[keys.Keys]:
     return pairs
 
 
+@pytest.mark.real
 def test_a_run_uses_the_listed_keys_and_copies_none(job: Job, tmp_path: Path) -> None:
     pairs = listed(tmp_path)
     file, place = tmp_path / "net.toml", tmp_path / "keys"

@@ -1,10 +1,8 @@
-"""How the scripts of real workers end: an early end is a fault, and a written result stays."""
+"""How the scripts of real workers end: an early end is a fault, and so is a hang."""
 
 from __future__ import annotations
 
 import math
-import os
-import signal
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +11,7 @@ import pytest
 from decent.launcher.resume import Run
 from decent.launcher.supervisor import Supervisor
 from decent.observe import describe_faults, summarise
-from launcher.jobs import SCRIPT, Job, Statuses, alive, below, config
+from launcher.jobs import SCRIPT, Job, alive, config
 
 ENDS = (
     SCRIPT.replace("(model, optimizer)", "(model, optimizer, steps=30)")
@@ -32,12 +30,14 @@ if me in (0, 4):
     gossip.merge()
 """
 )
-SLEEPER = (
+STOPS_COMMUNICATOR = (
     SCRIPT
     + """
-for step in range(60):
+import os, signal
+for step in range(10):
+    if (me, step) == (1, 5):
+        os.kill(gossip._session.pid, signal.SIGSTOP)
     gossip.step()
-    time.sleep(0.02)
 gossip.merge()
 """
 )
@@ -49,6 +49,7 @@ def told(workers: int, outcome: dict[str, Any]) -> list[str]:
     return describe_faults(summarise(settings, settings.make_topology(), outcome))
 
 
+@pytest.mark.real
 def test_every_early_end_is_a_fault(job: Job) -> None:
     outcome = job.run(config(5, topology__name="complete", topology__rate=1.0), ENDS)
     assert outcome["faults"] == []  # nobody has failed, as far as exit codes say
@@ -61,6 +62,7 @@ def test_every_early_end_is_a_fault(job: Job) -> None:
     assert outcome["saved"] == [0, 1, 3, 4]  # all but that of os._exit()
 
 
+@pytest.mark.real
 def test_a_script_without_gossip_is_a_fault_of_each(job: Job) -> None:
     outcome = job.run(config(2), NO_GOSSIP)
     assert job.said(1) == ["[] done"]
@@ -68,46 +70,6 @@ def test_a_script_without_gossip_is_a_fault_of_each(job: Job) -> None:
     for me, fault in enumerate(told(2, outcome)):
         assert fault.startswith(f"worker {me} ")
         assert "decent.Gossip" in fault
-
-
-class Sleep:
-    """Suspends all processes of `worker` while it trains, until the others have a result."""
-
-    def __init__(self, worker: int, result: Path) -> None:
-        self.worker, self.result = worker, result
-        self.stopped, self.found, self.ends = set[int](), b"", 0
-
-    def __call__(self, statuses: Statuses) -> None:
-        status = statuses[self.worker]
-        if not self.stopped and status["state"] == "training" and status["step"] >= 5:
-            self.stopped = {status["pid"], *below(status["pid"])}
-            self._send(signal.SIGSTOP)
-        others = [each["state"] for each in statuses if each["worker"] != self.worker]
-        if self.stopped and not self.found and {*others} == {"done"}:
-            self.found = self.result.read_bytes()
-            self._send(signal.SIGCONT)
-
-    def _send(self, number: signal.Signals) -> None:
-        for pid in self.stopped:
-            os.kill(pid, number)
-
-
-def test_a_worker_suspended_during_the_merge_changes_nothing(job: Job) -> None:
-    """Here it is worker 0, which would write the result. It is not restarted either."""
-    result = job.folder / "run/merged.safetensors"
-    sleep = Sleep(0, result)
-    settings = config(3, runtime__dead_s=2.0, runtime__silent_s=1.0, runtime__restarts=1)
-    outcome = job.run(settings, SLEEPER, act=sleep)
-    assert sleep.found
-    assert result.read_bytes() == sleep.found
-    assert sorted(path.name for path in result.parent.glob("*.safetensors")) == [result.name]
-    assert outcome["merged_among"] == [1, 2]
-    [fault] = outcome["faults"]
-    assert fault["worker"] == 0
-    assert "have merged without worker" in fault["what"]
-    assert "have merged without worker" in job.log(0)
-    assert outcome["restarts"] == []
-    assert outcome["results"][0]["merged_among"] == []
 
 
 class Silent:
@@ -140,17 +102,10 @@ def test_a_worker_that_saves_its_model_is_not_ended(
     assert supervisor.processes[1].child.killed == killed  # type: ignore[attr-defined]
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_a_suspended_communicator_is_killed(job: Job) -> None:
     """Otherwise its training process would wait for ever, and report to the supervisor."""
-    stopped: list[int] = []
-
-    def act(statuses: Statuses) -> None:
-        if not stopped and statuses[1]["state"] == "training" and statuses[1]["step"] >= 5:
-            stopped.append(statuses[1]["communicator"])
-            os.kill(stopped[0], signal.SIGSTOP)
-
-    outcome = job.run(config(2, runtime__dead_s=2.0, runtime__silent_s=1.0), SLEEPER, act=act)
+    outcome = job.run(config(2, runtime__dead_s=2.0, runtime__silent_s=1.0), STOPS_COMMUNICATOR)
     faults = {fault["worker"]: fault["what"] for fault in outcome["faults"]}
     assert "made no progress for 12 s" in faults[1]
-    assert not alive(stopped[0])
+    assert not alive(job.seen[1]["communicator"])

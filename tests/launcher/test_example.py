@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 import decent
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "train.py"
 
 
+@pytest.mark.real
 def test_the_plain_loop(tmp_path: Path) -> None:
     result = decent.run(str(SCRIPT), workers=2, out=tmp_path / "run")
     assert result.ok, result.summary["faults"]

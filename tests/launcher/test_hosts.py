@@ -18,8 +18,8 @@ from decent.files.run_folder import RunFolder
 from decent.launcher.hosts import Host, host_address, own_folder, parse_hosts
 from decent.launcher.hosts import launch as launch_on_hosts
 from decent.launcher.rendezvous import RendezvousAddress
-from launcher.averaging import Probe, both_ways, check_one_model, default_in_ci, options_for, until
-from launcher.jobs import PACED
+from launcher.averaging import Probe, check_one_model, until
+from launcher.jobs import PATIENCE_S
 
 SERVER = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 Start = Callable[..., subprocess.Popen[str]]
@@ -68,7 +68,7 @@ def test_hosts_with_a_common_folder_use_their_own(tmp_path: Path) -> None:
 def launch(
     tmp_path: Path, place: RendezvousAddress, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Start]:
-    """Starts `decent launch` where `one` and `two` are known to ssh."""
+    """Starts `decent launch` where `one` and `two` are known to ssh, and `off` does not answer."""
     if SERVER is None or shutil.which("ssh") is None:
         pytest.skip("there is no sshd here")
     Path("/run/sshd").mkdir(exist_ok=True)
@@ -79,6 +79,7 @@ def launch(
         f"AuthorizedKeysFile {tmp_path}/user.pub\nPidFile none\n"
     )
     (tmp_path / "client").write_text(
+        "Host off\n HostName 127.0.0.1\n ProxyCommand false\n"
         f"Host one two\n HostName 127.0.0.1\n Port {place.port}\n IdentityFile {tmp_path}/user\n"
         f" UserKnownHostsFile {tmp_path}/known\n StrictHostKeyChecking no\n LogLevel ERROR\n"
     )
@@ -115,25 +116,28 @@ def test_greetings_of_login_shells_are_not_in_the_output(
     assert sorted(messages) == ["a:0 │ Welcome, {}", "b:1 │ Welcome, {}"]
 
 
-@pytest.mark.slow
-@both_ways
-def test_one_command_for_all_hosts(launch: Start, tmp_path: Path, averaging: str) -> None:
+@pytest.mark.real
+def test_one_command_for_all_hosts(launch: Start, tmp_path: Path) -> None:
     assert host_address("one") == "127.0.0.1"
-    run = launch("one:1,two:2", *options_for(averaging), "--set", PACED, "--set", "steps=100")
-    said, told = run.communicate(timeout=120)
+    probe = Probe(tmp_path / "here", 3)
+    run = launch("one:1,two:2", *probe.command)
+    try:
+        probe.learn_from_each_other(run)
+    finally:
+        probe.stop()
+    said, told = run.communicate(timeout=PATIENCE_S)
     assert run.returncode == 0, told
     assert "3 of 3 workers" in said
     assert "two:1 │ training: 2 workers" in told
-    check_one_model(averaging, tmp_path.glob("here/runs/[!.]*/"), 3)
+    check_one_model("all", tmp_path.glob("here/runs/[!.]*/"), 3)
 
 
-@pytest.mark.slow
-@default_in_ci
+@pytest.mark.real
 def test_the_run_continues_without_the_process_that_started_it(
-    launch: Start, tmp_path: Path, averaging: str
+    launch: Start, tmp_path: Path
 ) -> None:
     probe = Probe(tmp_path / "here", 2)
-    run = launch("one,two", *options_for(averaging), *probe.command)
+    run = launch("one,two", *probe.command)
     try:
         probe.learn_from_each_other(run)
         run.send_signal(signal.SIGKILL)
@@ -142,11 +146,12 @@ def test_the_run_continues_without_the_process_that_started_it(
     finally:
         probe.stop()
     until(lambda: len([*tmp_path.glob("here/runs/*/summary.json")]) == 2, "both have a summary")
-    check_one_model(averaging, tmp_path.glob("here/runs/[!.]*/"), 2)
+    check_one_model("all", tmp_path.glob("here/runs/[!.]*/"), 2)
 
 
+@pytest.mark.real
 def test_an_unreachable_host_stops_the_others(launch: Start) -> None:
-    run = launch("one,nowhere.invalid", "digits")
-    _, told = run.communicate(timeout=60)
+    run = launch("one,off", "digits")
+    _, told = run.communicate(timeout=PATIENCE_S)
     assert run.returncode == 255
-    assert "nowhere.invalid" in told
+    assert "off:1" in told

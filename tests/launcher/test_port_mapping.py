@@ -15,7 +15,7 @@ from launcher.averaging import until
 from launcher.homes import Homes, router_address
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.real,
     pytest.mark.skipif(not shutil.which("miniupnpd"), reason="miniupnpd is not installed"),
 ]
 SERVE = """

@@ -8,6 +8,8 @@ from decent.errors import ModelError
 
 from .jobs import Job, config
 
+pytestmark = pytest.mark.real
+
 SCRIPT = """
 import sys, torch, decent
 

@@ -46,7 +46,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.parametrize(("method", "times"), [("spawn", 1), ("fork", 2)])
 def test_a_child_process_trains_in_the_place_of_the_worker(
     job: Job, method: str, times: int
@@ -56,7 +56,7 @@ def test_a_child_process_trains_in_the_place_of_the_worker(
     assert job.said(1).count("trained") == times
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_a_signal_reaches_the_child_that_trains(job: Job) -> None:
     def interrupt(statuses: Statuses) -> None:
         if not sent and all(each["step"] > 3 for each in statuses):
@@ -77,7 +77,7 @@ STARTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.parametrize("start", STARTS)
 def test_a_command_runs_the_script_that_it_starts_in_the_worker(tmp_path: Path, start: str) -> None:
     site = tmp_path / "site"

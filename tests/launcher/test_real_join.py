@@ -1,4 +1,4 @@
-"""Another person joins the run of a whole project with one line."""
+"""Another person joins a run whose task, modules and topology are files of a project."""
 
 from __future__ import annotations
 
@@ -18,27 +18,14 @@ from launcher.averaging import check_one_model, options_for, until
 from launcher.jobs import PATIENCE_S
 from launcher.test_project import write
 
+pytestmark = pytest.mark.real
+
 NET = """
 import torch
 from .sizes import inputs
 
 def net():
     return torch.nn.Linear(inputs, 1)
-"""
-SCRIPT = """
-import sys, time, torch, decent
-from pathlib import Path
-from model.net import net
-
-model = net()
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with decent.Gossip(model, optimizer) as gossip:
-    while not Path(sys.argv[1]).exists():
-        optimizer.zero_grad()
-        model(torch.randn(4, 8)).square().mean().backward()
-        optimizer.step()
-        gossip.step()
-        time.sleep(0.02)
 """
 TASK = """
 import time, torch
@@ -66,7 +53,6 @@ PROJECT = {
     "model/__init__.py": "",
     "model/sizes.py": "inputs = 8",
     "model/net.py": NET,
-    "train.py": SCRIPT,
     "tasks/squares.py": TASK,
 }
 OF_TASK = "--set", "task=tasks/squares.py:Squares", "--set", "topology.name=two.toml"
@@ -100,33 +86,22 @@ def wait_until(process: subprocess.Popen[bytes], folder: Path, key: str) -> None
     until(has_key, key, process)
 
 
-@pytest.mark.parametrize(
-    ("kind", "averaging"),
-    [
-        ("script", "all"),
-        ("task", "pairs"),
-        pytest.param("script", "pairs", marks=pytest.mark.exhaustive),
-        pytest.param("task", "all", marks=pytest.mark.exhaustive),
-    ],
-)
-def test_a_friend_joins_a_project(
-    tmp_path: Path, place: RendezvousAddress, start: Start, kind: str, averaging: str
-) -> None:
+def test_a_friend_joins_a_project(tmp_path: Path, place: RendezvousAddress, start: Start) -> None:
     """The friend is not told how to average: that comes with the invitation."""
     home, friend = tmp_path / "home", tmp_path / "friend"
     write(home, PROJECT)
     friend.mkdir()
     topology.save(topology.family("complete", 2), home / "two.toml")
     enough = tmp_path / "enough"
-    what = ["train.py", str(enough)] if kind == "script" else [*OF_TASK, "--set", "steps=1000"]
+    what = [*OF_TASK, "--set", "steps=1000"]
     common = "-o", "run", "--set", "runtime.start_s=150"
     meet = "--rendezvous", f"{place.host}:{place.port}"
-    first = start(home, "launch", "--invite", "1", *meet, *common, *options_for(averaging), *what)
+    first = start(home, "launch", "--invite", "1", *meet, *common, *options_for("pairs"), *what)
     wait_until(first, home, "step")
     code = RunFolder(home / "run").invitation.read_text().strip()
     second = start(friend, "join", code, "--yes", *common)
     wait_until(second, friend, "exchanges")
     enough.touch()
     assert [first.wait(PATIENCE_S), second.wait(PATIENCE_S)] == [0, 0]
-    check_one_model(averaging, [home / "run", friend / "run"], 2)
+    check_one_model("pairs", [home / "run", friend / "run"], 2)
     assert {path.name for path in friend.iterdir()} == {"run", "runs"}

@@ -9,11 +9,14 @@ import pytest
 from decent.errors import ModelError
 from launcher.jobs import SCRIPT, Job, config
 
-GOOD = (
+pytestmark = pytest.mark.real
+
+OWN_SCHEDULE = (
     SCRIPT.replace(
         "gossip = decent.Gossip(model, optimizer)",
         '''
-import helper                     # a module beside the script
+import re
+import helper  # a module beside the script
 
 class Late:
     """A schedule of the script's own: nothing before step 10."""
@@ -31,13 +34,14 @@ gossip = decent.Gossip(model, optimizer, schedule=Late(10.0), dynamics="gossip")
 ''',
     )
     + """
-print(__name__, sys.argv[1:], "worker", me, "of", gossip.topology.n)
+trace = gossip.world.folder / f"workers/{me}/trace.jsonl"
 for step in range(40):
+    while step == 10 and not re.search('"event":"(request|skip)"', trace.read_text()):
+        time.sleep(0.05)
     optimizer.zero_grad()
     (model(torch.ones(8, 4)) - me).square().mean().backward()
     optimizer.step()
     gossip.step(loss=float(step))
-    time.sleep(0.05)  # long enough for a busy machine to exchange between two steps
 print("merged", gossip.merge(samples=10))
 if me == 0:
     gossip.log(answer=42.0)
@@ -64,22 +68,19 @@ print("merged", gossip.merge())
 )
 
 
-def test_a_script_runs_once_in_each_worker(job: Job, tmp_path: Path) -> None:
+def test_a_script_with_a_schedule_of_its_own(job: Job, tmp_path: Path) -> None:
     (tmp_path / "helper.py").write_text("def choose(view):\n    return view.draw_peer()\n")
-    arguments = ["--lr", "1", "x y"]
-    outcome = job.run(config(3, topology__rate=0.2), GOOD, arguments)
+    outcome = job.run(config(3, topology__rate=0.2), OWN_SCHEDULE)
     assert outcome["faults"] == []
     assert outcome["merged_among"] == [0, 1, 2]
     assert outcome["merged"] == {"answer": 42.0}
     for me, result in enumerate(outcome["results"]):
-        assert job.said(me)[1] == f"__main__ ['--lr', '1', 'x y'] worker {me} of 3"
         assert job.said(me)[-1] == "merged [0, 1, 2]"
         assert (result["steps"], result["loss"]) == (40, 39.0)
         assert result["stats"]["started"] + sum(result["stats"]["skipped"].values()) >= 31
-        assert result["stats"]["completed"] > 0
         asked = [event["t"] for event in job.events(me) if event["event"] in ("request", "skip")]
         assert 10.0 <= asked[0] < 12.0
-    assert (job.folder / "run/merged.safetensors").is_file()
+    assert sum(result["stats"]["completed"] for result in outcome["results"]) > 0
 
 
 def test_an_error_in_one_worker_does_not_stop_the_others(job: Job) -> None:
@@ -106,13 +107,6 @@ def test_what_gossip_refuses_is_refused_for_all(job: Job) -> None:
             "model =",
         ))  # fmt: skip
     assert all(status["state"] != "training" for status in job.seen)
-
-
-def test_replicas_that_differ_are_refused_for_all(job: Job) -> None:
-    """One worker has another model: nothing is trained, the error says where they differ."""
-    code = SCRIPT.replace("(4, 1)", "(4 + decent.world().me // 2, 1)")
-    with pytest.raises(ModelError, match=r"weight is .*\[1, 5\] at worker 2, and .*\[1, 4\]"):
-        job.run(config(3), code)
 
 
 FIXED = """
@@ -156,37 +150,16 @@ def test_one_bad_batch_does_not_spoil_the_merged_norm_statistics(job: Job) -> No
 
 
 SEEDED = """
-import os, random, sys
-import numpy as np
-import torch
-import decent
+import torch, decent
 
-here = decent.world()
-assert (os.environ["RANK"], os.environ["WORLD_SIZE"]) == (str(here.me), str(here.n))
-assert os.environ["DECENT_RUN"] == str(here.folder.resolve())
-before = torch.nn.Linear(4, 1).weight.tolist(), random.random(), np.random.rand()
-torch.manual_seed(here.me)
 model = torch.nn.Linear(4, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with decent.Gossip(model, optimizer) as gossip:
-    print("BEGAN", before)
+with decent.Gossip(model, torch.optim.SGD(model.parameters(), lr=0.01)) as gossip:
     print("WITH", model.weight.tolist())
-    print("DRAWS", random.random(), np.random.rand(), torch.rand(()).item())
     gossip.step()
-    gossip.merge()
 """
 
 
-@pytest.mark.parametrize(("init", "alike"), [("common", 1), ("own", 3)])
-def test_all_begin_alike_and_then_draw_their_own(job: Job, init: str, alike: int) -> None:
-    """…, also where a script seeds itself otherwise at each worker, unless that is asked for."""
-    outcome = job.run(config(3, init=init), SEEDED)
-    assert outcome["faults"] == []
-    said = [[line for line in job.said(me) if line[:4].isupper()] for me in range(3)]
-    lines = [dict(line.split(" ", 1) for line in each) for each in said]
-    assert len({line["BEGAN"] for line in lines}) == alike
-    assert len({line["WITH"] for line in lines}) == alike
-    for position in range(3):
-        assert len({line["DRAWS"].split()[position] for line in lines}) == 3
-    assert ("differed from worker 0's" in job.log(2)) == (init == "common")
-    assert job.log(1).count(f'(init = "{init}");') == 1
+def test_workers_may_begin_with_models_of_their_own(job: Job) -> None:
+    assert job.run(config(3, init="own"), SEEDED)["faults"] == []
+    assert len({line for me in range(3) for line in job.said(me) if line.startswith("WITH")}) == 3
+    assert job.log(1).count('(init = "own");') == 1

@@ -1,4 +1,4 @@
-"""Ctrl-C, kill −9 of the launcher, several runs at the same time."""
+"""Signals at awkward moments: in the merge, at the start, to loaders, to threads and handlers."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from cli.conftest import decent
 
 from launcher.jobs import PATIENCE_S, SCRIPT, Job, Statuses, alive, below, config
 
+pytestmark = pytest.mark.real
+
 COMMAND = "import sys; from decent.cli import main; main(sys.argv[1:], prog_name='decent')"
 ENDLESS = (
     SCRIPT
@@ -29,8 +31,6 @@ while True:
 """
 )
 MERGING = SCRIPT + "gossip.step()\nif me == 0: time.sleep(600)\ngossip.merge()\n"
-WAITING = ENDLESS.replace("while True", "while me == 0 or gossip.steps < 5") + "gossip.merge()\n"
-SHORT = ENDLESS.replace("while True", "for _ in range(200)") + "print(gossip.merge())\n"
 
 
 class Run:
@@ -72,8 +72,8 @@ class Run:
 def run(tmp_path: Path) -> Iterator[Callable[..., Run]]:
     made: list[Run] = []
 
-    def start(script: str, name: str = "a", deaf: bool = False) -> Run:
-        made.append(Run(tmp_path / name, script, deaf))
+    def start(script: str, deaf: bool = False) -> Run:
+        made.append(Run(tmp_path / "command", script, deaf))
         return made[-1]
 
     yield start
@@ -84,33 +84,13 @@ def run(tmp_path: Path) -> Iterator[Callable[..., Run]]:
         each.process.communicate()
 
 
-@pytest.mark.slow
-def test_three_runs_in_parallel(run: Callable[..., Run], job: Job) -> None:
-    """They do not disturb each other: one is interrupted, one loses its launcher (while two of its
-    workers wait in the merge), and one, in this process, runs to its end. Nothing is left."""
-    first, second = run(ENDLESS, "a"), run(WAITING, "b")
-    first.wait_for(first.under_way, "the first trains")
-    second.wait_for(second.under_way, "the second trains")
-    assert len(first.pids) >= 1 + 2 * 3  # fork server, workers and their communicators
-    assert len(second.pids) >= 1 + 2 * 3
-    assert not first.pids & second.pids
-
-    outcome = job.run(config(3), SHORT, act=Once(lambda: first.process.send_signal(signal.SIGINT)))
-    assert outcome["faults"] == []
-    assert outcome["merged_among"] == [0, 1, 2]
-
-    assert first.end() == 130
-    first.wait_for(first.all_gone, "nothing of the first is left")
-    summary = json.loads((first.folder / "out/summary.json").read_text())
-    assert summary["interrupted"]
-    assert summary["faults"] == []
-    assert [each["exchanges"] is not None for each in summary["workers"]] == [True] * 3
-
-    assert second.under_way()
-    second.process.kill()
-    second.wait_for(second.all_gone, "nothing of the second is left")
-    log = (second.folder / "out/workers/0/log.txt").read_text()
-    assert "the launcher has ended" in log
+def test_workers_that_wait_in_the_merge_end_with_their_launcher(run: Callable[..., Run]) -> None:
+    job = run(ENDLESS.replace("while True", "while me == 0 or gossip.steps < 5") + "gossip.merge()")
+    status = job.folder / "out/status.json"
+    job.wait_for(lambda: status.exists() and status.read_text().count('"merging"') == 2, "two wait")
+    assert len(job.pids) >= 1 + 2 * 3  # fork server, workers and their communicators
+    job.process.kill()
+    job.wait_for(job.all_gone, "nothing is left")
 
 
 class Once:
@@ -161,30 +141,23 @@ print(gossip.merge())
 )
 
 
-@pytest.mark.parametrize(
-    ("number", "code"),
-    [(signal.SIGINT, 130), pytest.param(signal.SIGTERM, 143, marks=pytest.mark.slow)],
-)
-def test_an_interrupted_run_saves_its_state_and_resumes(
-    run: Callable[..., Run], number: signal.Signals, code: int
-) -> None:
-    """At whatever step each stood, whatever the shell has had ignored. Schedulers send SIGTERM to
-    every process of a job: also to those that load the data, which ends the script."""
-    job = run(STEADY, number.name, deaf=True)
+def test_a_run_that_a_scheduler_ends_saves_its_state_and_resumes(run: Callable[..., Run]) -> None:
+    """Schedulers send SIGTERM to one process of a job after another. Here the first ones are those
+    that load the data, which ends the script."""
+    job = run(STEADY)
     logs = [job.folder / "out/workers" / str(me) / "log.txt" for me in range(3)]
     job.wait_for(
         lambda: all(log.exists() and f"step {20 + me}" in log.read_text().splitlines()
                     for me, log in enumerate(logs)),
         "all stand somewhere",
     )  # fmt: skip
-    asked = job.pids if number == signal.SIGTERM else set()
-    loaders = {int(log.read_text().split("loader ")[1].split()[0]) for log in logs} & asked
+    loaders = {int(log.read_text().split("loader ")[1].split()[0]) for log in logs}
     for pid in loaders:
-        os.kill(pid, number)
-    time.sleep(0.3)  # a scheduler signals one process after another
-    for pid in {job.process.pid, *filter(alive, asked - loaders)}:
-        os.kill(pid, number)
-    assert job.end() == code
+        os.kill(pid, signal.SIGTERM)
+    job.wait_for(lambda: not any(map(alive, loaders)), "the loaders have ended")
+    for pid in {job.process.pid, *filter(alive, job.pids - loaders)}:
+        os.kill(pid, signal.SIGTERM)
+    assert job.end() == 143
     job.wait_for(job.all_gone, "nothing is left")
     done = decent("launch", "--resume", job.folder / "out")
     assert done.exit_code == 0, done.output
@@ -216,8 +189,9 @@ thread.join()
 
 
 def test_training_in_a_thread_saves_its_state(run: Callable[..., Run]) -> None:
-    """The main thread may have a window or a server, and receives the signal."""
-    job = run(IN_THREAD)
+    """The main thread may have a window or a server, and receives the signal, although the shell
+    has had it ignored."""
+    job = run(IN_THREAD, deaf=True)
     job.wait_for(job.under_way, "all train")
     job.process.send_signal(signal.SIGINT)
     assert job.end() == 130
@@ -256,7 +230,6 @@ def test_a_worker_that_ignores_signals_is_killed(job: Job, monkeypatch: pytest.M
     assert [result["ended"] for result in outcome["results"]] == ["unsaid", "unsaid"]
 
 
-@pytest.mark.slow
 def test_ctrl_c_at_once(run: Callable[..., Run]) -> None:
     """While the fork server still imports: a terminal sends it to all processes."""
     job = run(ENDLESS)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from launcher.averaging import Probe, both_ways, check_one_model, options_for, until
+from launcher.averaging import Probe, check_one_model, until
 
 DAEMONS = "munged", "slurmctld", "slurmd"
 CONFIGURATION = """
@@ -69,15 +69,14 @@ def _said(*command: str) -> str:
     return subprocess.run(command, capture_output=True, text=True).stdout
 
 
-@pytest.mark.slow
-@both_ways
+@pytest.mark.real
 def test_only_the_killed_worker_is_restarted(
-    cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, averaging: str
+    cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     probe = Probe(tmp_path, 3)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     monkeypatch.chdir(tmp_path)
-    words = ["-n", "3", *options_for(averaging), *probe.command]
+    words = ["-n", "3", *probe.command]
     Path("job.sh").write_text(_said("decent", "template", "slurm", *words))
     job = _said("sbatch", "--parsable", "job.sh").strip()  # --wait would look only every 32 s
     try:
@@ -92,4 +91,4 @@ def test_only_the_killed_worker_is_restarted(
     assert "JobState=COMPLETED" in _said("scontrol", "show", "job", job)
     folders = [file.parent for file in tmp_path.glob("runs/*/merged.safetensors")]
     assert len(folders) == 3
-    check_one_model(averaging, folders, 3)
+    check_one_model("all", folders, 3)

@@ -24,6 +24,8 @@ from decent.launcher import prepare_resume
 from decent.runtime.shared.checkpoint_files import Checkpoints, resume_points
 from launcher.jobs import Job, Statuses, config, locked_elsewhere
 
+pytestmark = pytest.mark.real
+
 Tamper = Callable[[Path], None]
 SETTINGS = config(3, topology__rate=1.0, runtime__checkpoint_every=20, steps=20_000)
 

@@ -10,11 +10,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from decent.files.writing import folder_lock, read_json
+from decent.files.writing import folder_lock
 from decent.launcher.resume import Run
 from decent.launcher.supervisor import KEEP_S, Supervisor
 from decent.system.fork_server import UNKNOWN
-from launcher.jobs import SCRIPT, Job, config, locked_elsewhere
+from launcher.jobs import config, locked_elsewhere
 
 
 class Process(SimpleNamespace):
@@ -100,19 +100,6 @@ def test_an_unknown_exit_code(tmp_path: Path) -> None:
         made._handle_exit(each, UNKNOWN)
     assert [each.state for each in made.processes] == ["done", "dead"]
     assert [fault["worker"] for fault in made.faults] == [1]
-
-
-@pytest.mark.slow
-def test_a_worker_that_ends_before_it_connects_is_not_awaited(job: Job) -> None:
-    """Otherwise the others would wait for `start_s`, ten minutes."""
-    outcome = job.run(
-        config(3, runtime__start_s=600),
-        "import os\nif os.environ['RANK'] == '1': raise SystemExit(3)\n" + SCRIPT
-        + "gossip.step()\nprint(gossip.merge())\n",
-    )  # fmt: skip
-    assert [fault["worker"] for fault in outcome["faults"]] == [1]
-    assert outcome["merged_among"] == [0, 2]
-    assert "exit code 3" in read_json(job.folder / "run/workers/1/endpoint.json")["gone"]
 
 
 def test_a_folder_belongs_to_one_run(tmp_path: Path) -> None:

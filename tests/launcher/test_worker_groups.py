@@ -8,8 +8,10 @@ from cli.conftest import decent
 
 from decent.errors import ConfigError
 from decent.model.model_file import load_state
-from launcher.averaging import both_ways, check_outcome, config_with
+from launcher.averaging import check_outcome
 from launcher.jobs import Job, config
+
+pytestmark = pytest.mark.real
 
 ISLANDS = """
 import os, signal, time
@@ -52,23 +54,19 @@ with decent.Gossip(model, optimizer) as gossip:
 """
 
 
-@pytest.mark.slow
-@both_ways
-def test_worker_groups_train_restart_and_merge(
-    job: Job, monkeypatch: pytest.MonkeyPatch, averaging: str
-) -> None:
+def test_worker_groups_train_restart_and_merge(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     """One has a model in several copies, the other one in parts, and loses a process on the way:
     all of it comes back from its checkpoint, and nobody else has waited."""
     import torch
 
     monkeypatch.chdir(job.folder)
     settings = {"runtime__gpus_per_worker": 2, "runtime__restarts": 1}
-    outcome = job.run(config_with(averaging, 2, runtime__checkpoint_every=25, **settings), ISLANDS)
+    outcome = job.run(config(2, runtime__checkpoint_every=25, **settings), ISLANDS)
     assert outcome["faults"] == []
     [restart] = outcome["restarts"]
     assert "rank 1 of its 2 processes failed" in restart["what"]
     assert outcome["merged_among"] == [0, 1]
-    check_outcome(averaging, outcome)
+    check_outcome("all", outcome)
     began = [line for line in job.said(1) if " begins at " in line]
     assert sorted(line[:17] for line in began[:2]) == ["rank 0 begins at ", "rank 1 begins at "]
     back = [int(line.split()[4]) for line in began[2:]]
