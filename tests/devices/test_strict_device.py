@@ -13,7 +13,8 @@ import pytest
 from finetune.conftest import TEXTS, base  # noqa: F401
 from safetensors.torch import load_file
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+both_devices = pytest.mark.parametrize("python", ["with float64", "without float64"], indirect=True)
 Python = Callable[..., str]
 COMMANDS = """
 import sys
@@ -24,11 +25,14 @@ for line in sys.argv[1:]:
 """runs several commands in one process, which imports torch once"""
 
 
-@pytest.fixture(params=["with float64", "without float64"])
+@pytest.fixture
 def python(strict: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Python:
-    """Runs a program that has the device, and returns what it prints."""
+    """Runs a program that has the device, and returns what it prints.
+
+    The device lacks float64, unless the test's parameter says otherwise.
+    """
     variables = {"PYTHONPATH": str(strict), "USE_HUB_KERNELS": "0"}
-    if request.param == "without float64":
+    if getattr(request, "param", None) != "with float64":
         variables["STRICT_WITHOUT_FLOAT64"] = "1"
 
     def python(program: str, *arguments: str) -> str:
@@ -61,6 +65,7 @@ assert torch.strict.get_rng_state().equal(before)
 """
 
 
+@both_devices
 def test_the_device_is_strict_and_checkpoints_have_its_generator(python: Python) -> None:
     python(PROPERTIES)
 
@@ -89,6 +94,7 @@ save_file({name: each.cpu() for name, each in model.state_dict().items()}, f"{me
 """
 
 
+@both_devices
 def test_a_script_with_batch_norm_and_the_check(python: Python, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     launch = "launch -n 2 -o run --set runtime.checkpoint_every=50 train.py"

@@ -215,7 +215,8 @@ def test_options_that_save_memory_train_alike(base: Path, texts: Path, option: s
         return trainer.evaluate()["loss"], weights, sum(each.nbytes for each in kept)
 
     loss, weights, activations = train()
-    own_loss, own_weights, own_activations = train(**{option: True})
+    with torch.compiler.set_stance("force_eager"):  # bitsandbytes would compile for half a minute
+        own_loss, own_weights, own_activations = train(**{option: True})
     assert own_loss == pytest.approx(loss, rel=0.02)
     assert own_weights < weights if option == "load_in_4bit" else own_activations < activations
 

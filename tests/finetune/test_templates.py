@@ -88,7 +88,6 @@ def learned(row: dict[str, Any], tokenizer: Any) -> str:
     return tokenizer.decode(tokens.ids[tokens.counted])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_tokens_and_mask_are_those_of_trl(name: str) -> None:
     tokenizer = tokenizer_with(name)
@@ -192,7 +191,6 @@ FORMS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
 """a row for decent, and the same as TRL wants it"""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_each_form_of_data_gives_the_batch_of_trl(form: str, base: Path, tmp_path: Path) -> None:
     ours, theirs = FORMS[form]

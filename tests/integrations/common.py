@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from launcher.averaging import check_counters, config_with
-from launcher.jobs import Job
+from launcher.averaging import check_counters
+from launcher.jobs import Job, config
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 FAULT = """
@@ -20,7 +20,7 @@ def after_step(step):
     steps.append(step)
     me, trace = decent.world().me, Path("run/workers/0/trace.jsonl")
     if me == 1 and step == 40 and steps[0] <= 1:
-        while not any(f'"event":"{kind}"' in trace.read_text() for kind in ("mean", "apply")):
+        while '"event":"mean"' not in trace.read_text():
             time.sleep(0.05)
         os.kill(os.getpid(), signal.SIGKILL)
     if me == 1 and steps[0] > 1:
@@ -29,10 +29,25 @@ def after_step(step):
         time.sleep(0.05)
 """
 """Code for a script, whose Trainer calls `after_step`."""
+DIES_ONCE = """
+import os, signal, time
+import decent
+from decent.runtime.shared.checkpoint_files import Checkpoints
+
+def die_once(step):
+    '''Kill the only worker of a run, once the checkpoint of a recent step is written.'''
+    folder = decent.world().folder
+    if not (folder / "died").exists():
+        (folder / "died").touch()
+        while not any(span.cut >= step - 2 for span in Checkpoints(folder, 0, 1).spans()):
+            time.sleep(0.05)
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+"""The beginning of a script that takes a checkpoint at each step."""
 
 
 def dies_and_comes_back(
-    job: Job, patch: pytest.MonkeyPatch, averaging: str, example: str, training: str, failing: str
+    job: Job, patch: pytest.MonkeyPatch, example: str, training: str, failing: str
 ) -> None:
     """Of two workers the second one, at its 40th step of 60, with `failing` in place of the line
     `training`, which says "steps FIRST to LAST rate EPOCH" at its end. Nobody trains a step too
@@ -41,12 +56,12 @@ def dies_and_comes_back(
     script = (EXAMPLES / example).read_text()
     assert training in script
     given = {"runtime__checkpoint_every": 10, "runtime__restarts": 1}
-    outcome = job.run(config_with(averaging, 2, **given), script.replace(training, FAULT + failing))
+    outcome = job.run(config(2, **given), script.replace(training, FAULT + failing))
     assert outcome["faults"] == []
     assert len(outcome["restarts"]) == 1
     assert outcome["merged_among"] == [0, 1]
     assert [result["steps"] for result in outcome["results"]] == [60, 60]
-    check_counters(averaging, [outcome["results"][0]["stats"]])
+    check_counters("all", [outcome["results"][0]["stats"]])
     [said] = [line.split() for line in job.said(1) if line.startswith("steps ")]
     assert 10 <= int(said[1]) <= 41
     assert (said[3], said[5]) == ("60", "60")

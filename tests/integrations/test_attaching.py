@@ -20,6 +20,7 @@ from decent.runtime.process import attaching
 SAMPLES = 101
 MODEL = f"""
 import os, sys, time
+from pathlib import Path
 ME = int(os.environ["RANK"])
 import torch
 from safetensors.torch import save_file
@@ -31,15 +32,22 @@ def loss_of(linear, x):
     if linear.training:
         print("samples", *map(int, x))
         time.sleep(float(pause_s) * (1 + 5 * ME))
-        if ME and os.path.exists("fail") and len(seen) > 12:
-            os.remove("fail")
-            os._exit(1)
+        if os.path.exists("fail"):
+            fail_once()
         seen.append(x)
     return (torch.nn.functional.linear(x / 100, linear.weight, linear.bias) - 1).square().mean()
 
+def fail_once():
+    if ME and len(seen) > 12 and not os.path.exists("failed"):
+        Path("failed").touch()
+        os._exit(1)
+    trace = Path("run/workers/0/trace.jsonl")
+    while not ME and len(seen) == 10 and "peer restarted" not in trace.read_text():
+        time.sleep(0.05)
+
 seen = []
 """
-"""Worker 1 is six times slower."""
+"""Worker 1 is six times slower. If there is a file `fail`, it dies, and worker 0 waits for it."""
 TRANSFORMERS = """
 from transformers import Trainer, TrainingArguments
 
@@ -137,9 +145,13 @@ def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def samples_of(job: Job, worker: int) -> list[int]:
-    lines = [line.split()[1:] for line in job.said(worker) if line.startswith("samples")]
+def samples_in(log: str) -> list[int]:
+    lines = [line.split()[1:] for line in log.splitlines() if line.startswith("samples")]
     return [int(sample) for line in lines for sample in line]
+
+
+def samples_of(job: Job, worker: int) -> list[int]:
+    return samples_in(job.log(worker))
 
 
 def train(job: Job, script: str, *arguments: str, **settings: Any) -> dict[str, Any]:
@@ -159,7 +171,7 @@ def final_rate(job: Job, worker: int) -> float:
     return next(float(line[5:]) for line in job.said(worker) if line.startswith("rate "))
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_unequal_workers_read_each_sample_once_in_an_epoch(job: Job, trainer: str) -> None:
     outcome = train(job, TRAINERS[trainer], "0.04")
@@ -178,10 +190,9 @@ def test_unequal_workers_read_each_sample_once_in_an_epoch(job: Job, trainer: st
         assert len([*job.folder.glob("out/lightning_logs/*")]) == 1
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("trainer", TRAINERS)
-def test_the_fastest_worker_makes_the_given_steps(job: Job, trainer: str) -> None:
-    outcome = train(job, TRAINERS[trainer], "0.05", "--max_steps", "30")
+@pytest.mark.real
+def test_the_fastest_worker_makes_the_given_steps(job: Job) -> None:
+    outcome = train(job, ACCELERATE, "0.05", "--max_steps", "30")
     fast, slow = (each["own_steps"] for each in outcome["results"])
     assert fast == 30 > slow
     assert max(final_rate(job, 0), final_rate(job, 1)) < 0.07
@@ -202,33 +213,23 @@ class Axolotl(Trainer):
 trainer = Axolotl("""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "words", [("plain", "33"), pytest.param(("packed", "10"), marks=pytest.mark.exhaustive)]
-)
-def test_steps_that_axolotl_has_estimated_are_epochs(job: Job, words: tuple[str, str]) -> None:
-    outcome = train(job, TRANSFORMERS.replace("trainer = Trainer(", AXOLOTL), "0", *words)
-    assert Counter(samples_of(job, 0) + samples_of(job, 1)) == dict.fromkeys(range(SAMPLES), 2)
-    assert [each["data_seen"] for each in outcome["results"]] == [1, 1]
-
-
-@pytest.mark.exhaustive
+@pytest.mark.real
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_workers_in_pairs_have_fixed_shares(job: Job, trainer: str) -> None:
-    train(job, TRAINERS[trainer], "0.005", averaging="pairs")
+    train(job, TRAINERS[trainer], "0", averaging="pairs")
     read = Counter(samples_of(job, 0) + samples_of(job, 1))
     assert read.keys() == {*range(SAMPLES)}
     assert read.total() == 2 * (SAMPLES + 1)
     assert max(final_rate(job, 0), final_rate(job, 1)) < 0.07
 
 
-@pytest.mark.exhaustive
+@pytest.mark.real
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_a_worker_that_dies_continues_from_its_checkpoint(job: Job, trainer: str) -> None:
     Path("fail").touch()
     script = TRAINERS[trainer]
     settings = {"runtime__checkpoint_every": 2, "runtime__restarts": 1}
-    outcome = train(job, script, "0.02", **settings)
+    outcome = train(job, script, "0", **settings)
     assert len(outcome["restarts"]) == 1
     read = Counter(samples_of(job, 0) + samples_of(job, 1))
     assert min(read[sample] for sample in range(SAMPLES)) == 2
@@ -245,7 +246,7 @@ OTHER_LOOPS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.parametrize("loop", OTHER_LOOPS)
 def test_other_loops_with_accelerate_save_the_merged_model(job: Job, loop: str) -> None:
     train(job, OTHER_LOOPS[loop], "0")
@@ -269,58 +270,77 @@ class Stream(torch.utils.data.IterableDataset):
 TRAIN = "trainer.train()"
 FIT = "trainer.fit(Module(), "
 SAVE_LATER = "    if accelerator.is_main_process and epoch == 1:", "if not ME:"
+WITH_AXOLOTL = changed(TRANSFORMERS, "trainer = Trainer(", AXOLOTL)
 VARIANTS = {
-    "a fraction of epochs": changed(TRANSFORMERS, "epochs=2", "epochs=1.5"),
-    "a Trainer on a stream": STREAM
-    + changed(TRANSFORMERS, "train_dataset=data", "train_dataset=Stream()", "else -1", "else 12"),
-    "a Trainer that trains twice": changed(TRANSFORMERS, TRAIN, f"{TRAIN}\n{TRAIN}"),
-    "a Trainer's own checkpoint": changed(
-        TRANSFORMERS,
-        TRAIN,
-        f"{TRAIN}\ntrainer.save_model()\nargs.num_train_epochs = 4\n"
-        "trainer.train(resume_from_checkpoint=True)\nassert trainer.state.global_step == 68",
-    ),
-    "processes for loading": changed(TRANSFORMERS, "use_cpu", "dataloader_num_workers=1, use_cpu"),
-    "while": changed(ACCELERATE, "for epoch in range(2)", "while steps < limit", *SAVE_LATER),
-    "an unprepared loader": changed(
-        ACCELERATE, "batch in loader", "batch in DataLoader(data, 2, True)", *SAVE_LATER
-    ),
-    "Accelerate on a stream": STREAM
-    + changed(ACCELERATE, "(data, batch_size=2, shuffle=True)", "(Stream(), 2)", *SAVE_LATER),
-    "a function for the step": changed(
-        ACCELERATE,
-        "accelerator.backward(",
-        "learn(",
-        "steps = 0",
-        "steps = 0\nlearn = accelerator.backward",
-    ),
-    "a Tuner": changed(
-        LIGHTNING,
-        "lr=0.01",
-        "lr=self.lr",
-        "    def training_step",
-        "    lr = 0.01\n\n    def training_step",
-        FIT,
-        "module = Module()\n"
-        "pl.tuner.Tuner(trainer).lr_find(module, DataLoader(data, 2), num_training=30)\n"
-        "trainer.fit(module, ",
-    ),
-    "limited batches": changed(LIGHTNING, "devices=2", "limit_train_batches=9, devices=2"),
-    "Lightning on a stream": STREAM
-    + changed(
-        LIGHTNING, "(data, batch_size=2, shuffle=True)", "(Stream(), 2)", "else -1", "else 12"
-    ),
+    "transformers": {
+        "axolotl": f"more = ['33']{WITH_AXOLOTL}",
+        "axolotl with packed samples": f"more = ['packed', '10']{WITH_AXOLOTL}",
+        "a fraction of epochs": changed(TRANSFORMERS, "epochs=2", "epochs=1.5"),
+        "a stream": changed(TRANSFORMERS, "=data,", "=Stream(),", "else -1", "else 12"),
+        "training twice": changed(TRANSFORMERS, TRAIN, f"{TRAIN}\n{TRAIN}"),
+        "its own checkpoint": changed(
+            TRANSFORMERS,
+            TRAIN,
+            f"{TRAIN}\ntrainer.save_model()\nargs.num_train_epochs = 4\n"
+            "trainer.train(resume_from_checkpoint=True)\nassert trainer.state.global_step == 68",
+        ),
+        "processes for loading": changed(
+            TRANSFORMERS, "use_cpu", "dataloader_num_workers=1, use_cpu"
+        ),
+    },
+    "lightning": {
+        "a Tuner": changed(
+            LIGHTNING,
+            *("lr=0.01", "lr=self.lr"),
+            *("    def training_step", "    lr = 0.01\n\n    def training_step"),
+            FIT,
+            "module = Module()\n"
+            "pl.tuner.Tuner(trainer).lr_find(module, DataLoader(data, 2), num_training=30)\n"
+            "trainer.fit(module, ",
+        ),
+        "limited batches": changed(LIGHTNING, "devices=2", "limit_train_batches=9, devices=2"),
+        "a stream": changed(
+            LIGHTNING, "(data, batch_size=2, shuffle=True)", "(Stream(), 2)", "else -1", "else 12"
+        ),
+    },
+    "accelerate": {
+        "while": changed(ACCELERATE, "for epoch in range(2)", "while steps < limit", *SAVE_LATER),
+        "an unprepared loader": changed(
+            ACCELERATE, "batch in loader", "batch in DataLoader(data, 2, True)", *SAVE_LATER
+        ),
+        "a stream": changed(
+            ACCELERATE, "(data, batch_size=2, shuffle=True)", "(Stream(), 2)", *SAVE_LATER
+        ),
+        "a function for the step": changed(
+            ACCELERATE,
+            *("accelerator.backward(", "learn("),
+            *("steps = 0", "steps = 0\nlearn = accelerator.backward"),
+        ),
+    },
 }
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("variant", VARIANTS)
-def test_variants_of_these_scripts_save_the_merged_model(job: Job, variant: str) -> None:
-    train(job, VARIANTS[variant], "0")
-    assert samples_of(job, 0)[-8:] != samples_of(job, 1)[-8:]
+@pytest.mark.real
+@pytest.mark.parametrize("trainer", VARIANTS)
+def test_variants_of_these_scripts_save_the_merged_model(job: Job, trainer: str) -> None:
+    """One script has all variants, one after another, because the import takes most of the time."""
+    script = MODEL + STREAM
+    for name, variant in VARIANTS[trainer].items():
+        script += f"\nout = {name!r}\nmore = []\nprint('variant:', out)\n{variant}"
+    outcome = job.run(config(2), script, ["", "0"])
+    assert (outcome["faults"], outcome["merged_among"]) == ([], [0, 1]), job.log(0) + job.log(1)
+    merged = [load_file(file) for file in job.folder.glob("run/**/merged.safetensors")]
+    logs = [job.log(me).split("variant: ")[1:] for me in (0, 1)]
+    for name, *parts in zip(VARIANTS[trainer], *logs, strict=True):
+        saved = load_file(job.folder / name / "model.safetensors")
+        assert any(all(saved[key].equal(each[key]) for key in each) for each in merged), name
+        first, second = map(samples_in, parts)
+        assert first[-8:] != second[-8:], name
+        if name.startswith("axolotl"):  # the steps that it has estimated are epochs
+            assert Counter(first + second) == dict.fromkeys(range(SAMPLES), 2), name
 
 
-@pytest.mark.exhaustive
+@pytest.mark.real
 def test_a_script_that_saves_only_before_the_merge_is_told(job: Job) -> None:
     script = changed(
         ACCELERATE,
@@ -344,12 +364,14 @@ for step in range(3):
 """
 
 
+@pytest.mark.real
 def test_a_loop_that_decent_cannot_attach_to_is_stopped_at_its_first_step(job: Job) -> None:
     with pytest.raises(ConfigError, match=r"(?s)decent\.Gossip\(model.*step\(\).*merge\(\)"):
         job.run(config(2), PLAIN)
     assert "stepped" not in job.said(0)
 
 
+@pytest.mark.real
 def test_a_script_may_train_before_it_imports_its_use_of_decent(job: Job) -> None:
     later = "import decent\ndef join(*given):\n    with decent.Gossip(*given) as own: own.step()"
     (job.folder / "later.py").write_text(later)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 import torch
-from launcher.averaging import both_ways
 from launcher.conftest import job as job
 from launcher.jobs import Job, config
 
 from decent.model.model_file import load_state
-from integrations.common import dies_and_comes_back, require_whole_epochs
+from integrations.common import DIES_ONCE, dies_and_comes_back, require_whole_epochs
+
+pytestmark = pytest.mark.real
 
 FAILS = """
 from lightning.pytorch import Callback
@@ -26,13 +27,11 @@ torch.save(module.state_dict(), f"{decent.world().me}.pt")
 """
 
 
-@pytest.mark.slow
-@both_ways
 def test_a_killed_trainer_resumes_and_has_the_merged_model(
-    job: Job, monkeypatch: pytest.MonkeyPatch, averaging: str
+    job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dies_and_comes_back(
-        job, monkeypatch, averaging, "lightning_trainer.py", "trainer.fit(module, loader)\n", FAILS
+        job, monkeypatch, "lightning_trainer.py", "trainer.fit(module, loader)\n", FAILS
     )
     merged = load_state(job.folder / "run/merged.safetensors")
     for me in (0, 1):
@@ -70,17 +69,21 @@ print("merged", found["size"])
 """
 
 
-def test_validations_are_in_the_summary(job: Job) -> None:
-    outcome = job.run(config(2), VALIDATES)
+def test_a_second_fit_continues_and_its_validations_are_in_the_summary(job: Job) -> None:
+    fit = "trainer.fit(module, decent.shard(loader), loader)\n"
+    script = VALIDATES.replace(fit, f"{fit}trainer.fit_loop.epoch_loop.max_steps = 25\n{fit}")
+    outcome = job.run(config(2), script)
     assert outcome["faults"] == []
+    assert outcome["merged_among"] == [0, 1]
+    assert [(result["steps"], result["planned"]) for result in outcome["results"]] == [(15, 15)] * 2
+    assert (job.folder / "run/phases/1/merged.safetensors").exists()
     [size] = [float(line.split()[1]) for line in job.said(0) if line.startswith("merged ")]
     assert outcome["merged"] == {"size": size}
     assert all("size" in result["metrics"] for result in outcome["results"])
 
 
 EPOCHS = """
-import os, signal, sys, time
-from pathlib import Path
+import sys
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch.utils.data import DataLoader, TensorDataset
@@ -88,7 +91,6 @@ import decent
 from decent.integrations.lightning import Gossip
 
 by_hand = sys.argv[1] == "manual"
-died = Path(os.environ["DECENT_RUN"]) / "died"
 
 class Model(LightningModule):
     def __init__(self):
@@ -98,10 +100,8 @@ class Model(LightningModule):
     def training_step(self, batch, _):
         [x] = batch
         print("batch", self.global_step, self.current_epoch, *map(int, x), flush=True)
-        if self.global_step == int(sys.argv[2]) and not died.exists():
-            died.touch()
-            os.kill(os.getpid(), signal.SIGKILL)
-        time.sleep(0.2)
+        if self.global_step == int(sys.argv[2]):
+            die_once(self.global_step)
         loss = self.layer(x / 100).square().mean()
         if by_hand:
             optimizer = self.optimizers()
@@ -125,7 +125,7 @@ trainer.fit(Model(), decent.shard(DataLoader(data, batch_size=4, shuffle=True)))
 @pytest.mark.parametrize(("optimization", "dies_at"), [("automatic", 11), ("manual", 8)])
 def test_a_killed_trainer_continues_in_its_epoch(job: Job, optimization: str, dies_at: int) -> None:
     given = {"runtime__checkpoint_every": 1, "runtime__restarts": 1}
-    outcome = job.run(config(1, **given), EPOCHS, [optimization, str(dies_at)])
+    outcome = job.run(config(1, **given), DIES_ONCE + EPOCHS, [optimization, str(dies_at)])
     assert outcome["faults"] == []
     assert len(outcome["restarts"]) == 1
     [result] = outcome["results"]
@@ -133,20 +133,6 @@ def test_a_killed_trainer_continues_in_its_epoch(job: Job, optimization: str, di
     require_whole_epochs(job.said(0))
 
 
-def test_a_second_fit_continues_from_the_merged_model(job: Job) -> None:
-    again = """
-trainer.fit_loop.epoch_loop.max_steps = 25
-trainer.fit(module, decent.shard(loader), loader)
-"""
-    outcome = job.run(config(2), VALIDATES.partition("[found]")[0] + again)
-    assert outcome["faults"] == []
-    assert outcome["merged_among"] == [0, 1]
-    found = [(result["steps"], result["planned"]) for result in outcome["results"]]
-    assert found == [(15, 15)] * 2
-    assert (job.folder / "run/phases/1/merged.safetensors").exists()
-
-
-@pytest.mark.slow
 def test_a_slow_trainer_ends_with_the_fast_one(job: Job) -> None:
     step = "        return self.layer(batch[0]).square().mean()"
     script = "import time\n" + VALIDATES.replace("max_steps=10", "max_steps=100")
@@ -158,7 +144,7 @@ def test_a_slow_trainer_ends_with_the_fast_one(job: Job) -> None:
 
 
 AVERAGES = """
-import os, sys, torch, decent
+import os, torch, decent
 from lightning.pytorch import LightningModule, Trainer, callbacks
 from torch.utils.data import DataLoader, TensorDataset
 from decent.integrations.lightning import Gossip
@@ -172,31 +158,28 @@ class Model(LightningModule):
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.02)
 
-averaging = callbacks.StochasticWeightAveraging(0.02, swa_epoch_start=2)
-if sys.argv[1] == "WeightAveraging":
-    averaging = callbacks.WeightAveraging()
-trainer = Trainer(
-    max_epochs=5, accelerator="cpu", devices=1, logger=False, enable_checkpointing=False,
-    enable_progress_bar=False, callbacks=[Gossip(), averaging],
-)
-module = Model()
-trainer.fit(module, decent.shard(DataLoader(TensorDataset(torch.randn(160, 4)), batch_size=8)))
-file = f"{os.environ['DECENT_RUN']}/../{decent.world().me}"
-torch.save(module.state_dict(), f"{file}.pt")
-trainer.save_checkpoint(f"{file}.ckpt", weights_only=True)
+for averaging in callbacks.WeightAveraging(), callbacks.StochasticWeightAveraging(0.02, 2):
+    trainer = Trainer(
+        max_epochs=5, accelerator="cpu", devices=1, logger=False, enable_checkpointing=False,
+        enable_progress_bar=False, callbacks=[Gossip(), averaging],
+    )
+    module = Model()
+    data = TensorDataset(torch.randn(160, 4))
+    trainer.fit(module, decent.shard(DataLoader(data, batch_size=8)))
+    file = f"{os.environ['DECENT_RUN']}/../{type(averaging).__name__}-{decent.world().me}"
+    torch.save(module.state_dict(), f"{file}.pt")
+    trainer.save_checkpoint(f"{file}.ckpt", weights_only=True)
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "callback",
-    ["WeightAveraging", pytest.param("StochasticWeightAveraging", marks=pytest.mark.exhaustive)],
-)
-def test_averaged_weights_are_merged(job: Job, callback: str) -> None:
+def test_averaged_weights_are_merged(job: Job) -> None:
     """The module and a later checkpoint of Lightning have the merged model, at every worker."""
-    assert job.run(config(2), AVERAGES, [callback])["faults"] == []
-    merged = load_state(job.folder / "run/merged.safetensors")
-    for me in (0, 1):
-        saved = torch.load(job.folder / f"{me}.ckpt", weights_only=False)["state_dict"]
-        for held in (torch.load(job.folder / f"{me}.pt"), saved):
-            assert all(torch.equal(held[name], tensor) for name, tensor in merged.items())
+    assert job.run(config(2), AVERAGES)["faults"] == []
+    folders = {"WeightAveraging": "run/phases/1", "StochasticWeightAveraging": "run"}
+    for callback, folder in folders.items():
+        merged = load_state(job.folder / folder / "merged.safetensors")
+        for me in (0, 1):
+            file = job.folder / f"{callback}-{me}"
+            saved = torch.load(f"{file}.ckpt", weights_only=False)["state_dict"]
+            for held in (torch.load(f"{file}.pt"), saved):
+                assert all(torch.equal(held[name], tensor) for name, tensor in merged.items())

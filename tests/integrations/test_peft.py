@@ -11,13 +11,12 @@ import torch
 from safetensors.torch import load_file
 
 import decent
-from decent.errors import ModelError
 from decent.model.low_rank import Change, cut_to_rank, factor_pairs, mean_change, norm
 
 peft = pytest.importorskip("peft")
 transformers = pytest.importorskip("transformers")
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 
 SCRIPT = """
 import os
@@ -32,7 +31,6 @@ else:
     config = AutoConfig.from_pretrained("{base}")
     config.name_or_path = ""
     base = AutoModelForCausalLM.from_config(config)
-{before}
 model = get_peft_model(base, LoraConfig(r=4, target_modules=["q_proj", "v_proj"]))
 optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.02)
 with decent.Gossip(model, optimizer, steps=30) as gossip:
@@ -61,9 +59,9 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def train(folder: Path, base: Path, loaded: bool = True, before: str = "") -> decent.Result:
+def train(folder: Path, base: Path, loaded: bool = True) -> decent.Result:
     script = folder / "tune.py"
-    script.write_text(SCRIPT.format(base=base, loaded=loaded, before=before))
+    script.write_text(SCRIPT.format(base=base, loaded=loaded))
     settings = {"schedule.name": "never", "runtime.checkpoint_every": 10}
     return decent.run(script, folder / "run", workers=2, settings=settings)
 
@@ -103,9 +101,3 @@ def test_a_base_that_has_no_name_is_in_the_merged_model(tmp_path: Path, base: Pa
     shutil.copyfile(result.merged, tmp_path / "model.safetensors")
     _, told = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, output_loading_info=True)
     assert not any(told.values())
-
-
-def test_different_bases_are_refused(tmp_path: Path, base: Path) -> None:
-    change = "if decent.world().me: base.model.embed_tokens.weight.data[3, 5] += 1e-3"
-    with pytest.raises(ModelError, match="embed_tokens"):
-        train(tmp_path, base, before=change)

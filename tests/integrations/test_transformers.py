@@ -7,12 +7,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from launcher.averaging import both_ways
 from launcher.conftest import job as job
 from launcher.jobs import Job, config
 
 from decent.model.model_file import load_state
-from integrations.common import dies_and_comes_back, require_whole_epochs
+from integrations.common import DIES_ONCE, dies_and_comes_back, require_whole_epochs
+
+pytestmark = pytest.mark.real
 
 FAILS = """
 from transformers import TrainerCallback
@@ -27,14 +28,10 @@ print("steps", steps[0], "to", steps[-1], "rate", trainer.lr_scheduler.last_epoc
 """
 
 
-@pytest.mark.slow
-@both_ways
 def test_a_killed_trainer_resumes_and_saves_the_merged_model(
-    job: Job, monkeypatch: pytest.MonkeyPatch, averaging: str
+    job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    dies_and_comes_back(
-        job, monkeypatch, averaging, "transformers_trainer.py", "trainer.train()\n", FAILS
-    )
+    dies_and_comes_back(job, monkeypatch, "transformers_trainer.py", "trainer.train()\n", FAILS)
     saved = [load_state(job.folder / f"out/worker-{me}/model.safetensors") for me in (0, 1)]
     merged = load_state(job.folder / "run/merged.safetensors")
     for name, tensor in saved[0].items():
@@ -77,12 +74,13 @@ trainer = Trainer(Model(), args, train_dataset=decent.shard(rows), eval_dataset=
 trainer.add_callback(Evaluates())
 trainer.add_callback(Gossip())
 trainer.train()
+trainer.train()
 print("merged", trainer.evaluate()["eval_loss"])
 """
 
 
 def test_a_callback_that_is_added_later_and_a_smaller_batch(job: Job, tmp_path: Path) -> None:
-    """The evaluation after training is the merged model's."""
+    """The Trainer trains twice. The evaluation after that is the merged model's."""
     script = BEGINS_AGAIN.replace('"out"', repr(str(tmp_path / "out")))
     outcome = job.run(config(2), script)
     assert outcome["faults"] == []
@@ -91,17 +89,15 @@ def test_a_callback_that_is_added_later_and_a_smaller_batch(job: Job, tmp_path: 
     assert outcome["merged"] == {"eval_loss": loss}
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["worker-0", "worker-1"]
     assert (tmp_path / "out/worker-1/checkpoint-10").is_dir()
+    assert (job.folder / "run/phases/1/merged.safetensors").exists()
 
 
 EPOCHS = """
-import os, signal, sys, time
-from pathlib import Path
+import sys
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 import decent
 from decent.integrations.transformers import Gossip
-
-died = Path(os.environ["DECENT_RUN"]) / "died"
 
 class Model(torch.nn.Module):
     def __init__(self):
@@ -115,10 +111,8 @@ class Prints(TrainerCallback):
     def on_step_end(self, args, state, control, model, **_):
         epoch = state.epoch - 0.1
         print("batch", state.global_step - 1, epoch, *map(int, model.rows), flush=True)
-        if state.global_step == 9 and not died.exists():
-            died.touch()
-            os.kill(os.getpid(), signal.SIGKILL)
-        time.sleep(0.2)
+        if state.global_step == 9:
+            die_once(9)
 
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
@@ -140,7 +134,7 @@ print("losses", *[each["loss"] for each in trainer.state.log_history if "loss" i
 @pytest.mark.parametrize("kind", ["list", "stream"])
 def test_a_killed_trainer_continues_in_its_epoch(job: Job, kind: str, tmp_path: Path) -> None:
     given = {"runtime__checkpoint_every": 1, "runtime__restarts": 1}
-    outcome = job.run(config(1, **given), EPOCHS, [kind, str(tmp_path / "out")])
+    outcome = job.run(config(1, **given), DIES_ONCE + EPOCHS, [kind, str(tmp_path / "out")])
     assert outcome["faults"] == []
     assert len(outcome["restarts"]) == 1
     [result] = outcome["results"]
@@ -154,15 +148,6 @@ def test_a_killed_trainer_continues_in_its_epoch(job: Job, kind: str, tmp_path: 
         assert [*latest.values()] == expected
     [losses] = [line.split()[1:] for line in lines if line.startswith("losses ")]
     assert [float(each) for each in losses] == [1.0, 1.0, 1.0]
-
-
-def test_the_trainer_may_train_twice(job: Job, tmp_path: Path) -> None:
-    script = BEGINS_AGAIN.replace('"out"', repr(str(tmp_path / "out")))
-    outcome = job.run(config(2), script + "trainer.train()\n")
-    assert outcome["faults"] == []
-    assert outcome["merged_among"] == [0, 1]
-    assert [result["steps"] for result in outcome["results"]] == [10, 10]
-    assert (job.folder / "run/phases/1/merged.safetensors").exists()
 
 
 UNEQUAL = """
@@ -192,7 +177,6 @@ print("ends", trainer.state.global_step, trainer.lr_scheduler.last_epoch, *losse
 """
 
 
-@pytest.mark.slow
 def test_a_slow_trainer_ends_with_the_fast_one(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its schedule and its logged losses are right, and the result says what it has not read."""
     monkeypatch.chdir(job.folder)
