@@ -115,7 +115,7 @@ def test_survivors_of_deaths_end_with_one_good_model(averaging: str, data: st.Da
 
 
 @pytest.mark.filterwarnings("ignore:invalid value")
-@examples(12)
+@examples(20)
 @given(st.data())
 def test_means_keep_damaged_workers_from_the_model(data: st.DataObject) -> None:
     survive(data, "all", deaths=True, damage=True)

@@ -84,6 +84,10 @@ def test_a_run_survives_faults_of_links_and_processes(
     assert found["faults"]["injected"] + found["faults"]["missed"] == len(planned)
     injected = faults_of(tmp_path)
     assert len(injected) == found["faults"]["injected"] >= 20
+    # A fault may find its worker ended, if it comes in the merge or had to wait for another one.
+    on_links = [each for each in planned if each.edge is not None and each.kind not in SILENCING]
+    certain = {each.index for each in on_links if not each.after_s}
+    assert certain <= {each["index"] for each in injected}
     for each in injected:
         fault = planned[each["index"]]
         assert (each["kind"], each["worker"]) == (fault.kind, fault.worker)

@@ -61,9 +61,13 @@ def pretrained(monkeypatch: pytest.MonkeyPatch) -> str:
     return folder.strip()
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_workers_learn_each_others_text(job: Job, pretrained: str) -> None:
-    """All parameters are trained. The two embeddings are nine tenths of them."""
+    """All parameters are trained. The two embeddings are nine tenths of them.
+
+    A round sends only the largest changes, and the learning rate is not raised yet in the first
+    steps. So thirty rounds are needed where three means of the whole model would do.
+    """
 
     def stop_after_thirty_rounds(statuses: Statuses) -> None:
         if all(each.get("exchanges", 0) >= 30 for each in statuses):

@@ -24,9 +24,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "pairs": {"averaging": "pairs", "topology.rate": 0.5},  # many exchanges in a short run
 }
 both_ways = pytest.mark.parametrize("averaging", ["all", "pairs"])
-default_in_ci = pytest.mark.parametrize(
-    "averaging", ["all", pytest.param("pairs", marks=pytest.mark.exhaustive)]
-)
+default_in_ci = pytest.mark.parametrize("averaging", ["all"])
+"""for tests in which the way to average does not matter"""
 
 
 def config_with(averaging: str, workers: int, **settings: Any) -> Config:
@@ -57,23 +56,22 @@ def check_outcome(averaging: str, outcome: Mapping[str, Any]) -> None:
 
 
 def check_run_folder(averaging: str, folder: Path) -> None:
-    """Check the counters of the merged workers in the summary of a run.
-
-    A machine lacks those of other machines if the rendezvous has ended before it could read them.
-    """
+    """Check the counters of the merged workers in the summary of a run."""
     summary = read_json(folder / "summary.json")
     assert summary["averaging"] == averaging
     workers = summary["workers"]
     counters = [workers[me]["exchanges"] for me in summary["merged_among"]]
-    check_counters(averaging, [each for each in counters if each is not None])
+    assert None not in counters, f"{folder} lacks the counters of some workers"
+    check_counters(averaging, counters)
 
 
 def hears(folder: Path, me: int, peer: int) -> bool:
     """Return whether worker `me` of a running run takes `peer` for neither silent nor dead."""
     whole_lines = RunFolder(folder).worker(me).trace.read_text().split("\n")[:-1]
     about_peer = [each for each in map(json.loads, whole_lines) if each.get("peer") == peer]
-    about_peer = [each for each in about_peer if each.get("what") != "change left out"]
-    return not about_peer or about_peer[-1]["event"] != "fault"
+    names = [each.get("what", each["event"]) for each in about_peer]
+    changes = [name for name in names if name in ("peer silent", "peer dead", "heard again")]
+    return not changes or changes[-1] == "heard again"
 
 
 def until(condition: Callable[[], object], what: str, *processes: subprocess.Popen[Any]) -> None:
@@ -148,12 +146,9 @@ class Probe:
 def check_one_model(averaging: str, folders: Iterable[Path], workers: int) -> None:
     """Check that the run folders of all machines have the same model, merged from all workers."""
     models = set()
-    known = set()
     for folder in folders:
         summary = read_json(folder / "summary.json")
         assert summary["merged_among"] == [*range(workers)]
         check_run_folder(averaging, folder)
         models.add((folder / "merged.safetensors").read_bytes())
-        known |= {each["id"] for each in summary["workers"] if each["exchanges"] is not None}
-    assert known >= {*range(workers)}
     assert len(models) == 1

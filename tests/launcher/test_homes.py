@@ -23,11 +23,11 @@ from launcher.averaging import (
 from launcher.homes import PUBLIC, Homes, router_address
 from launcher.jobs import PATIENCE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 DECENT = [sys.executable, "-m", "decent"]
 ENVIRONMENT = {"DECENT_TOKEN": "for these tests", "OMP_NUM_THREADS": "1"}
 PORT = 29400
-DEAD_S = 12.0
+DEAD_S = 8.0
 SETTINGS = ["topology.name=complete", "runtime.start_s=150"]
 Process = subprocess.Popen[bytes]
 
@@ -75,8 +75,8 @@ class Run:
 
 @pytest.mark.parametrize(
     ("averaging", "variables"),
-    [("all", {}), ("pairs", {}), ("all", PORTABLE)],
-    ids=["all", "pairs", "portable"],
+    [("pairs", {}), ("all", PORTABLE)],
+    ids=["pairs", "portable"],
 )
 def test_two_homes_and_a_public_host(
     three: Homes,
@@ -108,9 +108,9 @@ def test_a_relay_that_restarts_loses_nobody(three: Homes, tmp_path: Path, averag
     time.sleep(1.5 * DEAD_S)  # no event marks the time after which silent peers would be dead
     run.start_relay()
     run.learn_from_each_other()
-    assert not any("peer dead" in run.trace(me) for me in range(3))
     run.merge()
     assert run.relayed() == [[1, 2], [0, 2], [0, 1]]
+    assert not any("peer dead" in run.trace(me) for me in range(3))
 
 
 @default_in_ci

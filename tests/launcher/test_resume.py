@@ -87,16 +87,19 @@ def cut(folder: Path, workers: int) -> int:
     return min((span.cut for span in found.values()), default=0) if len(found) == workers else 0
 
 
-@both_ways
-@pytest.mark.parametrize("times", [1, pytest.param(3, marks=pytest.mark.exhaustive)])
+@pytest.mark.real
+@pytest.mark.parametrize(("averaging", "times"), [("all", 2), ("pairs", 1)])
 def test_a_run_whose_processes_were_all_killed_resumes(
     tmp_path: Path, times: int, averaging: str
 ) -> None:
-    """The summary is complete, and the books balance over the whole."""
+    """The summary is complete, and the books balance over the whole.
+
+    To show that no step is lost or made twice, every worker has to make all steps. By default one
+    that lags skips some, as it should; tests/real/test_data.py resumes such a run.
+    """
     out = tmp_path / "out"
     steps = 300
-    settings = [f"steps={steps}", "runtime.chunk_kib=8", PACED]
-    settings.append("work.shared=false")  # every step is counted below, also on a busy machine
+    settings = [f"steps={steps}", "runtime.chunk_kib=8", "work.shared=false", PACED]
     given = options_for(averaging) + [part for setting in settings for part in ("--set", setting)]
     process = run(tmp_path, "-n", "4", "-o", "out", "--checkpoint-every", "40", *given)
     for again in range(1, times + 1):
@@ -140,7 +143,7 @@ def test_a_run_whose_processes_were_all_killed_resumes(
     assert "this run has finished" in refused.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @default_in_ci
 def test_workers_learn_from_each_other_after_a_resumption(tmp_path: Path, averaging: str) -> None:
     out = tmp_path / "out"
@@ -163,7 +166,8 @@ def test_workers_learn_from_each_other_after_a_resumption(tmp_path: Path, averag
     assert audited.exit_code == 0, audited.output
 
 
-@pytest.mark.parametrize(("workers", "averaging"), [(1, "all"), (3, "all"), (3, "pairs")])
+@pytest.mark.real
+@pytest.mark.parametrize(("workers", "averaging"), [(1, "all"), (3, "all")])
 def test_a_script_resumes_with_what_it_has_kept(job: Job, workers: int, averaging: str) -> None:
     """Interrupted, and then to the end."""
     struck = []
@@ -187,6 +191,7 @@ def test_a_script_resumes_with_what_it_has_kept(job: Job, workers: int, averagin
     )  # no ledger
 
 
+@pytest.mark.real
 def test_workers_trained_apart_resume_independently(job: Job) -> None:
     """Each continues at its own newest checkpoint, or from the start if it has none."""
     run_folder, struck = job.folder / "run", []
@@ -207,6 +212,7 @@ def test_workers_trained_apart_resume_independently(job: Job) -> None:
     assert said == ["merged [0] True", "merged [1] True", "merged [2] False"]
 
 
+@pytest.mark.real
 @both_ways
 def test_a_worker_that_has_finished_takes_checkpoints_for_the_others(
     job: Job, averaging: str
@@ -298,7 +304,7 @@ def test_the_newest_consistent_checkpoints_are_used(tmp_path: Path) -> None:
     assert found.name == "ab+1"
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @default_in_ci
 def test_a_worker_without_a_checkpoint_rejoins_the_others(tmp_path: Path, averaging: str) -> None:
     out = tmp_path / "out"

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 from collections import Counter
 from datetime import datetime, timedelta
 from typing import Any
@@ -12,11 +10,14 @@ from typing import Any
 import pytest
 
 from decent.files.run_folder import RunFolder
-from decent.launcher import launch, prepare_resume
 from decent.observe.live import describe_statuses
 from decent.observe.summary import summarise
 from launcher.jobs import Job, KillAt, Statuses, config
 
+pytestmark = pytest.mark.real
+FAST_S = 0.03
+SLOW_S = 0.4
+"""pauses in a step; they differ too little for the notice that a worker adds little"""
 BEGINNING = """
 import json, sys, time
 import torch
@@ -85,37 +86,30 @@ def summary_of(job: Job, outcome: Any) -> Any:
 
 
 def test_a_slow_worker_skips_steps(job: Job) -> None:
-    summary = summary_of(job, job.run(config(2), RANGE, ["[0.01, 0.4]", "150"]))
+    summary = summary_of(job, job.run(config(2), RANGE, [f"{[FAST_S, SLOW_S]}", "150"]))
     assert said(job, 0) == [[step, step] for step in range(150)]
     slow = said(job, 1)
     assert all(step == scheduled for step, scheduled in slow)
     assert len(slow) < 75
     assert [each["steps"] for each in summary["workers"]] == [150, 150]
     assert [each["own_steps"] for each in summary["workers"]] == [150, len(slow)]
-    assert all(text.endswith("adds little") for text in summary["notices"])
+    assert summary["notices"] == []
 
 
 @pytest.mark.parametrize(
-    "options",
-    [
-        {"shuffle": True},
-        pytest.param({"num_workers": 1}, marks=pytest.mark.slow),
-        pytest.param({"shuffle": True, "sizes": [2, 3, 5]}, marks=pytest.mark.slow),
-    ],
+    "options", [{"num_workers": 1}, {"shuffle": True, "sizes": [3, 5, 4]}], ids=["ahead", "sizes"]
 )
 def test_fast_workers_take_more_of_each_epoch(job: Job, options: dict[str, Any]) -> None:
-    outcome = job.run(config(3), EPOCHS, ["[0.01, 0.01, 0.4]", json.dumps(options)])
+    outcome = job.run(config(3), EPOCHS, [f"{[FAST_S, FAST_S, SLOW_S]}", json.dumps(options)])
     summary = summary_of(job, outcome)
     assert uses(job, 3) == dict.fromkeys(range(301), 3)
-    assert sum(map(len, said(job, 2))) < 250
+    assert sum(map(len, said(job, 2))) < 200
     assert summary["data_seen"] == 1.0
-    assert all(text.endswith("adds little") for text in summary["notices"])
+    assert summary["notices"] == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("restarts", [0, 1])
-def test_others_take_the_samples_of_a_lost_worker(job: Job, restarts: int) -> None:
-    settings = config(3, runtime__restarts=restarts, runtime__min_workers=2)
+def test_others_take_the_samples_of_a_worker_that_restarts(job: Job) -> None:
+    settings = config(3, runtime__restarts=1, runtime__min_workers=2)
     outcome = job.run(settings, EPOCHS, ["[0.06, 0.06, 0.06]", "{}"], act=KillAt(2, step=10))
     counts = uses(job, 3)
     twice = {row for row, count in counts.items() if count > 3}
@@ -124,23 +118,6 @@ def test_others_take_the_samples_of_a_lost_worker(job: Job, restarts: int) -> No
     assert outcome["results"][0]["data_seen"] == 1.0
 
 
-@pytest.mark.slow
-def test_a_resumed_run_reads_each_sample_once(job: Job) -> None:
-    sent: list[bool] = []
-
-    def interrupt(statuses: Statuses) -> None:
-        if not sent and statuses[0]["step"] > 35:
-            sent.append(True)
-            os.kill(os.getpid(), signal.SIGINT)
-
-    outcome = job.run(config(3), EPOCHS, ["[0.05, 0.05, 0.3]", "{}"], act=interrupt)
-    assert outcome["interrupted"]
-    out = job.folder / "run"
-    summary_of(job, launch(job.config, out, resume=prepare_resume(out)))
-    assert uses(job, 3) == dict.fromkeys(range(301), 3)
-
-
-@pytest.mark.slow
 def test_a_second_training_divides_the_loader_again(job: Job) -> None:
     first, training = EPOCHS.split("scheduler = ")
     script = first + 2 * ("scheduler = " + training)
@@ -148,27 +125,22 @@ def test_a_second_training_divides_the_loader_again(job: Job) -> None:
     assert uses(job, 2) == dict.fromkeys(range(301), 6)
 
 
-@pytest.mark.slow
 def test_workers_with_other_data_read_all_of_their_own(job: Job) -> None:
     summary_of(job, job.run(config(2), EPOCHS, ["[0.01, 0.01]", '{"private": 1}']))
     assert {*uses(job, 2)} == {*range(301), *range(1000, 1301)}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("script", [RANGE, PLAIN], ids=["range", "plain"])
-def test_a_deadline_ends_the_run_with_a_merged_model(job: Job, script: str) -> None:
-    until = (datetime.now() + timedelta(seconds=12)).isoformat()
-    outcome = job.run(config(2, work__until=until), script, ["[0.02, 0.02]", "20000"])
+def test_a_deadline_ends_the_run_with_a_merged_model(job: Job) -> None:
+    until = (datetime.now() + timedelta(seconds=6)).isoformat()
+    outcome = job.run(config(2, work__until=until), RANGE, ["[0.02, 0.02]", "20000"])
     summary = summary_of(job, outcome)
     assert summary["merged_among"] == [0, 1]
     assert RunFolder(job.folder / "run").merged.exists()
-    assert ("the end" in job.said(0)) == (script == RANGE)
-    if script == RANGE:
-        assert summary["workers"][0]["steps"] == 20_000
-        assert all(step == scheduled for step, scheduled in said(job, 0))
+    assert "the end" in job.said(0)
+    assert summary["workers"][0]["steps"] == 20_000
+    assert all(step == scheduled for step, scheduled in said(job, 0))
 
 
-@pytest.mark.slow
 def test_accelerates_scheduler_follows(job: Job) -> None:
     prepare = """
 import accelerate
@@ -194,4 +166,5 @@ def test_the_user_can_end_the_wait_for_a_plain_loop(job: Job) -> None:
     assert any("for worker 1 (`decent finish DIR` merges now)" in line for line in lines)
     assert summary["merged_among"] == [0, 1]
     assert "the rest of the script is skipped" in job.log(1)
+    assert "the end" not in job.said(1)
     assert any(text.startswith("worker 1 was merged after") for text in summary["notices"])

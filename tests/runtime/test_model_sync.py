@@ -59,6 +59,8 @@ def test_no_change_is_lost(
     """The changes of peers and of the script add up, whichever chunks are synchronised when.
 
     The vector changes only where it is locked; and what was asked for is there after the step.
+    A peer's change that comes after the optimizer waits for the next step: it must not follow a
+    clamp of the script. Any other is in the model after the step.
     """
     model = net()
     model.get_submodule("0").to(dtypes[0])
@@ -82,12 +84,16 @@ def test_no_change_is_lost(
         patch.setattr(model_sync, "BLOCK", block)
         sync = ModelSync(inspect_model(model), shared, lock)
         expected = vector.astype(np.float64)
+        after_optimizer = False
+        may_wait = False
         for act, number in acts:
+            may_wait |= after_optimizer and act in ("sparse", "peer")
             if act == "sparse":
                 mix_sparsely(shared, number, 0.5)
                 expected[number] += 0.5
             elif act == "optimizer":
                 sync.after_optimizer(is_last=True)
+                after_optimizer = True
             elif act == "peer":
                 mix(shared, number % chunks, 0.5)
                 expected[shared.span(number % chunks, number % chunks + 1)] += 0.5
@@ -102,10 +108,11 @@ def test_no_change_is_lost(
             elif act == "sync":
                 sync.sync()
             else:
-                is_corrected = sync._corrected
                 sync.step()
                 shared.count_step(0.0)
-                assert is_corrected or not shared.changed.any()
+                assert may_wait or not shared.changed.any()
+                after_optimizer = False
+                may_wait = False
                 assert (shared.copied >= shared.wanted).all()
                 assert (shared.copied >= shared.planned_step).all() or (
                     shared.planned_step > shared.steps

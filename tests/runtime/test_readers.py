@@ -214,8 +214,12 @@ gossip.merge()
 """
 
 
+@pytest.mark.real
 def test_a_restarted_worker_reads_each_sample_once_in_an_epoch(job: Job) -> None:
-    """Of its own share, which no other worker takes over here."""
+    """Its share has to stay its own, to show that it continues at the position in its checkpoint.
+
+    By default the others take over its samples: see tests/launcher/test_unequal.py.
+    """
     given = {"runtime__checkpoint_every": 4, "runtime__restarts": 1, "work__shared": "false"}
     outcome = job.run(config(2, **given), EPOCHS)
     assert outcome["faults"] == []

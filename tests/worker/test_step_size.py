@@ -31,6 +31,7 @@ def test_the_ratio_is_that_of_the_variances(workers: int, common: float) -> None
 
 
 def test_the_rate_grows_on_fast_links_and_the_gain_on_slow_ones() -> None:
+    """On fast links the rate does it all, and updates are added unchanged."""
     fast = after_rounds(4, 0.0)
     slow = after_rounds(4, 0.0, share=0.002)
     assert fast.lr_factor > 3.5
