@@ -1,5 +1,5 @@
 # The tests that say something about an operating system, on the three real ones.
-# The complete suite needs Linux: `.ci/run`.
+# The complete suite needs Linux: `make test-all`.
 name: systems
 
 on:
