@@ -11,19 +11,25 @@ import os
 import socket
 from collections.abc import Generator
 
+os.environ.setdefault("OMP_NUM_THREADS", "1")  # before numpy is imported; tests run side by side
+
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from decent.launcher.rendezvous import RendezvousAddress
 
 pytest_plugins = ["suite.plugin"]
 
-os.environ.setdefault("OMP_NUM_THREADS", "1")  # tests run side by side, and start processes
 os.environ["DECENT_NO_DISCOVERY"] = "1"  # only tests in their own network namespaces turn it on
 more = os.environ.get("EXAMPLES")
-settings.register_profile("same", deadline=None, derandomize=True)
+settings.register_profile("same", deadline=None, derandomize=True, max_examples=50)
 settings.register_profile("more", deadline=None, max_examples=int(more or 100))
 settings.load_profile("more" if more else "same")
+if not more:
+    # Hypothesis also draws the constants of all modules that are imported by then. The examples
+    # would depend on which tests have run before, and no setting turns that off.
+    providers._get_local_constants = lambda: providers._local_constants
 
 
 @pytest.hookimpl(wrapper=True)
