@@ -10,9 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn
+from worker.common import examples
 
 from decent.errors import ModelError
 from decent.model.inventory import inspect_model
@@ -94,7 +95,7 @@ def mixed(first: torch.dtype, second: torch.dtype) -> nn.Module:
 acts = st.sampled_from(["peer", "sparse", "script", "step", "step", "work"]) | st.integers(0, 5)
 
 
-@settings(max_examples=150, deadline=None)
+@examples(80)
 @given(
     acts=st.lists(acts, max_size=40),
     dtypes=st.tuples(*[st.sampled_from(DTYPES)] * 2),

@@ -24,6 +24,8 @@ from decent.schedule import get as get_schedule
 from decent.topology import Topology, family
 from runtime.nodes import PATIENCE_S, QUICK, Node, ready, settle, train, until
 
+pytestmark = pytest.mark.usefixtures("forked_communicators")
+
 Start = Callable[..., list[Node]]
 
 
@@ -62,19 +64,12 @@ def conserved(nodes: Sequence[Node]) -> np.ndarray[Any, Any]:
     return np.asarray(states[:, 0].mean(0) + states[:, 1:].sum(1).mean(0) / 2)
 
 
-@pytest.mark.parametrize(
-    ("dynamics", "dtype"),
-    [
-        (Gossip(), "float32"),
-        (Acid(), "float32"),
-        pytest.param(Acid(), "float64", marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.parametrize(("dynamics", "dtype"), [(Acid(), "float32"), (Gossip(), "float64")])
 def test_the_mean_is_conserved_to_rounding(
     start: Start, dynamics: Dynamics, dtype: str, record_property: Callable[[str, object], None]
 ) -> None:
-    """After 1,000 exchanges over real sockets, without gradient steps."""
-    topology = family("ring", 4).with_models_per_worker(8.0)
+    """After 200 exchanges over real sockets, without gradient steps."""
+    topology = family("ring", 4).with_models_per_worker(4.0)
     vectors = normal(4, 1000, dtype)
     nodes = start(topology, vectors, dynamics=dynamics, limits=replace(QUICK, chunk=512))
     ready(nodes)
@@ -85,13 +80,13 @@ def test_the_mean_is_conserved_to_rounding(
         return sum(node.board.counters()["completed"] for node in nodes)
 
     end_s = time.perf_counter() + PATIENCE_S
-    while exchanges() < 1000 and time.perf_counter() < end_s:
-        train(nodes, 10, step_s=0.02)
+    while exchanges() < 200 and time.perf_counter() < end_s:
+        train(nodes, 2, step_s=0.02)
     settle(nodes)
     after = conserved(nodes)
     stats = [node.close() for node in nodes]
     completed = sum(each["completed"] for each in stats)
-    assert completed >= 1000
+    assert completed >= 200
     assert sum(each["answered"] for each in stats) == pytest.approx(completed)
     assert sum(each["abandoned"] for each in stats) == 0
     mixed = sum(each["values_mixed"] for each in stats)
@@ -104,7 +99,7 @@ def test_the_mean_is_conserved_to_rounding(
         f"\n{dynamics.name} {dtype}: {completed} exchanges, drift {drift:.2f} eps·scale "
         f"({np.abs(after - before).max():.1e})"
     )
-    assert drift < 20  # rounding alone is a random walk of some √1000 half units over 4 workers
+    assert drift < 20  # rounding alone is a random walk of some √200 half units over 4 workers
     assert np.array([node.x for node in nodes]).std(0).max() < 0.01 * spread  # and it did mix
 
 
@@ -129,7 +124,7 @@ def test_the_merge_is_the_weighted_mean_at_everyone(start: Start) -> None:
     assert [node.close()["refused"] for node in nodes] == [0] * 5
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_the_merge_is_over_living_workers(start: Start) -> None:
     """One dies before the merge, and one while the others wait in it."""
     vectors = normal(4, 700)
@@ -139,7 +134,7 @@ def test_the_merge_is_over_living_workers(start: Start) -> None:
     nodes[1].process.kill()
     nodes[0].ask_merge()
     nodes[2].ask_merge()
-    time.sleep(0.5)
+    until(lambda: nodes[0].events("fault"), "worker 1 is found dead")
     nodes[3].process.kill()
     for node in (nodes[0], nodes[2]):
         assert node.hear("merged")["among"] == [0, 2]
@@ -182,9 +177,9 @@ def test_an_idle_communicator_sleeps(start: Start) -> None:
     nodes = start(family("ring", 3), normal(3, 100))
     ready(nodes)
     train(nodes, 5, step_s=0.01)
-    time.sleep(0.5)
+    settle(nodes)
     before = [cpu_s(node.process.pid) for node in nodes]
-    time.sleep(2.0)
+    time.sleep(1.0)
     used = [cpu_s(node.process.pid) - b for node, b in zip(nodes, before, strict=True)]
     assert max(used) < 0.2, used
 

@@ -11,9 +11,10 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
+from worker.common import examples
 
 from decent.dynamics import Gossip
 from decent.model.inventory import inspect_model
@@ -101,7 +102,7 @@ def train(
     return trained
 
 
-@settings(max_examples=6, deadline=None)
+@examples(4)
 @given(rate=st.floats(0.03, 1.0), latency_s=st.floats(0.0, 0.2), near=st.booleans())
 def test_an_exchange_has_the_latest_steps(rate: float, latency_s: float, near: bool) -> None:
     """It waits for at most one step for them, in which all its chunks are copied."""

@@ -20,6 +20,8 @@ from decent.transport.configured import is_local
 from decent.transport.curve import new_keys
 from runtime.nodes import QUICK, Node, ready, settle, train, until
 
+pytestmark = pytest.mark.usefixtures("forked_communicators")
+
 RING = family("ring", 3).with_models_per_worker(8.0)
 LARGE = replace(QUICK, chunk=8192)
 """Chunks that are larger than any header: the largest frames there are."""

@@ -118,6 +118,7 @@ def test_impossible_uses_are_refused(tmp_path: Path) -> None:
         gossip.merge()
 
 
+@pytest.mark.real
 def test_a_script_runs_with_plain_python(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
@@ -154,6 +155,7 @@ def member(rank: int, store: str, said: Connection) -> None:
     distributed.destroy_process_group()
 
 
+@pytest.mark.real
 def test_merge_in_a_process_group_is_the_weighted_mean(tmp_path: Path) -> None:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     context = multiprocessing.get_context("forkserver")

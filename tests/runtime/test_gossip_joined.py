@@ -25,6 +25,8 @@ from decent.runtime.world import World
 from decent.topology import family
 from runtime.nodes import until
 
+pytestmark = pytest.mark.usefixtures("forked_communicators")
+
 RING = family("ring", 2).with_models_per_worker(2.0)
 
 
@@ -227,5 +229,5 @@ def test_close_ends_all_processes(pair: Pair) -> None:
     processes = [process(gossip) for gossip in gossips]
     pair.both(close(gossips))
     until(lambda: all(process.poll() is not None for process in processes), "both have ended")
-    assert [process.returncode for process in processes] == [0, 0]
+    assert [process.poll() for process in processes] == [0, 0]
     assert not gossips[0]._checkpointer._optimizers[0]._optimizer_step_pre_hooks

@@ -18,6 +18,8 @@ from decent.worker.peers.peer import Peer
 
 from . import nodes
 
+pytestmark = pytest.mark.usefixtures("forked_communicators")
+
 
 def test_a_connected_peer_is_kept_although_it_was_reported() -> None:
     """The report may be read after the worker has connected."""

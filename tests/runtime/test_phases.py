@@ -27,7 +27,7 @@ class Clock:
         return self._now_s
 
     def sleep(self, seconds: float) -> None:
-        self._now_s += seconds
+        self._now_s += max(seconds, 1.0)  # finer steps would only write more files
         self._act(self._now_s)
 
 

@@ -32,9 +32,10 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def open_() -> Iterator[ExitStack]:
+def open_(monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack]:
     with ExitStack() as stack:
         yield stack
+        monkeypatch.setattr(rendezvous_server, "ANSWER_S", 0.05)  # of servers that have closed
 
 
 def says(folder: Path, me: int, text: str, name: str = "endpoint.json") -> None:
@@ -83,8 +84,8 @@ def test_all_machines_receive_the_published_files(
 def test_a_restarted_server_receives_all_files_again(
     place: RendezvousAddress, tmp_path: Path, open_: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rendezvous, "REJOIN_S", 4.0)
     zero = Rendezvous(place, [0], tmp_path / "0")
+    monkeypatch.setattr(rendezvous, "REJOIN_S", 4.0)
     says(tmp_path / "1", 1, "here")
     one = open_.enter_context(Rendezvous(place, [1], tmp_path / "1"))
     zero.close()  # killed: it has no time to leave
@@ -188,7 +189,11 @@ def test_strangers_read_and_change_nothing(request: Request, private: bool, sign
         assert ask(Request("run", (0,), "c").signed("ours")).occupied_by == "a"
 
 
-def test_a_worker_cannot_run_on_two_machines(place: RendezvousAddress, tmp_path: Path) -> None:
+def test_a_worker_cannot_run_on_two_machines(
+    place: RendezvousAddress, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rendezvous, "ALIVE_S", 0.0)  # or it waits for the other to die
+    monkeypatch.setattr(rendezvous_server, "ALIVE_S", 300.0)
     second = RendezvousAddress(place.host, place.port, "second")
     with Rendezvous(place, [0], tmp_path / "0"), Rendezvous(place, [1], tmp_path / "1"):
         with pytest.raises(ConfigError, match=r"worker 1 of .* already runs at"):
