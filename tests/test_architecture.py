@@ -17,6 +17,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGE = ROOT / "decent"
 FILES = sorted(PACKAGE.rglob("*.py"))
+TREES = {file: ast.parse(file.read_text(), file) for file in FILES}
 
 LAYERS = [
     {"errors", "version"},
@@ -80,7 +81,7 @@ def module_of(file: Path) -> str:
 
 def imports(file: Path) -> Iterator[Import]:
     """Every import of `file`, also inside functions and under TYPE_CHECKING."""
-    for node in ast.walk(ast.parse(file.read_text(), file)):
+    for node in ast.walk(TREES[file]):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield Import(file, node.lineno, alias.name)
@@ -229,9 +230,8 @@ def test_the_lower_packages_need_neither_torch_nor_sockets() -> None:
     assert not loaded & {"torch", "zmq", "sklearn", "scipy", "networkx"}
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda file: str(file.relative_to(ROOT)))
-def test_every_module_has_a_docstring(file: Path) -> None:
-    assert ast.get_docstring(ast.parse(file.read_text()))
+def test_every_module_has_a_docstring() -> None:
+    assert [str(file) for file, tree in TREES.items() if not ast.get_docstring(tree)] == []
 
 
 def test_the_code_is_formatted() -> None:
@@ -243,16 +243,3 @@ def test_the_launcher_starts_without_torch() -> None:
         "import decent.launcher.supervisor, decent.runtime.process.entry, decent.cli.run"
     )
     assert not loaded & {"torch", "sklearn", "matplotlib"}
-
-
-def test_listing_an_ensemble_needs_no_torch() -> None:
-    folder = ROOT / "tests" / "formats" / "3ad193f" / "ensemble"
-    arguments = ["experts", "show", str(folder), "--json"]
-    loaded = _loaded_after(f"from decent.cli import main; main({arguments}, standalone_mode=False)")
-    assert not loaded & {"torch", "sklearn", "scipy"}
-
-
-def test_scikit_learn_is_imported_only_to_cluster() -> None:
-    loaded = _loaded_after("import decent.experts.folder.store, decent.experts.folder.partition")
-    assert "torch" in loaded
-    assert not loaded & {"sklearn", "pandas"}

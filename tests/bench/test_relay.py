@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from decent.dev.bench.relay import bench_relay
+
+pytestmark = pytest.mark.real
 
 
 def test_all_ways_are_measured() -> None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from decent.dev.bench.start import bench_start
+
+pytestmark = pytest.mark.real
 
 
 def test_both_times_are_measured() -> None:

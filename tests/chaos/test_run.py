@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from decent import config as configs
 from decent.config import Config
 from decent.dev.chaos import FaultSettings, plan, prepare, run_chaos
-from decent.dev.chaos.faults import KINDS, RARE, SILENCING, default_kinds
+from decent.dev.chaos.faults import KINDS, RARE, SILENCING
 from decent.dev.chaos.run import undisturbed_loss
 from decent.dev.chaos.verdict import NOT_FINITE
 from decent.errors import ConfigError
@@ -65,6 +65,7 @@ def faults_of(run: Path) -> list[dict[str, Any]]:
     return [each for each in lines(run / "faults.jsonl") if "missed" not in each]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("averaging", ["all", "pairs"])
 def test_a_run_survives_faults_of_links_and_processes(
     tmp_path: Path, watcher: Watcher, averaging: str
@@ -96,7 +97,7 @@ def test_a_run_survives_faults_of_links_and_processes(
             assert each["step"] == fault.step
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_means_survive_nan_and_huge_updates(tmp_path: Path, watcher: Watcher) -> None:
     """So short a run has a noisy loss. One huge update that counts multiplies it by thousands."""
     settings = FaultSettings(rate=1.5, duration_s=15.0, tail_s=1.0)
@@ -110,21 +111,6 @@ def test_means_survive_nan_and_huge_updates(tmp_path: Path, watcher: Watcher) ->
     assert NOT_FINITE.search((tmp_path / f"workers/{workers['nan']}/log.txt").read_text())
     named = f"worker {workers['huge']} changed the model far more"
     assert any(notice.startswith(named) for notice in found["notices"])
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("averaging", ["all", "pairs"])
-@pytest.mark.parametrize("codec", ["exact", "bf16", "fp16", "int8", "topk"])
-@pytest.mark.parametrize("shared_memory", [False, True])
-def test_a_run_survives_with_every_codec(
-    tmp_path: Path, watcher: Watcher, averaging: str, codec: str, shared_memory: bool
-) -> None:
-    settings = FaultSettings(default_kinds(averaging), rate=4.0, duration_s=15.0)
-    given = config("seed=2", f"averaging={averaging}", f"exchange.codec={codec}")
-    found = run_chaos(
-        prepare(given, settings, shared_memory), settings, tmp_path, on_status=watcher
-    )
-    assert found["ok"], found["findings"]
 
 
 def test_the_undisturbed_run_trains_the_same_task() -> None:

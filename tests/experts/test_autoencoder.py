@@ -78,6 +78,7 @@ def test_latents_equal_those_of_the_autoencoder(
     torch.testing.assert_close(divided.latent.decode(latents), again)
 
 
+@pytest.mark.real
 def test_all_commands_use_the_autoencoder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     autoencoder("vae")
     home = ensemble(Path("ensemble"), "data.latent=diffusers:vae", "expert.steps=3", expert=DIT)

@@ -210,7 +210,6 @@ def test_the_range_of_floats_must_be_said(here: Path, white: int, dtype: str) ->
     np.testing.assert_allclose(rows, sources.load("bytes.npz").rows(slice(0, 20)), atol=1e-6)
 
 
-@pytest.mark.slow
 def test_data_sets_of_hugging_face_are_read(tmp_path: Path) -> None:
     datasets = pytest.importorskip("datasets")
     kinds = datasets.Image(), datasets.ClassLabel(names=["dark", "light"]), datasets.Value("string")
@@ -284,6 +283,7 @@ def test_invalid_folders_exit_with_2(
     assert sorted(here.rglob("*")) == before
 
 
+@pytest.mark.real
 @pytest.mark.timeout(300)  # a process for each network, on whatever the machine has left
 def test_the_commands_of_the_documentation_work(here: Path) -> None:
     """Its own commands and settings, with a few steps in place of many."""

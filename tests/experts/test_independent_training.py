@@ -71,6 +71,7 @@ def alone(folder: Path, name: str, **options: int) -> store.Record:
     return store.record(folder / name)
 
 
+@pytest.mark.real
 def test_an_expert_does_not_depend_on_others_in_training(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,6 +89,7 @@ def test_an_expert_does_not_depend_on_others_in_training(
     assert not any((folder / "training").iterdir())
 
 
+@pytest.mark.real
 def test_a_killed_training_resumes_and_does_not_affect_others(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +116,7 @@ def test_a_killed_training_resumes_and_does_not_affect_others(
     assert digests(folder) == resumed
 
 
+@pytest.mark.real
 def test_experts_trained_by_launch_are_the_same(folder: Path, tmp_path: Path) -> None:
     """As many as experts; one that is killed goes on by itself, and nobody else notices."""
     lengthen(folder, 500)
@@ -146,6 +149,7 @@ def test_experts_trained_by_launch_are_the_same(folder: Path, tmp_path: Path) ->
     assert digests(folder) == launched
 
 
+@pytest.mark.real
 def test_invalid_input_is_reported(folder: Path) -> None:
     path = folder / settings.FILE
     path.write_text(path.read_text().replace('start = ""', 'start = "nowhere"', 1))

@@ -257,7 +257,6 @@ def pretrain_on_colours(folder: str) -> None:
     pipeline.save_pretrained(folder)
 
 
-@pytest.mark.slow
 def test_owners_come_and_go_and_pictures_are_like_those_of_their_expert(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -331,7 +330,6 @@ def test_a_bucket_keeps_most_of_a_picture(width: int, height: int, model: tuple[
     assert np.exp(-abs(np.log(size.width / size.height * height / width))) > 0.85
 
 
-@pytest.mark.slow
 def test_an_untrained_expert_of_a_real_model_draws_what_its_pipeline_draws() -> None:
     name = "google/ddpm-cifar10-32"
     try:

@@ -39,6 +39,7 @@ def test_the_workers_divide_the_samples_of_the_cluster(folder: Path) -> None:
         Expert(str(folder), 2)
 
 
+@pytest.mark.real
 def test_two_workers_make_one_expert(folder: Path, tmp_path: Path) -> None:
     chosen = config.load(None, [
         "task.name=decent.experts.task:Expert", f"task.folder={folder}", "task.expert=1",
@@ -53,6 +54,7 @@ def test_two_workers_make_one_expert(folder: Path, tmp_path: Path) -> None:
     assert not (folder / "expert_0").exists()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("settings", "complaint"),
     [

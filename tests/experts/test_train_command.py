@@ -30,6 +30,7 @@ def run(*arguments: str) -> tuple[int, str]:
     return done.exit_code, done.stdout
 
 
+@pytest.mark.real
 def test_an_ensemble_is_trained_evaluated_and_shown(folder: Path) -> None:
     assert run("train", str(folder))[0] == 0
     code, text = run("router", str(folder), "--json")
@@ -63,7 +64,7 @@ def test_bad_input_exits_with_2(folder: Path, tmp_path: Path) -> None:
     assert run("evaluate", str(folder))[0] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.real
 def test_an_interrupted_training_keeps_its_checkpoint(folder: Path) -> None:
     path = folder / "settings.toml"
     path.write_text(path.read_text().replace("steps = 20", "steps = 200_000", 1))

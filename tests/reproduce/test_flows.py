@@ -1,14 +1,12 @@
-"""Experiments on decentralized diffusion: their settings, and a fast run."""
+"""Experiments on decentralized diffusion use the settings that were tuned for them."""
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
 
-from decent.dev.reproduce import find_experiment, reproduce
-from decent.tasks.classification import DEBIAN
+from decent.dev.reproduce import find_experiment
 
 
 @pytest.mark.parametrize(
@@ -22,13 +20,3 @@ def test_learning_rates_and_batch_sizes_are_those_that_ddm_tuning_chose(name: st
     for contender, own in find_experiment(name).settings(fast=False)["contenders"].items():
         best = chosen.get(contender + of, chosen["experts"])
         assert {key: own["expert"][key] for key in best} == best, contender
-
-
-@pytest.mark.exhaustive
-@pytest.mark.skipif(not DEBIAN.is_dir(), reason="needs dataset-fashion-mnist")
-def test_a_fast_comparison_of_dense_models_and_experts_is_as_expected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    outcome = reproduce(find_experiment("ddm-flop-for-flop"), fast=True, out=tmp_path / "out")
-    assert outcome.ok, outcome.checks

@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-import pytest
 
 from decent.dynamics import Array, Dadao, system_on
 from decent.observe.audit.balance import AuditReport, audit
@@ -81,12 +80,10 @@ def test_a_missing_half_moves_the_solution_as_predicted() -> None:
     assert "without effect at worker 0" in finding.what
 
 
-@pytest.mark.parametrize("faulty", [pytest.param(False, marks=pytest.mark.slow), True])
-def test_the_protocol_loses_no_half(faulty: bool) -> None:
-    """This is also true if messages are lost, repeated and delayed; these faults end early."""
+def test_the_protocol_loses_no_half() -> None:
+    """Messages are lost, repeated and delayed; these faults end early."""
     faults = [lose(0.2, 0.0, 100.0), duplicate(0.2, 0.0, 100.0), cut(0, 1, 5.0, 2.0)]
-    limits = {"faults": faults, "network": Network(GRAPH)} if faulty else {}
-    points, _, report = solve(lose_one=False, **limits)
+    points, _, report = solve(lose_one=False, faults=faults, network=Network(GRAPH))
     np.testing.assert_allclose(points, [OPTIMUM] * 3, rtol=0, atol=1e-6)
     assert report.balanced
     assert report.off < report.bound < 1e-8

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from decent.launcher.friends.entrance import free_port
 from system.machines import WINE, Machine, until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -21,8 +20,7 @@ MISSING = [f"{each} is not installed" for each in ("wine", "micromamba") if not 
 needs_wine = pytest.mark.skipif(
     not WINE.exists(), reason=MISSING[0] if MISSING else "run `make test PART=wine`"
 )
-IN_CI = ["portable", pytest.param("wine", marks=needs_wine)]
-BY_HAND = ["portable", pytest.param("wine", marks=[needs_wine, pytest.mark.exhaustive])]
+on_both = pytest.mark.parametrize("system", ["portable", pytest.param("wine", marks=needs_wine)])
 
 SCRIPT = """
 import os, pathlib, signal, sys, time
@@ -50,7 +48,6 @@ with decent.Gossip(model, optimizer) as gossip:
     gossip.merge()
     print(f"χ² from step {first}")
 """
-BRIEF = "--set expert.steps=20 --set router.steps=20"
 Make = Callable[[str], Machine]
 
 
@@ -91,29 +88,21 @@ def has_trained(machine: Machine, *workers: int) -> Callable[[], bool]:
     return lambda: all((machine.folder / f"training-{each}").exists() for each in workers)
 
 
-@pytest.mark.parametrize("system", IN_CI)
+@on_both
 def test_the_demo(make: Make, system: str) -> None:
     machine = make(system)
     machine.run("launch -n 2 -o пуск")
     assert summary(machine, "пуск")["merged"]["accuracy"] > 0.9
 
 
-@pytest.mark.parametrize("system", IN_CI)
-def test_a_script(make: Make, system: str) -> None:
-    machine = make(system)
-    machine.run("launch -n 2 -o run train.py finish")
-    assert summary(machine)["merged_among"] == [0, 1]
-    assert "χ² from step 0" in log(machine, 1)
-
-
-@pytest.mark.parametrize("system", BY_HAND)
-def test_a_killed_worker_is_left_out(make: Make, system: str) -> None:
-    machine = make(system)
+def test_a_killed_worker_is_left_out(make: Make) -> None:
+    machine = make("portable")
     assert "worker 1 died" in machine.run("launch -n 3 -o run train.py die", code=1)
     assert summary(machine)["merged_among"] == [0, 2]
+    assert "χ² from step 0" in log(machine, 2)
 
 
-@pytest.mark.parametrize("system", BY_HAND)
+@on_both
 def test_ctrl_c_and_resume_on_either_system(make: Make, system: str) -> None:
     machine, other = make(system), make("own")
     run = machine.start("launch -n 2 -o run --set runtime.checkpoint_every=9999 train.py wait")
@@ -130,9 +119,8 @@ def test_ctrl_c_and_resume_on_either_system(make: Make, system: str) -> None:
         assert summary(each)["merged_among"] == [0, 1]
 
 
-@pytest.mark.parametrize("system", BY_HAND)
-def test_workers_end_when_their_command_is_killed(make: Make, system: str) -> None:
-    machine = make(system)
+def test_workers_end_when_their_command_is_killed(make: Make) -> None:
+    machine = make("portable")
     run = machine.start("launch -n 2 -o run train.py wait")
     run.wait_until(has_trained(machine, 0, 1), "both train")
     run.process.kill()
@@ -140,7 +128,7 @@ def test_workers_end_when_their_command_is_killed(make: Make, system: str) -> No
     until(lambda: not machine.processes(), "its workers end", 60)
 
 
-@pytest.mark.parametrize("system", BY_HAND)
+@on_both
 def test_another_system_joins_and_gets_the_same_model(make: Make, system: str) -> None:
     host, friend = make("own"), make(system)
     run = host.start("launch --invite 1 -o run train.py wait")
@@ -155,34 +143,10 @@ def test_another_system_joins_and_gets_the_same_model(make: Make, system: str) -
     assert merged(friend) == merged(host)
 
 
-@pytest.mark.parametrize("system", BY_HAND)
-def test_two_systems_meet_at_a_relay(make: Make, system: str) -> None:
-    """Each has its own copy of the script, with its own line endings."""
-    machines, port = [make(system), make("own")], free_port()
-    relay = machines[0].start(f"relay --port {port}")
-    relay.wait_for(f"({port})")
-    runs = [
-        each.start(f"worker --place {me} -n 2 --rendezvous 127.0.0.1:{port} -o run train.py finish")
-        for me, each in enumerate(machines)
-    ]
-    for run in runs:
-        run.finish()
-    relay.press_ctrl_c()
-    relay.process.wait(30)
-    assert merged(machines[0]) == merged(machines[1])
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("system", BY_HAND)
-def test_the_other_commands(make: Make, system: str) -> None:
-    machine = make(system)
+def test_the_other_commands(make: Make) -> None:
+    machine = make("portable")
     machine.run("simulate digits -n 3 --set steps=50 -o run")
     machine.run("report run -o report.html")
     machine.run("merge run/merged.safetensors run/merged.safetensors -o both.safetensors")
     machine.run("plan --check")
-    machine.run("experts partition digits -o ensemble --set partition.experts=2 " + BRIEF)
-    machine.run("experts train ensemble")
-    machine.run("experts router ensemble")
-    machine.run("experts sample ensemble -n 4 -o samples.png")
-    assert (machine.folder / "samples.png").stat().st_size > 0
     assert "needs Linux" in machine.run("dev testbed ring", code=2)

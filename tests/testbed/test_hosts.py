@@ -20,6 +20,8 @@ from decent.dev.testbed.hosts import NAMESPACES
 from decent.errors import InputError
 from decent.topology import Link, family
 
+pytestmark = pytest.mark.real
+
 PYTHON = (sys.executable, "-ISc")
 ECHO = """
 import socket

@@ -99,6 +99,7 @@ def drawn(experts: list[Model] | Experts, strategy: str, guidance: float = 1.0) 
     return found.x
 
 
+@pytest.mark.real
 def test_remote_samples_are_the_local_ones_to_rounding(
     islands: Islands, local: list[Model]
 ) -> None:
@@ -112,6 +113,7 @@ def test_remote_samples_are_the_local_ones_to_rounding(
         torch.testing.assert_close(there, drawn(local, strategy, guidance), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.real
 def test_sampling_continues_after_a_host_was_killed(islands: Islands) -> None:
     """And the other ends in good order when it is asked to."""
 

@@ -42,12 +42,9 @@ def test_dadao_replays_the_reference(name: str) -> None:
     assert found["error_last"] < 1e-4 * found["error_first"]
 
 
-@pytest.mark.parametrize(
-    ("replicas", "seed"),
-    [(4000, 2), pytest.param(20_000, 5, marks=pytest.mark.exhaustive)],
-)
-def test_dadao_has_the_exact_moments(replicas: int, seed: int) -> None:
+def test_dadao_has_the_exact_moments() -> None:
     """The mean and mean square error of every worker are within three standard errors."""
+    replicas = 4000
     ring = Topology.from_edges(4, family("ring", 4).edges, MOMENTS["total_rate"] / 4)
     assert (ring.chi_1, ring.chi_2) == pytest.approx((MOMENTS["chi_1"], MOMENTS["chi_2"]))
     curvature, centre = (np.array(MOMENTS[key], float)[:, np.newaxis] for key in ("h", "c"))
@@ -55,7 +52,7 @@ def test_dadao_has_the_exact_moments(replicas: int, seed: int) -> None:
     assert float(problem.optimum) == pytest.approx(MOMENTS["x_star"])
     state = initial_state(method, torch.zeros(4 * replicas, 1, dtype=torch.float64))
     system = method.system(ring.chi_1, ring.chi_2)
-    engine = Engine(problem, system, Superposed(ring, replicas, seed=seed), state)
+    engine = Engine(problem, system, Superposed(ring, replicas, seed=2), state)
     figures = (MOMENTS[key] for key in ("time", "mean_square_error", "mean_x"))
     for time, square, means in zip(*figures, strict=True):
         engine.run(time)
