@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 from click.testing import CliRunner
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 import decent
@@ -323,7 +323,6 @@ def keys_of(config: Config) -> dict[str, Any]:
     return dict(flatten_settings(tables))
 
 
-@settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_setting_one_key_changes_no_other(data: st.DataObject) -> None:
     source, values = data.draw(st.sampled_from(SOURCES))

@@ -185,6 +185,7 @@ def test_the_trace_is_documented() -> None:
     events = {
         node.args[0].value
         for file in (ROOT / "decent").rglob("*.py")
+        if ".trace(" in file.read_text()
         for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Attribute)
@@ -205,15 +206,16 @@ def _links() -> list[tuple[Path, str]]:
     return sorted(set(found))
 
 
-@pytest.mark.parametrize(
-    ("page", "target"), _links(), ids=lambda value: value.name if isinstance(value, Path) else value
-)
-def test_links_lead_somewhere(page: Path, target: str) -> None:
+def test_links_lead_somewhere() -> None:
+    assert [(str(page), target) for page, target in _links() if not _exists(page, target)] == []
+
+
+def _exists(page: Path, target: str) -> bool:
     name, _, anchor = target.partition("#")
     path = (page.parent / name).resolve() if name else page
-    assert path.exists()
-    if anchor:
-        assert anchor in {_slug(title) for title in re.findall(r"^#+ (.*)$", prose(path), re.M)}
+    if not (anchor and path.exists()):
+        return path.exists()
+    return anchor in {_slug(title) for title in re.findall(r"^#+ (.*)$", prose(path), re.M)}
 
 
 def _slug(title: str) -> str:

@@ -59,6 +59,7 @@ def stored(folder: Path) -> dict[str, Any]:
     return summary
 
 
+@pytest.mark.real
 def test_the_program_in_the_documentation_trains_with_real_processes() -> None:
     """It does not check `__name__`, which multiprocessing asks for."""
     section = PAGE.read_text().partition("\n## Configurations and runs\n")[2]
@@ -79,6 +80,7 @@ def test_the_program_in_the_documentation_trains_with_real_processes() -> None:
     assert not files.status.exists()
 
 
+@pytest.mark.real
 def test_a_script_trains_in_a_thread() -> None:
     Path("train.py").write_text(SCRIPT)
     results: list[Result] = []
@@ -120,6 +122,7 @@ def test_a_simulation_gives_what_the_command_gives(capfd: pytest.CaptureFixture[
     assert names[0] == names[1]
 
 
+@pytest.mark.real
 def test_an_interrupted_run_resumes() -> None:
     pressed = list[bool]()
 
@@ -237,6 +240,7 @@ def test_options_of_a_task_that_is_not_trusted_need_its_name(here: Path) -> None
         make_plan("run.toml", ["size=3"])
 
 
+@pytest.mark.real
 def test_workers_see_the_present_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fork server was started by the first run, perhaps with others."""
     Path("train.py").write_text("import os\nprint(os.environ['OF_THIS_RUN'])\n")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cli.conftest import decent, process
+from cli.conftest import decent
 from decent.files import digests
 
 SMALL = ["-n", "4", "--set", "steps=60", "--set", "topology.rate=0.5", "-o", "run"]
@@ -29,8 +29,8 @@ def edit(worker: int, change: Any) -> None:
 @pytest.mark.parametrize("dynamics", ["gossip", "a2cid2"])
 def test_a_run_that_balances_has_one_line(here: Path, dynamics: str) -> None:
     simulate("--set", f"dynamics={dynamics}", "--set", "simulation.loss=0.1")
-    done = process("report", "--audit", "run")
-    assert done.returncode == 0, done.stdout + done.stderr
+    done = decent("report", "--audit", "run")
+    assert done.exit_code == 0, done.stdout + done.stderr
     [line] = done.stdout.splitlines()
     slots = "x" if dynamics == "gossip" else "0.5 x + 0.5 x̃"
     assert line.startswith("audit passed: 4 workers, 240 local steps, ")

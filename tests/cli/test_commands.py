@@ -78,6 +78,7 @@ def test_models_that_do_not_match_are_refused(more: list[str], words: str, here:
     assert sorted(path.stem for path in here.iterdir()) == ["a", "b", "odd"]
 
 
+@pytest.mark.real
 def test_characters_that_an_ascii_terminal_lacks_are_replaced(here: Path) -> None:
     env = {"PATH": os.environ["PATH"], "LC_ALL": "C", "PYTHONIOENCODING": "ascii"}
     line = [sys.executable, "-m", "decent", "topology", "show", "ring"]
@@ -86,6 +87,7 @@ def test_characters_that_an_ascii_terminal_lacks_are_replaced(here: Path) -> Non
     assert done.stdout.decode("ascii")
 
 
+@pytest.mark.real
 def test_a_closed_pipe_causes_no_error_message(here: Path) -> None:
     line = f"{sys.executable} -m decent topology show ring -n 900 --json 2>err | head -1"
     subprocess.run(line, shell=True, timeout=60, check=True, stdout=subprocess.DEVNULL)

@@ -2,43 +2,41 @@
 
 from __future__ import annotations
 
-import pytest
+import subprocess
+import sys
 
-from cli.conftest import process
+from cli.conftest import decent
 from decent.version import VERSION
 
 HEAVY = {"torch", "sklearn", "zmq", "networkx", "numpy", "rich", "msgspec", "cvxpy", "scipy"}
-COMMANDS = (
-    [],
-    ["launch"],
-    ["simulate"],
-    ["topology"],
-    ["topology", "show"],
-    ["topology", "optimize"],
-    ["merge"],
-    ["tasks"],
-    ["report"],
-    ["experts"],
-    ["experts", "serve"],
-    ["dev", "bench"],
-)
+SHOW_ALL_HELP = """
+import sys
+import click
+import decent.cli
+
+def show(command, parent):
+    context = click.Context(command, parent, info_name=command.name)
+    assert command.get_help(context).startswith("Usage: ")
+    for inner in getattr(command, "commands", {}).values():
+        show(inner, context)
+
+show(decent.cli.main, None)
+print(*{name.partition(".")[0] for name in sys.modules})
+"""
 
 
-@pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
-def test_help_imports_nothing_heavy(command: list[str]) -> None:
-    done = process(*command, "--help", options=("-X", "importtime"))
-    assert done.returncode == 0
-    assert done.stdout.startswith("Usage: decent")
-    imported = {line.rpartition("|")[2].strip().split(".")[0] for line in done.stderr.splitlines()}
+def test_help_imports_nothing_heavy() -> None:
+    imported = subprocess.check_output([sys.executable, "-c", SHOW_ALL_HELP], text=True).split()
     assert "click" in imported
-    assert not imported & HEAVY
+    assert not HEAVY.intersection(imported)
 
 
 def test_version() -> None:
-    assert process("--version").stdout == f"decent, version {VERSION}\n"
+    assert decent("--version").stdout == f"decent, version {VERSION}\n"
 
 
 def test_the_commands_are_listed() -> None:
-    text = process("-h").stdout
+    text = decent("-h").stdout
+    assert text.startswith("Usage: decent")
     for name in ("launch", "simulate", "topology", "merge", "tasks"):
         assert f"  {name} " in text

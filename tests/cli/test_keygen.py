@@ -6,18 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from cli.conftest import Engine, decent, process
+from cli.conftest import Engine, decent
 from decent.files import keys
 from decent.topology import load
 
 
 def test_a_pair_of_keys(here: Path) -> None:
-    done = process("keygen", "-o", "london")
-    assert done.returncode == 0, done.stderr
+    done = decent("keygen", "-o", "london")
+    assert done.exit_code == 0, done.stderr
     pair = keys.read_keys(Path("london.key"))
     assert done.stdout == f"{pair.public}\n"
     pasted = '[[worker]]\nname = "a"\n' + Path("london.pub").read_text()
-    assert process("keygen", "-o", "oslo").returncode == 0
+    assert decent("keygen", "-o", "oslo").exit_code == 0
     other = '[[worker]]\nname = "b"\n' + Path("oslo.pub").read_text()
     Path("net.toml").write_text(f'{pasted}{other}[[edge]]\nbetween = ["a", "b"]\n')
     assert load("net.toml").keys == (pair.public, keys.read_keys(Path("oslo.key")).public)
@@ -53,7 +53,8 @@ def test_encryption_is_turned_off_only_on_the_command_line(here: Path, engine: E
         assert "--insecure" in done.stderr
     assert engine.calls == 1
     assert decent("launch", "--insecure", run / "config.toml").exit_code == 0
-    assert decent("simulate", run / "config.toml").exit_code == 0  # there is no network
+    simulated = decent("simulate", run / "config.toml", "--set", "steps=2")
+    assert simulated.exit_code == 0  # there is no network
 
 
 def test_other_hosts_are_allowed_with_encryption(here: Path, engine: Engine) -> None:

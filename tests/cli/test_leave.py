@@ -8,7 +8,11 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from cli.conftest import decent
+
+pytestmark = pytest.mark.real
 
 
 def test_a_worker_leaves_and_the_others_are_merged(tmp_path: Path) -> None:

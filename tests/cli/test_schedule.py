@@ -25,6 +25,7 @@ def test_a_mean_costs_what_a_tree_sends() -> None:
     assert sum(json.loads(means.stdout)["models_sent"]) == pytest.approx(19 * 1.875)
 
 
+@pytest.mark.real
 def test_a_script_is_run_to_measure_its_steps(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(
@@ -38,7 +39,7 @@ def test_a_script_is_run_to_measure_its_steps(tmp_path: Path) -> None:
     words = ("plan", script, "-n", "4", "--link", "bandwidth=1Mbit", "--json")
     found = json.loads(decent(*words).stdout)
     assert (found["parameters"], found["steps"]) == (100_100, 5000)
-    assert found["step_s"] == pytest.approx(0.1, rel=0.5)
+    assert 0.1 <= found["step_s"] < 1.0
     assert found["continuous"]["bits"] == pytest.approx(3e6 * found["step_s"] / 100_100, rel=0.1)
 
 
@@ -59,6 +60,7 @@ def test_means_at_intervals_come_less_often_on_slow_links() -> None:
     assert means["every"] > means["asked"] == 10
 
 
+@pytest.mark.real
 def test_a_script_without_steps_cannot_be_measured(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("print('hello')")

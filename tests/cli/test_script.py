@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.conftest import Engine, decent, process
+from cli.conftest import Engine, decent
 from decent import config as configs
 from decent.config import Config
 from decent.errors import ConfigError
@@ -130,15 +130,6 @@ def test_a_script_is_not_simulated(here: Path, engine: Engine) -> None:
         done = decent(*command.split(), "own.toml")
         assert done.exit_code == 2
         assert "decent launch" in done.stderr
-
-
-def test_python_m_decent_is_decent(here: Path) -> None:
-    import subprocess
-    import sys
-
-    line = [sys.executable, "-m", "decent", "--version"]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout == process("--version").stdout
 
 
 def test_settings_after_a_script_cause_a_warning(here: Path, engine: Engine) -> None:

@@ -8,7 +8,11 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from cli.conftest import decent
+
+pytestmark = pytest.mark.real
 
 
 def test_top_follows_a_run_of_another_process(tmp_path: Path) -> None:

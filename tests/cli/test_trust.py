@@ -121,6 +121,7 @@ READERS: dict[str, list[list[str]]] = {
 }
 
 
+@pytest.mark.real
 def test_ensembles_run_no_untrusted_code(
     ensemble: Path, tmp_path: Path, canary: Callable[[], bool]
 ) -> None:

@@ -10,7 +10,7 @@ from cli.conftest import decent
 
 from decent.dynamics import Gossip, Scaffnew
 from decent.schedule import Everyone
-from decent.testing import cluster
+from decent.testing import Limits, cluster
 from decent.topology import family
 from decent.worker import Worker
 
@@ -29,7 +29,7 @@ def far(dynamics: Any) -> float:
     """Return the final distance from the optimum of the sum."""
     c = cluster(
         family("complete", 3), dynamics, Everyone(EVERY), initial=np.zeros((3, 1)), steps=1200,
-        learner=learner, merge=False,
+        learner=learner, merge=False, limits=Limits(beat_s=20.0, silent_s=100.0, dead_s=300.0),
     )  # fmt: skip
     c.run(1199.9)
     optimum = (CURVES[:, None] * OPTIMA).sum(0) / CURVES.sum()

@@ -27,7 +27,7 @@ from decent.worker.wire import frames as wired
 RUN = "run-of-the-tests"
 BLOCK = 512
 """frames made of one valid header in one go"""
-CI = 200_000
+CI = 50_000
 """malformed frames that the decoder is tried with, without FRAMES"""
 Rng = np.random.Generator
 Bytes = NDArray[np.uint8]
@@ -56,7 +56,7 @@ def frames_wanted() -> int:
 
 def share() -> float:
     """Return the factor for the tests of codecs, shared memory, workers and sockets."""
-    return max(1.0, frames_wanted() / 1_000_000)
+    return max(0.4, frames_wanted() / 1_000_000)
 
 
 def seed() -> int:

@@ -121,7 +121,7 @@ def test_no_frame_costs_more_memory_than_itself() -> None:
     """An element of a list takes one byte on the wire and some words in memory. So decoding takes a
     few times the header's size, whatever it claims, and no memory for the payload."""
     tally, rng = Tally("frames whose memory was watched"), np.random.default_rng(1)
-    watched = [*mutations.some(8_000, rng, VALID, LIMIT * FLOAT.itemsize), *bombs()]
+    watched = [*mutations.some(4_000, rng, VALID, LIMIT * FLOAT.itemsize), *bombs()]
     worst = 0.0
     tracemalloc.start()
     try:

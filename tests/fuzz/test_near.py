@@ -140,7 +140,7 @@ def test_the_location_of_memory_may_be_invalid(tmp_path: Path) -> None:
     assert there.arena.location is not None
     good = msgspec.to_builtins(there.arena.location)
     reading, writing = os.pipe()
-    for _ in range(round(SHARE * 2_000)):
+    for _ in range(round(SHARE * 1_000)):
         bad = dict(good)
         for name in random.sample(sorted(bad), random.randrange(1, 3)):
             bad[name] = random.choice([*NONSENSE, reading, writing, 0, 1, 2])

@@ -28,7 +28,7 @@ from . import mutations
 
 PAIR = family("ring", 2).with_models_per_worker(4.0)
 SHARE = mutations.share()
-ATTACK_S = min(300.0, 6.0 * SHARE)
+ATTACK_S = min(300.0, 6.0 * max(1.0, SHARE))
 WARM_S = 3.0
 """until pools and buffers have the size that they keep"""
 GROWTH_MB = 60
@@ -106,7 +106,7 @@ def balanced(nodes: list[Node], folder: Path) -> list[dict[str, Any]]:
     return stats
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(0)
 def test_strangers_do_not_disturb_two_workers(start: Start, attack: Any, tmp_path: Path) -> None:
     nodes = [start(0), start(1)]
@@ -141,7 +141,7 @@ def test_strangers_do_not_disturb_two_workers(start: Start, attack: Any, tmp_pat
     assert all(len(node.events("refused")) <= MAX_TRACED_REFUSALS for node in nodes)
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @pytest.mark.timeout(0)
 def test_wrong_keys_at_full_rate_do_not_disturb_two_workers(
     start: Start, attack: Any, tmp_path: Path

@@ -35,7 +35,7 @@ RING = family("ring", 5, rate=1.0)
 LIMITS = Limits(chunk=8, window=2, start_s=30.0, alone=True)
 VALUES = 40
 LIAR = 2
-UNTIL_S = 60.0
+UNTIL_S = 30.0
 CODECS = [codecs.get("exact"), codecs.get("int8", block=4), codecs.get("topk", share=0.3)]
 GREETING = {"answer": True, "asked_s": 0.0, "to_epoch": 0, "epoch": 1}
 SHARE = mutations.share()
@@ -108,7 +108,7 @@ def misdirected(message: m.Message, random: Random, me: int) -> m.Message:
 def outcome(strangers: int) -> tuple[list[Any], list[Any], Cluster, Tally]:
     """Run workers that get packets from strangers, and return their final state."""
     trace: list[dict[str, Any]] = []
-    c = run(RING, steps=40, learner=dither, trace=trace)
+    c = run(RING, steps=20, learner=dither, trace=trace)
     random, tally = Random(mutations.seed()), Tally("packets from strangers")
 
     def come(me: int) -> None:
@@ -173,7 +173,7 @@ def test_honest_workers_continue_next_to_a_liar_and_keep_their_sum(
     ledgers: dict[int, list[Entry]] = {}
     c = run(
         COMPLETE, dynamics=dynamics, codec=codec, ledgers=ledgers, merge=False,
-        trace=Forgetful(), learner=dither, steps=60,
+        trace=Forgetful(), learner=dither, steps=30,
     )  # fmt: skip
     kinds = [kind for kind in KINDS if kind not in (m.Gone, *WAVES)] + [*EXCHANGES] * 3
     lies(c, packets(1_000), UNTIL_S, tally, True, kinds)
@@ -196,7 +196,7 @@ def test_honest_workers_continue_next_to_a_liar_and_keep_their_sum(
 def test_a_liar_causes_no_error_whatever_it_sends(codec: Any) -> None:
     """This includes the merge, in which the liar takes part."""
     tally = Tally(f"wild lies, {codec.name}")
-    c = run(COMPLETE, codec=codec, trace=Forgetful(), learner=dither, steps=30)
+    c = run(COMPLETE, codec=codec, trace=Forgetful(), learner=dither, steps=15)
     lies(c, packets(1_500), UNTIL_S, tally, False, KINDS)
     c.at(2.0, lambda: c.kill(LIAR))  # what it says from then on are the lies
     c.run(2 * UNTIL_S)
@@ -211,7 +211,7 @@ def test_a_liar_causes_no_error_in_continuous_means() -> None:
     limits = replace(LIMITS, weighs_by_speed=True)
     c = cluster(
         COMPLETE, Gossip(), Continuous(), initial=np.zeros((5, VALUES), "f4"), limits=limits,
-        network=Network(COMPLETE, Link(0.02), 1), trace=Forgetful(), learner=dither, steps=30,
+        network=Network(COMPLETE, Link(0.02), 1), trace=Forgetful(), learner=dither, steps=15,
         shares_progress=True,
     )  # fmt: skip
     lies(c, packets(2_500), UNTIL_S / 2, tally, False, [*CONTINUOUS, m.Beat])

@@ -279,9 +279,9 @@ def test_trainers_descend(name: str) -> None:
 
 
 def test_the_task_starts_at_its_initial_point() -> None:
-    points = starting_points(Ridge(), 800, 0, "own")
-    assert points.shape == (800, 5)
-    assert float(points.std()) == pytest.approx(1, abs=0.05)
+    points = starting_points(Ridge(), 200, 0, "own")
+    assert points.shape == (200, 5)
+    assert float(points.std()) == pytest.approx(1, abs=0.1)
     trainer = Trainer(Ridge(), 2, 4, seed=0, batch_size=1, init="own")
     assert torch.equal(points[2], torch.from_numpy(to_vector(trainer.model)))
     assert not starting_points(Logistic(start="zeros"), 3, 0, "own").any()

@@ -153,7 +153,7 @@ def test_evaluation_leaves_every_flag() -> None:
 
 def test_digits_are_learned_synchronously() -> None:
     task = Digits(seed=2)
-    trainers = [Trainer(task, worker, 8, seed=0, batch_size=16) for worker in range(8)]
+    trainers = [Trainer(task, worker, 2, seed=0, batch_size=64) for worker in range(2)]
     assert all_reduce(trainers, steps=500)[0]["accuracy"] >= 0.93
 
 

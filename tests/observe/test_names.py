@@ -65,6 +65,7 @@ def test_all_consoles_come_from_make_console() -> None:
     makers = {
         file.relative_to(package).as_posix()
         for file in package.rglob("*.py")
+        if b"Console" in file.read_bytes()
         for node in ast.walk(ast.parse(file.read_text(encoding="utf-8")))
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
         if node.func.id == "Console"

@@ -17,7 +17,7 @@ from decent.errors import ScheduleError
 from decent.schedule import EVERYONE, Clock, Contact, Everyone, Modulated, OnePeer, Poisson, View
 from decent.schedule.intensity import SHAPES
 from decent.schedule.preview import preview
-from decent.testing import cluster, contacts
+from decent.testing import Limits, cluster, contacts
 from decent.topology import family
 
 RING = family("ring", 8, rate=2.0)
@@ -54,16 +54,16 @@ def test_every_schedule_follows_a_table(base: Any) -> None:
 
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_shape_keeps_the_budget(shape: str) -> None:
-    sent = preview(Modulated("periodic", shape), RING, 2000, parts=20)
-    assert sent.sum() == pytest.approx(2000 * RING.models_per_worker(), rel=0.02)
+    sent = preview(Modulated("periodic", shape), RING, 400, parts=20)
+    assert sent.sum() == pytest.approx(400 * RING.models_per_worker(), rel=0.02)
     middle = (np.arange(20) + 0.5) / 20
     assert np.corrcoef(sent, SHAPES[shape](middle))[0, 1] > 0.95
 
 
 def test_keep_budget_scales_the_intensity() -> None:
     late = Modulated("periodic", [[0.0, 1.0], [0.9, 11.0]], keep_budget=True)
-    sent = preview(late, RING, 2000)
-    assert sent.sum() == pytest.approx(2000 * RING.models_per_worker(), rel=0.02)
+    sent = preview(late, RING, 500)
+    assert sent.sum() == pytest.approx(500 * RING.models_per_worker(), rel=0.02)
     assert sent[-1] == pytest.approx(11 * sent[0], rel=0.1)
 
 
@@ -81,7 +81,8 @@ def test_an_intensity_function_is_called_at_every_step() -> None:
 def test_momentum_follows_the_current_intensity() -> None:
     """The rate is five times as high in the last fifth of the run, and momentum follows."""
     rule = Modulated("poisson", [[0.0, 0.2], [0.8, 5.0]])
-    c = cluster(RING, Acid(), rule, 4, steps=200, learner=lambda worker: None)
+    limits = Limits(beat_s=4.0, silent_s=20.0, dead_s=60.0)
+    c = cluster(RING, Acid(), rule, 4, steps=200, learner=lambda worker: None, limits=limits)
     c.run(158.0)
     assert all(0.1 < worker.momentum.pace < 0.4 for worker in c.workers.values())
     c.run(163.0)

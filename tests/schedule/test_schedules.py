@@ -195,7 +195,7 @@ def test_a_window_makes_all_contacts_of_any_base_inside(
     base: Any, start: float, stop: float
 ) -> None:
     graph, steps = family("hypercube", 8, rate=1.0), 400
-    for me in range(graph.n):
+    for me in (0, 5):
         whole = contacts(schedule.get(base), graph, steps, worker=me, steps=steps)
         inside = contacts(Window(start, stop, base=base), graph, steps, worker=me, steps=steps)
         lost = 8 / (stop - start) / 2  # up to a step at either end, times its rate

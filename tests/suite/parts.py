@@ -63,8 +63,14 @@ SEPARATE = (
     ),
     Part(
         "simulators",
-        tests=("simulation/*", "cli/test_ideal.py"),
-        sources=("decent/simulation", "decent/cli/simulate.py", "tests/data"),
+        tests=(
+            "simulation/*",
+            "cli/test_ideal.py",
+            "dynamics/test_reference.py",
+            "learning/test_convex.py",
+            "learning/test_stacked.py",
+        ),
+        sources=("decent/simulation", "decent/dynamics", "decent/cli/simulate.py", "tests/data"),
         packages=(IMAGES,),
         follows_engine=True,
     ),

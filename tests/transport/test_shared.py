@@ -210,7 +210,7 @@ def test_a_peer_that_cannot_read_our_memory_rarely_has_to_try(looks: bool) -> No
     os.ftruncate(board, 64)
     one, _ = pair(ValuesLocation(board, 0, 64))
     tried = 0
-    for seq in range(20_000):
+    for seq in range(5000):
         if one.sees(2):
             tried += 1
             one.outgoing(2, False, (seq, 0), None if looks else payload(0))

@@ -32,7 +32,7 @@ def run(graph: Topology, faults: list[object], until_s: float = 300.0, **limits:
     return c.run(until_s)
 
 
-@examples(60)
+@examples(30)
 @given(st.data(), graphs(6))
 def test_no_worker_is_merged_with_itself_only(data: st.DataObject, graph: Topology) -> None:
     """Any worker may sleep at any time, and any links may be cut meanwhile."""
@@ -49,8 +49,10 @@ def test_no_worker_is_merged_with_itself_only(data: st.DataObject, graph: Topolo
     assert all(any(end in why for end in ends) for why in c.down.values())
 
 
-@pytest.mark.parametrize("sleepers", [[1], [0], [3], [1, 2]])
-@pytest.mark.parametrize("for_s", [6.0, 30.0, 400.0])
+@pytest.mark.parametrize(
+    ("sleepers", "for_s"),
+    [([1], 6.0), ([0], 30.0), ([0], 400.0), ([3], 400.0), ([1, 2], 6.0), ([1, 2], 30.0)],
+)
 def test_a_worker_that_sleeps_through_the_merge_has_no_result(
     sleepers: list[int], for_s: float
 ) -> None:

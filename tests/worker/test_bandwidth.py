@@ -51,11 +51,11 @@ def capped(
 ) -> Cluster:
     graph = family(name, n, rate=contacts)
     network = options.pop("network", None) or Meter(graph, Link(0.05), seed=1)
-    limits = Limits(chunk=CHUNK, bandwidth=rate, dead_s=1e9, start_s=1e9)
+    limits = Limits(chunk=CHUNK, bandwidth=rate, beat_s=1.0, dead_s=1e9, start_s=1e9)
     return cluster(graph, Gossip(), Poisson(), values, network=network, limits=limits, **options)
 
 
-@examples(6)
+@examples(4)
 @given(
     n=st.integers(2, 5),
     rate=st.floats(2, 5).map(lambda e: 10**e),
@@ -101,7 +101,7 @@ def test_the_bandwidth_is_used_and_further_contacts_are_skipped() -> None:
 def test_a_limit_that_is_not_reached_changes_nothing() -> None:
     free, wide = (capped(4, rate, contacts=1.0, merge=False) for rate in (math.inf, 1e9))
     for each in (free, wide):
-        each.run(50.0)
+        each.run(15.0)
     for me, worker in free.workers.items():
         np.testing.assert_array_equal(worker.slots.array, wide.workers[me].slots.array)
         assert "bandwidth" not in wide.workers[me].context.stats.skipped

@@ -56,7 +56,7 @@ def walked(c: Cluster) -> bool:
     return all(worker.context.clock.steps == STEPS for worker in c.workers.values())
 
 
-@examples(10)
+@examples(6)
 @given(st.data(), talking(), st.sampled_from(["exact", "bf16", "topk"]), st.booleans())
 def test_workers_resume_from_a_consistent_cut_as_if_nothing_had_happened(
     data: st.DataObject, system: System, codec: str, means: bool

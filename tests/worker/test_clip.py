@@ -17,8 +17,7 @@ from .ledgers import Ledgers, as_written
 CLIP, VALUES = 0.5, 40
 
 
-@pytest.mark.parametrize("name", ["exact", "bf16"])
-@pytest.mark.parametrize("dynamics", [Gossip(), Acid()])
+@pytest.mark.parametrize(("name", "dynamics"), [("exact", Acid()), ("bf16", Gossip())])
 def test_steps_are_bounded_and_the_sum_stays(name: str, dynamics: Gossip | Acid) -> None:
     ledgers: Ledgers = {}
     start = 10 * stream(0, "start").normal(size=(4, VALUES)).astype("f4")

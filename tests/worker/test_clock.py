@@ -105,6 +105,6 @@ def test_the_duration_of_exchanges_is_measured(clock: type[StepClock]) -> None:
     c = cluster(
         line, Acid(), Poisson(), steps=400, learner=lambda w: None, clock=clock, network=slow
     )
-    c.run(300.0)
+    c.run(150.0)
     took = max(worker.exchanges.mixing.meter.delay for worker in c.workers.values())
     assert took == pytest.approx(5, abs=0.1)

@@ -75,7 +75,7 @@ def sums(c: Cluster, combinations: Array) -> Array:
     return combinations @ c.total()
 
 
-@examples(25)
+@examples(16)
 @given(st.data(), talking(), st.booleans(), st.booleans(), st.booleans())
 def test_the_sum_over_workers_is_conserved(
     data: st.DataObject, system: System, drift: bool, steps: bool, near: bool

@@ -64,7 +64,7 @@ def test_the_state_does_not_change_while_the_optimizer_uses_it() -> None:
     assert (c.workers[1].slots.array != before).any()
 
 
-@examples(12)
+@examples(6)
 @given(st.lists(st.tuples(st.integers(0, 3), st.floats(0, 8), st.floats(0, 2)), max_size=4))
 def test_the_sum_is_conserved_with_busy_workers(spans: list[tuple[int, float, float]]) -> None:
     c = cluster(

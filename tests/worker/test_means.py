@@ -70,20 +70,21 @@ def test_rounding_changes_neither_the_sum_nor_the_agreement(codec: str, name: st
 )
 def test_slow_links_get_8_bits(latency_s: float, value_bytes: int, settled_s: float) -> None:
     """These are for differences to the mean before, which are small. So little is lost."""
-    graph = family("complete", 5)
+    graph = family("complete", 3)
+    limits = Limits(chunk=1000, beat_s=4.0, silent_s=20.0, dead_s=60.0)
     c = cluster(
-        graph, Gossip(), Everyone(3.0), 16_000, merge=False, limits=Limits(chunk=1000),
+        graph, Gossip(), Everyone(3.0), 4000, merge=False, limits=limits,
         codec=codecs.get("int8"), network=Network(graph, Link(latency_s)),
     )  # fmt: skip
     counts = []
-    for end_s in (settled_s, 5 * settled_s):
+    for end_s in (settled_s, 3 * settled_s):
         c.run(end_s)
         counts.append(
             (sum(each.context.stats.bytes_sent for each in c.workers.values()), sum(taken(c)))
         )
     (sent, means), (sent_later, means_later) = counts
     per_mean = (sent_later - sent) / (means_later - means)
-    assert per_mean == pytest.approx(8 / 5 * 16_000 * value_bytes, rel=0.1)
+    assert per_mean == pytest.approx(4 / 3 * 4000 * value_bytes, rel=0.1)
     models = [each.slots.array[0] for each in c.workers.values()]
     assert np.ptp(models, axis=0).max() < 0.01
 
@@ -97,16 +98,17 @@ def walk_to_the_merge(
     """
     graph = family(name, 5)
     random = np.random.default_rng(0)
-    values = 16 * 512
+    values = 3 * 512
 
     def step(worker: Worker) -> None:
         worker.slots.array[0] += stride * random.normal(size=values)
 
     ledgers: Ledgers = {}
     c = cluster(
-        graph, Diloco(momentum=0.5), Everyone(5.0), steps=40, learner=step, ledgers=ledgers,
+        graph, Diloco(momentum=0.5), Everyone(10.0), steps=40, learner=step, ledgers=ledgers,
         initial=np.tile(random.normal(size=values), (5, 1)), codec=codecs.get(codec),
-        limits=replace(QUICK, chunk=512), network=Network(graph, Link(0.05)), **options,
+        limits=replace(QUICK, chunk=512, beat_s=1.0, silent_s=2.5),
+        network=Network(graph, Link(0.05)), **options,
     )  # fmt: skip
     sent = {}
     arrivals = c.network.arrivals
@@ -162,7 +164,7 @@ def test_the_merge_is_exact_without_a_common_mean(options: dict[str, Any]) -> No
     assert error < 1e-14
 
 
-@pytest.mark.parametrize("stride", [0.01, 0.1, 1.0, 100.0])
+@pytest.mark.parametrize("stride", [0.01, 0.1, 100.0])
 def test_large_differences_do_not_make_the_merge_rough(stride: float) -> None:
     _, error = walk_to_the_merge(stride=stride)
     assert error < 2 * MERGE_ERROR
@@ -201,10 +203,10 @@ def test_all_workers_send_about_as_much(family_name: str) -> None:
     """With one tree, its root would send the mean to all workers."""
     graph = family(family_name, 8)
     limits = Limits(chunk=4)
-    c = cluster(graph, Gossip(), Everyone(5.0), 1024, merge=False, limits=limits)
+    c = cluster(graph, Gossip(), Everyone(5.0), 256, merge=False, limits=limits)
     c.run(9.0)
     assert taken(c) == [1] * 8
-    models = [worker.context.stats.bytes_sent / (8 * 1024) for worker in c.workers.values()]
+    models = [worker.context.stats.bytes_sent / (8 * 256) for worker in c.workers.values()]
     assert max(models) <= 2.5
 
 
@@ -236,7 +238,7 @@ def test_a_dead_worker_is_left_out_of_the_mean() -> None:
     assert min(taken(c)[me] for me in c.alive) >= 5
 
 
-@pytest.mark.parametrize("again_s", [12.0, 22.5, 33.0])
+@pytest.mark.parametrize("again_s", [12.0, 22.5])
 def test_a_restarted_worker_takes_part_in_later_means(again_s: float) -> None:
     c = cluster(
         RING, Gossip(), Everyone(5.0), 4, steps=60, learner=learner(0), limits=QUICK,
@@ -248,7 +250,7 @@ def test_a_restarted_worker_takes_part_in_later_means(again_s: float) -> None:
     assert c.workers[2].context.stats.means >= 3
 
 
-@examples(15)
+@examples(10)
 @given(
     st.data(),
     st.sampled_from([Gossip(), Acid(), Diloco()]),

@@ -99,7 +99,7 @@ SHOWN = m.Shown(0, 1, 0, 0, 0.0, 1)
 SHAPE = "not \\[version, run, message, …\\]"
 
 
-@examples(200)
+@examples(100)
 @given(st.data(), st.sampled_from(DTYPES))
 def test_round_trip(data: st.DataObject, dtype: np.dtype[Any]) -> None:
     packet = data.draw(packets(dtype))

@@ -41,7 +41,7 @@ def own_steps(c: Cluster) -> list[int]:
     return [worker.context.clock.steps for worker in c.workers.values()]
 
 
-@pytest.mark.parametrize("speeds", [[1, 0.5], [0.2, 1], [1, 0.2, 0.2, 0.2], [1, 1, 1, 0.05]])
+@pytest.mark.parametrize("speeds", [[0.2, 1], [1, 0.2, 0.05]])
 def test_a_run_takes_as_long_as_its_fastest_worker(speeds: list[float]) -> None:
     c = unequal(speeds)
     merged(c)

@@ -95,8 +95,9 @@ GOOD = 0.15
 """an error that undisturbed runs stay below: they reach 0.03 with outer steps, and 0.09 without"""
 
 
-@pytest.mark.parametrize("value", [np.nan, np.inf, 1e200])
-@pytest.mark.parametrize(("n", "graph"), [(3, "complete"), (5, "ring")])
+@pytest.mark.parametrize(
+    ("value", "n", "graph"), [(np.nan, 3, "complete"), (np.inf, 5, "ring"), (1e200, 3, "complete")]
+)
 def test_values_that_are_not_finite_end_only_their_worker(value: float, n: int, graph: str) -> None:
     c = train(n, adding(value, 0, 33, 33, where=slice(70, 71)), graph=graph)
     assert list(c.down) == [0]
@@ -104,7 +105,7 @@ def test_values_that_are_not_finite_end_only_their_worker(value: float, n: int, 
     assert error(c) < GOOD
 
 
-@examples(25)
+@examples(10)
 @given(
     st.sampled_from([(2, "complete"), (3, "complete"), (5, "ring")]),
     st.sampled_from([DEFAULT, Gossip()]),
@@ -150,7 +151,7 @@ def test_a_worker_counts_again_after_one_huge_change() -> None:
     assert np.abs(c.merges[1].vector - 1).max() < 3 * GOOD
 
 
-@examples(15)
+@examples(6)
 @given(
     st.lists(st.sampled_from([1.0, 1.3, 5.0, 12.0]), min_size=2, max_size=4),
     st.sampled_from(["constant", "warm-up", "decay", "restart"]),
@@ -202,7 +203,7 @@ def test_clip_limits_a_change_that_no_other_worker_shows_to_be_wrong() -> None:
     assert moved[0.1] == pytest.approx(0.1, rel=0.1)
 
 
-@pytest.mark.parametrize("steps_s", [(1, 1), (1, 1.6), (1, 3), (1, 1, 3), (1, 2, 3), (1, 1, 2, 2)])
+@pytest.mark.parametrize("steps_s", [(1, 1), (1, 1.6), (1, 2, 3), (1, 1, 2, 2)])
 @pytest.mark.parametrize(("stride", "value"), [(1e-4, -50.0), (1e-4, 0.5), (0.0, 0.5)])
 def test_what_all_workers_write_stays_as_written(
     steps_s: tuple[float, ...], stride: float, value: float

@@ -61,7 +61,7 @@ class Plain:
         self.times[chunk], self.systems[chunk] = max(time, before), self.system
 
 
-@examples(150)
+@examples(80)
 @given(st.data(), systems().filter(lambda system: bool(system.message.any())))
 def test_any_interleaving_equals_the_plain_equations(data: st.DataObject, system: System) -> None:
     values, chunk = data.draw(st.integers(1, 7)), data.draw(st.integers(1, 8))

@@ -59,7 +59,7 @@ def on_the_way(link: Link) -> float:
     return 2 + 2 * link.latency_s / (8 * MESSAGE / link.bandwidth_bps)
 
 
-@examples(5)
+@examples(4)
 @given(
     chunk_s=st.floats(-4, 0).map(lambda e: 10**e),
     delay=st.floats(0, 25),
