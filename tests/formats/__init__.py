@@ -1,6 +1,7 @@
-"""Files that releases wrote, in a folder for each, and the tests that open them.
+"""Files that releases wrote, in an archive for each (see archives.py), and tests that open them.
 
-Paths in the files were changed to /home/user. Nothing else was edited.
+Paths in the files were changed to /home/user, and logs and reports left out. Nothing else was
+edited. Keys and tokens were made for these files, and have never protected anything.
 """
 
-RELEASES = ["4103461", "3ad193f", "2bbe3a4"]
+RELEASES = ["4103461", "3ad193f", "2bbe3a4", "04b5e068"]

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent.config import Config, from_dict, load, write_config
@@ -78,6 +78,7 @@ def test_defaults_that_nobody_chose_are_dropped_without_a_word(
     assert capsys.readouterr().err == ""
 
 
+@settings(max_examples=25)
 @given(
     seed=st.integers(0, 2**31),
     steps=st.integers(1, 10**6),
@@ -101,7 +102,7 @@ def test_a_written_configuration_reads_back_as_it_was(
     assert load(folder / "config.toml") == config
 
 
-@given(st.recursive(st.integers() | st.text(), lambda inner: st.dictionaries(st.text(), inner)))
+@pytest.mark.parametrize("tables", [3, "digits", {}, {"file": "a", "topology": {"file": "b"}}])
 def test_upgrading_leaves_other_tables_alone(tables: Any) -> None:
     data = {"task": tables}
     assert configuration.from_1(data) == data

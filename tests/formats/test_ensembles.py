@@ -3,8 +3,10 @@
     RELEASE/ensemble    digits by principal components, two experts that are given labels, a router
                         trained on balanced batches, a dense model and a student
     4103461/images      digits as they are, two transformers and a router of the same kind
+    04b5e068/owners     a small base, adapters of two owners with red and green pictures, and their
+                        ensemble
 
-Beside each is `NAME.safetensors`: samples that its release drew.
+With each are samples that its release drew.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
+import PIL.Image
 import pytest
 import torch
 from cli.conftest import decent
@@ -34,8 +37,8 @@ from decent.files import digests
 from decent.formats import FORMAT, KEY, TEXT
 from decent.inputs import toml
 from formats import RELEASES
+from formats.conftest import Stored, relocate
 
-FILES = Path(__file__).parent
 ENSEMBLES = [(release, "ensemble") for release in RELEASES]
 DRAWN = {
     "ensemble": ["-n", "10", "--label", "all", "--steps", "5"],
@@ -44,46 +47,35 @@ DRAWN = {
 """how the samples beside each ensemble were drawn"""
 
 
-@pytest.fixture
-def copied(tmp_path: Path) -> Callable[[str, str], Path]:
-    """Copy an ensemble of a release, to be written to."""
-
-    def copy(release: str, name: str) -> Path:
-        folder = tmp_path / name
-        shutil.copytree(FILES / release / name, folder)
-        return folder
-
-    return copy
-
-
 @pytest.mark.parametrize(("release", "name"), [*ENSEMBLES, ("4103461", "images")])
-def test_samples_are_those_that_the_release_drew(release: str, name: str, tmp_path: Path) -> None:
+def test_samples_are_those_that_the_release_drew(
+    stored: Stored, release: str, name: str, tmp_path: Path
+) -> None:
     out = tmp_path / "samples.safetensors"
     done = decent(
-        "experts", "sample", FILES / release / name, *DRAWN[name], "--seed", "1", "-o", out
+        "experts", "sample", stored(release, name), *DRAWN[name], "--seed", "1", "-o", out
     )
     assert done.exit_code == 0, done.output
-    expected, found = load_file(FILES / release / f"{name}.safetensors"), load_file(out)
+    expected, found = load_file(stored(release, f"{name}.safetensors")), load_file(out)
     assert found.keys() == expected.keys()
     np.testing.assert_allclose(found["x"], expected["x"], atol=1e-5)
 
 
 @pytest.mark.parametrize(("release", "name"), ENSEMBLES)
-def test_it_is_shown_and_evaluated(release: str, name: str) -> None:
-    folder = FILES / release / name
+def test_it_is_shown_and_evaluated(stored: Stored, release: str, name: str) -> None:
+    folder = stored(release, name)
     shown = json.loads(decent("experts", "show", folder, "--json").stdout)
     assert sum(shown["sizes"]) + shown["held_out"] == shown["count"] == 1400
     assert all(module["digest"] for module in shown["modules"])
-    report = json.loads(decent("experts", "evaluate", folder, "--json").stdout)
+    report = json.loads(decent("experts", "evaluate", folder, "--drawn", "20", "--json").stdout)
     assert {row["name"] for row in report["rows"]} >= {"dense", "student", "full", "top_k:1"}
     assert all(0 < row["mean"] < 3 for row in report["rows"])
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("release", "name"), ENSEMBLES)
-def test_training_goes_on_where_it_was_left(
-    release: str, name: str, copied: Callable[[str, str], Path]
-) -> None:
-    folder = copied(release, name)
+def test_training_goes_on_where_it_was_left(release: str, name: str, stored: Stored) -> None:
+    folder = stored(release, name)
     expected = load_file(folder / "expert_1" / store.WEIGHTS)
     shutil.rmtree(folder / "expert_1")
     checkpoint = folder / "training" / "expert_1.safetensors"  # as the first release left it
@@ -97,8 +89,8 @@ def test_training_goes_on_where_it_was_left(
         np.testing.assert_allclose(found[tensor], value, atol=1e-5)
 
 
-def test_its_experts_are_served(copied: Callable[[str, str], Path], tmp_path: Path) -> None:
-    folder, out = copied("4103461", "ensemble"), tmp_path / "samples.safetensors"
+def test_its_experts_are_served(stored: Stored, tmp_path: Path) -> None:
+    folder, out = stored("4103461", "ensemble"), tmp_path / "samples.safetensors"
     experts = server.load_experts(folder, (0, 1), "cpu", 1)
     with running_server(experts) as there:
         tables = [
@@ -109,15 +101,15 @@ def test_its_experts_are_served(copied: Callable[[str, str], Path], tmp_path: Pa
         given = [*DRAWN["ensemble"], "--seed", "1", "--experts", file, "-o", out]
         done = decent("experts", "sample", folder, *given)
     assert done.exit_code == 0, done.output
-    expected = load_file(FILES / "4103461" / "ensemble.safetensors")
+    expected = load_file(stored("4103461", "ensemble.safetensors"))
     np.testing.assert_allclose(load_file(out)["x"], expected["x"], atol=1e-5)
 
 
 def test_a_router_of_a_user_s_own_has_to_be_trained_again(
-    copied: Callable[[str, str], Path],
+    stored: Stored,
 ) -> None:
     """Its last layer is not known, so log π cannot be added there."""
-    folder = copied("4103461", "ensemble")
+    folder = stored("4103461", "ensemble")
     path = folder / "router" / store.WEIGHTS
     tensors = load_file(path)
     tensors["network.last.bias"] = tensors.pop("network.leave.bias")
@@ -134,6 +126,28 @@ def test_data_of_float64_have_the_digest_of_the_first_release(tmp_path: Path) ->
     data = sources.load(str(tmp_path / "data.npz"))
     assert data.x.dtype == np.float32
     assert data.digest_as_given == "c65f6bc27e0d55e9fdfb9a61d3ce2b65"
+
+
+# experts of owners
+
+
+def test_experts_of_owners_draw_what_they_drew(stored: Stored) -> None:
+    owners = stored("04b5e068", "owners")
+    relocate(owners)
+    drawn = ["-n", "4", "--seed", "1", "--method", "ddim", "--steps", "5", "--strategy", "full"]
+    done = decent("experts", "sample", owners / "ensemble", *drawn, "-o", "new.png")
+    assert done.exit_code == 0, done.output
+    with PIL.Image.open(owners / "samples.png") as expected, PIL.Image.open("new.png") as found:
+        np.testing.assert_allclose(np.asarray(found, int), np.asarray(expected, int), atol=2)
+
+
+def test_the_folder_of_one_owner_opens(stored: Stored) -> None:
+    owners = stored("04b5e068", "owners")
+    relocate(owners)
+    drawn = ["-n", "1", "--method", "ddim", "--steps", "2"]
+    done = decent("experts", "sample", owners / "red", *drawn, "-o", "new.png")
+    assert done.exit_code == 0, done.output
+    assert json.loads(Path("new.json").read_text())["drawn_by"] == ["red"]
 
 
 # numbers of formats

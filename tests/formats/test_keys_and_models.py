@@ -16,17 +16,15 @@ from decent.formats import FORMAT, TEXT
 from decent.model.model_file import load_metadata, load_state, save_model
 from formats import RELEASES
 
-FILES = Path(__file__).parent
-
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_keys_of_every_release_open(tmp_path: Path, release: str) -> None:
+def test_keys_of_every_release_open(unpacked: Path, tmp_path: Path, release: str) -> None:
     path = tmp_path / "london.key"
-    shutil.copyfile(FILES / release / "keys" / "london.key", path)
+    shutil.copyfile(unpacked / release / "keys" / "london.key", path)
     path.chmod(0o600)
     pair = keys.read_keys(path)
     assert keys.is_key(pair.secret)
-    public = (FILES / release / "keys" / "london.pub").read_text()
+    public = (unpacked / release / "keys" / "london.pub").read_text()
     assert f'key = "{pair.public}"' in public
 
 

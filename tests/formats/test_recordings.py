@@ -1,7 +1,8 @@
 """Runs that earlier releases recorded are repeated, although the protocol has changed.
 
-All are digits. `3ad193f/recorded-run` has one chunk, the others three or five. The links of
-`2bbe3a4/recorded-slow-means` were so slow that its means were sent as differences in 8 bits.
+All are digits. `3ad193f/recorded-run` and those of 04b5e068 have one chunk, the others three or
+five. The links of `2bbe3a4/recorded-slow-means` were so slow that its means were sent as
+differences in 8 bits.
 """
 
 from __future__ import annotations
@@ -18,15 +19,17 @@ from decent.files import digests
 from decent.formats import tape
 from decent.model.arithmetic import arithmetic_environment
 from decent.runtime.replay.replay import recorded_on
+from formats import RELEASES, archives
+from formats.conftest import Stored
 
-FILES = Path(__file__).parent
-RECORDED = sorted(str(path.relative_to(FILES)) for path in FILES.glob("*/recorded-*"))
-OF_2BBE3A4 = [name for name in RECORDED if name.startswith("2bbe3a4")]
-
-
-def copied(name: str, folder: Path) -> Path:
-    """Return a copy of a stored recording."""
-    return Path(shutil.copytree(FILES / name, folder / "run"))
+RECORDED = [
+    (release, name)
+    for release in RELEASES
+    for name in archives.names(release)
+    if name.startswith("recorded-")
+]
+WITH_ARITHMETIC = [(release, name) for release, name in RECORDED if release != "3ad193f"]
+"""the recordings that name their processor and libraries"""
 
 
 def rewrite(file: Path, text: str) -> None:
@@ -39,10 +42,10 @@ def test_every_earlier_format_has_its_protocol() -> None:
     assert sorted(tape.PROTOCOLS) == list(range(2, formats.FORMAT))
 
 
-@pytest.mark.parametrize("name", RECORDED)
-def test_a_recording_is_repeated(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("release", "name"), RECORDED)
+def test_a_recording_is_repeated(stored: Stored, release: str, name: str) -> None:
     """To the bit, if this machine is of the kind that the recording names."""
-    run = copied(name, tmp_path)
+    run = stored(release, name)
     done = decent("dev", "replay", run)
     assert done.exit_code == 0, done.stderr
     workers = len(list(run.glob("workers/*")))
@@ -51,10 +54,10 @@ def test_a_recording_is_repeated(name: str, tmp_path: Path) -> None:
         assert done.stdout.startswith("the same to the bit")
 
 
-@pytest.mark.parametrize("name", OF_2BBE3A4)
-def test_other_values_in_a_message_are_noticed(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("release", "name"), WITH_ARITHMETIC)
+def test_other_values_in_a_message_are_noticed(stored: Stored, release: str, name: str) -> None:
     """The version of decent that a recording names does not make the comparison less strict."""
-    run = copied(name, tmp_path)
+    run = stored(release, name)
     for file in run.glob("workers/*/result.json"):
         result = json.loads(file.read_text())
         result["arithmetic"] |= arithmetic_environment()
@@ -66,15 +69,15 @@ def test_other_values_in_a_message_are_noticed(name: str, tmp_path: Path) -> Non
     assert "with other content than in the run" in done.stderr
 
 
-def test_another_model_than_the_recorded_one_is_noticed(tmp_path: Path) -> None:
-    run = copied("3ad193f/recorded-run", tmp_path)
+def test_another_model_than_the_recorded_one_is_noticed(stored: Stored) -> None:
+    run = stored("3ad193f", "recorded-run")
     for name in ("model.safetensors", "model.safetensors.xxh3"):
         shutil.copy(run / "workers/1" / name, run / "workers/0" / name)
     assert decent("dev", "replay", run).exit_code == 1
 
 
-def test_a_recording_of_a_newer_version_is_refused_as_such(tmp_path: Path) -> None:
-    run = copied("2bbe3a4/recorded-pairs", tmp_path)
+def test_a_recording_of_a_newer_version_is_refused_as_such(stored: Stored) -> None:
+    run = stored("2bbe3a4", "recorded-pairs")
     file = run / "workers/0/tape.jsonl"
     rewrite(file, file.read_text().replace('["format",3]', f'["format",{formats.FORMAT + 1}]'))
     done = decent("dev", "replay", run)

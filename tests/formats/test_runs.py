@@ -14,31 +14,22 @@ from cli.conftest import decent
 from click.testing import Result
 
 from decent.errors import DamagedFile, NewerFormat
+from decent.files.machines import read_machines
 from decent.files.writing import read_stored
 from decent.formats import FORMAT
 from decent.observe import curves
-from decent.observe.audit.render import audit_run
+from decent.observe.audit.render import audit_as_dict, audit_run
 from decent.observe.summary import read_summary
 from decent.observe.traces import read_events
 from formats import RELEASES
+from formats.conftest import Stored
 
-FILES = Path(__file__).parent
 WITH_WORKERS = [(release, name) for release in RELEASES for name in ("finished-run", "simulation")]
 WITH_WORKERS += [("4103461", "killed-worker"), ("3ad193f", "killed-worker")]
 WITH_WORKERS += [("4103461", "int8"), ("4103461", "topk")]
+WITH_MEANS = RELEASES[2:]
 PARTS = ["Effect of the merge", "Training loss", "Exchanges between workers"]
 PARTS += ["How workers spent their time", "Exchanges over time", "accounted for"]
-
-
-@pytest.fixture
-def stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str, str], Path]:
-    """Return a function that copies a stored run into the current folder, which is a new one."""
-    monkeypatch.chdir(tmp_path)
-
-    def copied(release: str, name: str) -> Path:
-        return Path(shutil.copytree(FILES / release / name, f"{name}-{release}"))
-
-    return copied
 
 
 def opened(*arguments: str | Path) -> Result:
@@ -49,9 +40,7 @@ def opened(*arguments: str | Path) -> Result:
 
 
 @pytest.mark.parametrize(("release", "name"), WITH_WORKERS)
-def test_a_finished_run_is_audited(
-    stored: Callable[[str, str], Path], release: str, name: str
-) -> None:
+def test_a_finished_run_is_audited(stored: Stored, release: str, name: str) -> None:
     run = stored(release, name)
     found = json.loads(opened("report", "--audit", run, "--json").stdout)
     summary = read_summary(run / "summary.json")
@@ -63,27 +52,37 @@ def test_a_finished_run_is_audited(
     assert found["off"] <= found["bound"] < 0.1
 
 
+@pytest.mark.parametrize("release", WITH_MEANS)
 @pytest.mark.parametrize("name", ["finished-means", "simulation-means"])
-def test_a_run_with_means_is_audited_and_shown(
-    stored: Callable[[str, str], Path], name: str
-) -> None:
-    run = stored("2bbe3a4", name)
+def test_a_run_with_means_is_audited_and_shown(stored: Stored, release: str, name: str) -> None:
+    run = stored(release, name)
     found = json.loads(opened("report", "--audit", run, "--json").stdout)
     summary = json.loads(opened("top", run, "--json").stdout)
     assert found["balanced"]
     assert found["unchecked"] == []
     assert found["closed"] == summary["merged_among"] == [*range(summary["topology"]["n"])]
     assert all(worker["exchanges"]["means"] >= 5 for worker in summary["workers"])
-    opened("report", run)
-    page = (run / "report.html").read_text()
-    assert "Training loss" in page
-    assert "audit passed: " in page
+
+
+@pytest.mark.parametrize(("name", "here"), [("invited", "pc"), ("joined", "laptop")])
+def test_the_machines_of_an_invited_run_are_read(stored: Stored, name: str, here: str) -> None:
+    """Both machines were stopped at once, so each has the last word only on itself."""
+    machines = read_machines(stored("04b5e068", name))
+    assert {each.name: each.workers for each in machines} == {"pc": [0], "laptop": [1]}
+    [own] = [each for each in machines if each.here]
+    assert (own.name, own.state) == (here, "stopped")
+    assert own.model_step == own.visits[0].last == {"pc": 47, "laptop": 44}[here]
+
+
+def test_an_audit_has_its_former_keys(stored: Stored) -> None:
+    """Programs read its JSON."""
+    found = audit_as_dict(audit_run(stored("3ad193f", "finished-run")))
+    assert {"culprits", "settled", "unclosed", "balanced", "off", "edges"} <= found.keys()
+    assert {"most", "off", "workers"} <= found["edges"][0].keys()
 
 
 @pytest.mark.parametrize(("release", "name"), WITH_WORKERS)
-def test_an_exchange_changed_in_a_ledger_is_found(
-    stored: Callable[[str, str], Path], release: str, name: str
-) -> None:
+def test_an_exchange_changed_in_a_ledger_is_found(stored: Stored, release: str, name: str) -> None:
     run = stored(release, name)
     file = run / "workers/0/ledger.jsonl"
     lines = [json.loads(line) for line in file.read_text().splitlines()]
@@ -97,9 +96,7 @@ def test_an_exchange_changed_in_a_ledger_is_found(
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_merged_model_of_another_run_is_found(
-    stored: Callable[[str, str], Path], release: str
-) -> None:
+def test_a_merged_model_of_another_run_is_found(stored: Stored, release: str) -> None:
     run = stored(release, "finished-run")
     other = stored(release, "simulation")
     for name in ("merged.safetensors", "merged.safetensors.xxh3"):
@@ -111,7 +108,7 @@ def test_a_merged_model_of_another_run_is_found(
 
 
 def test_all_of_a_chunk_is_audited_where_a_part_had_its_steps_measured(
-    stored: Callable[[str, str], Path],
+    stored: Stored,
 ) -> None:
     """In the first release that was so for models of more than 16,384 parameters."""
     run = stored("4103461", "large-model")
@@ -128,16 +125,23 @@ def test_all_of_a_chunk_is_audited_where_a_part_had_its_steps_measured(
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_finished_run_has_its_report(stored: Callable[[str, str], Path], release: str) -> None:
-    run = stored(release, "finished-run")
+def test_a_finished_run_has_its_report(stored: Stored, release: str) -> None:
+    """A report takes a second, so each release has one: of a run with means, if it stored one."""
+    has_means = release in WITH_MEANS
+    run = stored(release, "finished-means" if has_means else "finished-run")
     opened("report", run)
     page = (run / "report.html").read_text()
-    assert [part for part in PARTS if part not in page] == []
+    parts = ["Training loss"] if has_means else PARTS
+    assert [part for part in parts if part not in page] == []
     assert "audit passed: " in page
 
 
-def test_runs_of_all_formats_stand_in_one_report(stored: Callable[[str, str], Path]) -> None:
-    runs = [stored(release, name) for release in RELEASES for name in ("finished-run", "ideal")]
+def test_runs_of_all_formats_stand_in_one_report(stored: Stored) -> None:
+    runs = [
+        stored(release, name).rename(f"{name}-{release}")
+        for release in RELEASES
+        for name in ("finished-run", "ideal")
+    ]
     opened("simulate", "digits", "-n", "2", "--set", "steps=20", "-o", "new")
     runs.append(Path("new"))
     opened("report", *runs, "-o", "all.html")
@@ -157,9 +161,7 @@ def test_runs_of_all_formats_stand_in_one_report(stored: Callable[[str, str], Pa
 @pytest.mark.parametrize(
     ("release", "name"), [*WITH_WORKERS, *((release, "ideal") for release in RELEASES)]
 )
-def test_a_finished_run_is_shown_and_traced(
-    stored: Callable[[str, str], Path], release: str, name: str
-) -> None:
+def test_a_finished_run_is_shown_and_traced(stored: Stored, release: str, name: str) -> None:
     run = stored(release, name)
     shown = decent("top", run, "--json")
     summary = json.loads(shown.stdout)

@@ -13,14 +13,15 @@ from decent.topology import from_networkx, load, save
 from formats import RELEASES
 
 SUFFIXES = ["toml", "json", "graphml"]
-FILES = Path(__file__).parent
 
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("suffix", SUFFIXES)
-def test_links_and_rates_are_those_that_were_saved(release: str, suffix: str) -> None:
+def test_links_and_rates_are_those_that_were_saved(
+    unpacked: Path, release: str, suffix: str
+) -> None:
     """The files hold a ring of three regions, 30, 80 and 100 ms apart."""
-    found = load(FILES / release / "topology" / f"regions.{suffix}")
+    found = load(unpacked / release / "topology" / f"regions.{suffix}")
     assert found.names == ("london", "frankfurt", "tokyo")
     assert found.edges == ((0, 1), (0, 2), (1, 2))
     assert found.rates == pytest.approx([0.5, 0.25, 1.0])

@@ -16,7 +16,6 @@ from decent.cli import main
 from decent.cli.old import aliases as old_commands
 from decent.dev.reproduce.experiment import find_experiment
 from decent.formats import aliases, renamed
-from decent.observe.audit import render
 
 TABLES = ("MODULES", "NAMES", "MEMBERS", "ARGUMENTS")
 
@@ -56,10 +55,10 @@ print(decent.old.place is again is decent.files.keys, is_key is decent.files.key
 def test_a_module_that_moved_is_still_an_attribute_of_its_package() -> None:
     program = """
 import decent.worker
-from decent.bench import forecast
-print(decent.worker.exchange.codecs.__name__, forecast.__name__)
+from decent.bench import usage
+print(decent.worker.exchange.codecs.__name__, usage.__name__)
 """
-    assert run(program)[0] == ["decent.worker.codecs decent.plan.forecast"]
+    assert run(program)[0] == ["decent.worker.codecs decent.system.resources"]
 
 
 def test_a_module_that_became_a_package_keeps_its_names() -> None:
@@ -276,11 +275,3 @@ for old in (*aliases.MEMBERS, *aliases.ARGUMENTS):
     import_module(old.partition(":")[0])
 """
     assert run(program) == ([], [])
-
-
-def test_results_have_their_former_keys() -> None:
-    """Programs read the JSON of the audit and of chaos runs."""
-    run = Path(__file__).parents[1] / "formats/3ad193f/finished-run"
-    found = render.audit_as_dict(render.audit_run(run))
-    assert {"culprits", "settled", "unclosed", "balanced", "off", "edges"} <= found.keys()
-    assert {"most", "off", "workers"} <= found["edges"][0].keys()

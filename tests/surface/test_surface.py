@@ -21,7 +21,7 @@ import pytest
 from decent import config
 from decent.cli import main
 from decent.errors import DecentError
-from decent.experts import settings
+from decent.experts.model import settings
 from surface import offered
 
 HERE = Path(__file__).resolve().parent
@@ -129,18 +129,26 @@ def test_options_of_what_is_chosen_by_name_are_there(release: str) -> None:
 
 
 INTEGRATIONS = "decent.integrations"
-"""imports Lightning and transformers, which takes half a minute"""
+"""imports Lightning and transformers, which takes long"""
 ORDERS = {"decent.Config", "decent.experts.PairedLoss"}
 """have optional arguments that the first two releases take in different orders: by name only"""
 
 
 @releases
-@pytest.mark.parametrize("slow", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_names_of_the_library_are_there(release: str, slow: bool) -> None:
-    gone = []
-    for name, was in RELEASES[release]["names"].items():
-        if name.startswith(INTEGRATIONS) == slow and (what := problem(name, was)):
-            gone.append(f"{name}: {what}")
+def test_names_of_the_library_are_there(release: str) -> None:
+    names = RELEASES[release]["names"]
+    require_names({name: was for name, was in names.items() if not name.startswith(INTEGRATIONS)})
+
+
+def test_names_of_the_integrations_are_there() -> None:
+    for recorded in RELEASES.values():
+        names = recorded["names"]
+        require_names({name: was for name, was in names.items() if name.startswith(INTEGRATIONS)})
+
+
+def require_names(names: dict[str, str]) -> None:
+    """Fail unless a program can use each of these names as it was."""
+    gone = [f"{name}: {what}" for name, was in names.items() if (what := problem(name, was))]
     require_none(gone, "MODULES, NAMES, MEMBERS or ARGUMENTS")
 
 
@@ -178,7 +186,7 @@ def refusal(thing: Callable[..., Any], owner: type | None, was: str, in_order: b
     `in_order`: also calls that give optional arguments without their names.
     """
     parameter = inspect.Parameter
-    old = inspect.signature(eval(f"lambda {was[1:-1]}: 0", {"inf": math.inf}))
+    old = inspect.signature(eval(f"lambda {was[1:-1]}: 0", {"inf": math.inf, "nan": math.nan}))
     now = offered.signature(thing, owner)
     function = thing.__init__ if inspect.isclass(thing) else thing  # type: ignore[misc]
     renamed: dict[str, str] = getattr(function, "renamed", {})
