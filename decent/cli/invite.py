@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from decent.execution import Plan
     from decent.inputs.script import Script
     from decent.launcher.friends.invitation import Code, Offer
-    from decent.launcher.friends.participant import Participant
+    from decent.launcher.friends.invited import Participant
 
 RUN_FOLDERS = "runs/*/config.toml", "*/config.toml", "config.toml"
 """where `decent invite` looks for a run"""
@@ -114,7 +114,7 @@ def launch_with_places(
     from decent.launcher.friends import folders
     from decent.launcher.friends.entrance import Entrance, local_hosts
     from decent.launcher.friends.invitation import Offer
-    from decent.launcher.friends.participant import Participant
+    from decent.launcher.friends.invited import Participant
     from decent.launcher.servers import places_in
     from decent.runtime.shared.processes import as_interrupts
     from decent.transport.local_network import LocalNetwork

@@ -87,7 +87,7 @@ def join(
     from decent.launcher.friends import folders
     from decent.launcher.friends.entrance import Entrance, local_hosts
     from decent.launcher.friends.invitation import Code
-    from decent.launcher.friends.participant import Participant
+    from decent.launcher.friends.invited import Participant
     from decent.launcher.servers import places_in
     from decent.runtime.shared.processes import as_interrupts
     from decent.transport.local_network import LocalNetwork

@@ -59,8 +59,8 @@ def worker(
     """
     from decent.cli import run
     from decent.launcher import hosts
+    from decent.launcher.assigned import Share, default_rendezvous
     from decent.launcher.rendezvous import RendezvousAddress
-    from decent.launcher.share import Share, default_rendezvous
 
     address = rendezvous or default_rendezvous(os.environ)
     if address is None:

@@ -97,8 +97,21 @@ class Member(Machine, kw_only=True):
     """increases with each description"""
     run: str = ""
     """the name of the run in the messages of its workers"""
-    model_step: Whole | None = None
-    """the step of the model that it trains or has stored; None if it has none"""
+    phase: Whole = 1
+    """which training of its script it has reached"""
+    trained: Whole | None = None
+    """the steps of training that its model has had, here and at others; None if it has no model"""
+    first_cut: Whole | None = None
+    """Until its workers train: the cut of the checkpoints that they start with, or 0 for none. None
+    if they read another machine's model"""
+    stored_run: str = ""
+    """the name of the run in which its checkpoints were taken"""
+    checkpoints: dict[int, list[tuple[Whole, Whole]]] = {}
+    """the recent ones of each worker, until it trains again"""
+    results: list[Whole] = []
+    """the workers whose final results it has"""
+    has_left: bool = False
+    """whether this is its last message"""
     server: str = ""
     """the id of its rendezvous server"""
     addresses: list[str] = []
@@ -109,6 +122,8 @@ class Member(Machine, kw_only=True):
     """the ids of the machines that it has removed from the run"""
     losses: list[tuple[Whole, float]] = []
     """step and loss, as far as this folder has seen them"""
+    milestones: list[tuple[Whole, Whole]] = []
+    """some of its steps, with `trained` at each; only in its own folder"""
 
     def as_machine(self) -> Machine:
         """Return the part that users see."""

@@ -11,7 +11,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -19,10 +19,10 @@ import msgspec
 
 from decent.errors import describe_exception
 from decent.files.machines import ACTIVE, Member, write_machines
-from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic, write_secret
-from decent.launcher.roster import SILENT_S, OwnMachine, Roster
+from decent.launcher.machine.own import OwnMachine
+from decent.launcher.machine.roster import Roster
 from decent.launcher.servers import SYNC_S, Message, Place, Servers, places_in
 from decent.runtime.shared.contacts import Relays
 from decent.system.resources import machine_tag
@@ -43,9 +43,9 @@ def location_of(folder: Path) -> str:
 class Mirror:
     """Mirrors the run `name` in `folder`, for the machine `own`, from `start` until `close`.
 
-    With `only_present`, the files of a machine are written only once it has been heard in the same
-    run as this one, because servers also have those of earlier days. Files with a name in
-    `unpublished` are not sent.
+    The files of machines in another generation are not written. With `only_present`, neither are
+    those of a machine that has not been heard in this one, because servers also have those of
+    earlier days. Files with a name in `unpublished` are not sent.
     """
 
     def __init__(
@@ -74,7 +74,8 @@ class Mirror:
         self._written_relays = Relays()
         self._sent: object = None
         self._status_s = 0.0
-        self._lock = threading.RLock()
+        self.lock = threading.RLock()
+        """held by any thread that changes `own` or `roster`"""
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._repeat, name="mirror", daemon=True)
 
@@ -101,6 +102,7 @@ class Mirror:
             error = sys.exception()
             why = describe_exception(error) if isinstance(error, Exception) else ""
             self.own.end("failed" if why else "stopped", why)
+        self.own.member.has_left = True
         with suppress(OSError):
             self.publish(now=True)
 
@@ -109,29 +111,22 @@ class Mirror:
         self.stop()
         self.servers.close(leaving)
 
-    def update(self, statuses: Sequence[Status]) -> None:
-        """Take the latest statuses of this machine's workers."""
-        with self._lock:
-            self.own.update(statuses)
-        recent = time.time() - SILENT_S
-        exchanges = (item for each in statuses for item in each.get("exchanged_at", {}).items())
-        self.roster.confirm(int(peer) for peer, at in exchanges if at > recent)
-
     @contextmanager
     def changing_run(self) -> Iterator[None]:
         """Pause, while the block removes the files of one run and names the next."""
-        with self._lock:
+        with self.lock:
             yield
             self._heard_in_run.clear()
-            for member in self.roster.present:
+            for member in self.roster.others:
                 self._write_files_of(member)
             self.publish(now=True)
 
-    def last_files_of(self, worker: int) -> dict[str, str]:
-        """Return the files that other machines have published of a worker, whenever that was."""
-        messages = sorted(self._messages.copy().values(), key=lambda each: each.sender.version)
-        found = [each.files[worker] for each in messages if each.files and worker in each.files]
-        return found[-1] if found else {}
+    def versions_of(self, path: Path) -> list[str]:
+        """Return what other machines have published as this file of a worker, whenever that was."""
+        worker = int(path.parent.name)
+        messages = self._messages.copy().values()
+        found = [(each.files or {}).get(worker, {}).get(path.name) for each in messages]
+        return [text for text in found if text]
 
     # what this machine sends
 
@@ -144,7 +139,7 @@ class Mirror:
     def _try_servers(self) -> None:
         """Try the servers of other machines: of those that are present, and of those that may have
         returned."""
-        candidates = self.roster.present
+        candidates = [*self.roster.present]
         if self._only_present:
             absent = [each for each in self.roster.others if each.state not in (*ACTIVE, "removed")]
             candidates += sorted(absent, key=lambda each: -each.step)
@@ -154,7 +149,8 @@ class Mirror:
 
     def publish(self, now: bool = False) -> None:
         """Prepare the messages of this machine, if something has changed or a status is due."""
-        with self._lock:
+        with self.lock:
+            self.roster.advance(time.perf_counter())
             member = self.own.member
             files = self._published_files()
             gone = [each for each in self.roster.others if each.state not in (*ACTIVE, "silent")]
@@ -163,7 +159,7 @@ class Mirror:
                 self._sent = content
                 self.servers.files = Message(self.own.describe(), files, gone)
             sent = self.servers.status
-            is_news = sent is None or sent.sender.state != member.state
+            is_news = sent is None or _urgent_part(sent.sender) != _urgent_part(member)
             if now or is_news or time.perf_counter() >= self._status_s + self.roster.status_s:
                 self._status_s = time.perf_counter()
                 self.servers.status = Message(self.own.describe())
@@ -197,10 +193,12 @@ class Mirror:
             return
         self.heard_ours = True
         sender = message.sender
-        with self._lock:
+        with self.lock:
             for member in (*message.absent, sender):
                 if member.id != self.own.member.id:
-                    self.roster.hear(member, is_new and member is sender)
+                    self.roster.hear(member, is_new and member is sender, time.perf_counter())
+                elif member.version > self.own.member.version:  # this folder is an old copy
+                    self.own.outdate(member.version)
             if sender.id == self.own.member.id:
                 return
             before = self._messages.get(sender.id)
@@ -216,9 +214,11 @@ class Mirror:
             return
         present = self.roster.present
         is_present = any(each.id == sender.id for each in present)
+        run = self.own.member.run
+        if run and message.sender.run != run:
+            return
         if self._only_present:
-            run = self.own.member.run
-            if not run or message.sender.run != run:
+            if not run:
                 return
             if is_present:
                 self._heard_in_run.add(sender.id)
@@ -239,3 +239,8 @@ class Mirror:
             data = files.get(path.name, "").encode()
             if data and not (path.exists() and (is_own or path.read_bytes() == data)):
                 write_atomic(path, data)
+
+
+def _urgent_part(member: Member) -> object:
+    """Return the part of a description whose changes others wait for."""
+    return member.state, member.first_cut, member.results

@@ -3,7 +3,6 @@ others, and with what has become of machines that were not merged."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,8 +16,6 @@ from decent.files.writing import read_stored
 from decent.launcher.mirror import Mirror
 from decent.launcher.supervisor import combine_results
 
-RESULTS_S = 60.0
-"""how long to wait for the results of workers that were merged with ours"""
 ENDS = {
     "stopped": "was stopped by Ctrl-C or a signal",
     "failed": "failed",
@@ -38,8 +35,6 @@ def of_all_machines(
     The run has so many `workers`, of which at `least` so many have to be merged.
     """
     own = {result["id"]: result for result in outcome["results"]}
-    if not outcome["interrupted"]:
-        _wait_for_results(outcome, out, mirror)
     mirror.stop()
     results = _published_results(out, workers, outcome["merged_among"])
     ordered = [result for _, result in sorted((own | results).items())]
@@ -69,18 +64,11 @@ def of_all_machines(
     }
 
 
-def _wait_for_results(outcome: Outcome, out: Path, mirror: Mirror) -> None:
-    """Wait until the workers that were merged with ours have published their results, for as long
-    as their machines are there."""
-    merged = {*outcome["merged_among"]}
+def complete_results(outcome: Outcome, out: Path) -> list[int]:
+    """Return the workers that were merged with ours, and whose final result is in `out`."""
     phase = max((each.get("phase", 1) for each in outcome["results"]), default=1)
-    end_s = time.perf_counter() + RESULTS_S
-    while time.perf_counter() < end_s:
-        lacking = {me for me in merged if not _is_complete(RunFolder(out).worker(me).result, phase)}
-        there = [each for each in mirror.machines if each.state not in ENDS and not each.here]
-        if not any(lacking.intersection(each.workers) for each in there):
-            return
-        time.sleep(0.1)
+    files = RunFolder(out)
+    return [me for me in outcome["merged_among"] if _is_complete(files.worker(me).result, phase)]
 
 
 def _is_complete(file: Path, phase: int) -> bool:

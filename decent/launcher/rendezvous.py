@@ -8,6 +8,7 @@ does not depend on the first, and machines can join at any of them (see `servers
 from __future__ import annotations
 
 import re
+import secrets
 import socket
 import time
 from collections.abc import Sequence
@@ -15,12 +16,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from decent.config import Config
 from decent.errors import ConfigError, RuntimeFault
-from decent.files.machines import read_machines
+from decent.files.machines import Member
 from decent.files.text_files import printable
+from decent.launcher.machine.own import OwnMachine
+from decent.launcher.machine.roster import Roster
 from decent.launcher.mirror import Mirror
-from decent.launcher.roster import OwnMachine, Roster
 from decent.launcher.servers import SYNC_S
 from decent.system import sockets
 from decent.transport.rendezvous_server import ALIVE_S, RendezvousServer, Response, is_loopback
@@ -59,9 +60,11 @@ class Rendezvous:
     """Registers this machine's `workers` at `address`, and mirrors the run in `folder` for as long
     as its context.
 
-    `run` is the run's unique id; if it is empty, the server chooses one. Raises RuntimeFault if no
-    server answers within `patience_s`, and ConfigError if one of `workers` runs on another machine
-    already, or if the run has another token.
+    `run` is the run's unique id; if it is empty, the server chooses one. `own` describes this
+    machine, and another one is lost after a silence of `lost_s`.
+
+    Raises RuntimeFault if no server answers within `patience_s`, and ConfigError if one of
+    `workers` runs on another machine already, or if the run has another token.
     """
 
     def __init__(
@@ -72,9 +75,9 @@ class Rendezvous:
         token: str = "",
         patience_s: float = 60.0,
         run: str = "",
-        config: Config | None = None,
+        own: OwnMachine | None = None,
+        lost_s: float = 15.0,
     ) -> None:
-        config = config or Config()
         self.address = address
         self.run = run
         self.finished = False
@@ -86,10 +89,9 @@ class Rendezvous:
         if 0 in workers:
             with suppress(OSError):  # another server runs there; if not, `_register_workers` raises
                 self._server = RendezvousServer(address.host, address.port, token)
-        before = next((each for each in read_machines(folder) if each.here), None)
-        own = OwnMachine(config, before)
+        own = own or OwnMachine(Member(name=socket.gethostname(), id=secrets.token_hex(6)))
         own.member.workers = [*workers]
-        roster = Roster(lost_s=config.runtime.dead_s)
+        roster = Roster(time.perf_counter(), lost_s=lost_s)
         self.mirror = Mirror(address.name, token, folder, own, roster)
         self.mirror.servers.workers = self._workers
         self.mirror.servers.run = run

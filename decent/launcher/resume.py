@@ -29,6 +29,8 @@ from decent.files.writing import read_json, write_json
 from decent.formats.run import with_script
 from decent.inputs import toml, trust
 from decent.inputs.script import NONE, Script
+from decent.launcher.machine.stored import best_cut, covering
+from decent.launcher.stored_models import read_stored
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.system.files import belongs_to_user
@@ -251,13 +253,12 @@ def _is_run_finished(out: Path) -> bool:
     return summary.get("interrupted") is False and summary.get("faults") == []
 
 
-def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> Run:
+def prepare_resume(out: Path, restarts: int = 0) -> Run:
     """Return the run in `out` with the checkpoints at which its workers resume.
 
     If `restarts` is not 0, workers without a checkpoint may rejoin the others with a neighbour's
-    model. Workers that train apart may always start from scratch. `told`: some workers are on other
-    machines, which have reported their checkpoints. Writes nothing, and imports nothing that the
-    folder names.
+    model. So do workers whose checkpoints are far older than the others'. Workers that train apart
+    may always start from scratch. Writes nothing, and imports nothing that the folder names.
 
     Raises InputError if `out` has no run, the configuration has changed, or checkpoints are
     missing; DamagedFile, UntrustedCode.
@@ -274,7 +275,7 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> Run:
             remedy="undo what was changed since the run began",
         )
     damaged: list[str] = []
-    spans = checkpoint_files.resume_points(out, run.workers, run.group_size, damaged, told)
+    spans = checkpoint_files.resume_points(out, run.workers, run.group_size, damaged)
     if not spans:
         what = "all checkpoints are damaged" if damaged else "this run has no checkpoint"
         raise ConfigError(
@@ -287,6 +288,8 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> Run:
             "; ".join([*damaged, f"--resume {out}: {_describe_missing_checkpoints(missing)}"]),
             remedy="add --restarts 1 to let them rejoin with a neighbour's model",
         )
+    if run.group_size > 1:
+        spans = _without_setback(out, run, spans)
     run = msgspec.structs.replace(
         run,
         resumed=run.resumed + 1,
@@ -295,6 +298,24 @@ def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> Run:
         location=folder_identity(out),
     )
     return run if run.config is not None else _with_missing_fields(run, out, config)
+
+
+def _without_setback(out: Path, run: Run, spans: dict[int, Span]) -> dict[int, Span]:
+    """Return the consistent checkpoints `spans`, unless some workers have trained on for long after
+    them, because another one had left. Then return the newest of those."""
+    if all(span == run.checkpoints(out, me).spans()[-1] for me, span in spans.items()):
+        return spans
+    recent = read_stored(out, run.name, range(run.workers), run.group_size, []).spans
+    return covering(recent, best_cut(recent))
+
+
+def with_checkpoints(run: Run, out: Path, config: Config, spans: dict[int, Span]) -> Run:
+    """Return a generation of the run in `out` whose workers begin at the checkpoints `spans`."""
+    before = read_run_file(out)
+    run = msgspec.structs.replace(run, spans=spans)
+    if run.apart:  # no machine leads, so each keeps the id that its checkpoints have
+        run = run.named(f"{before.id}+{before.resumed + 1}")
+    return run if before.config is not None else _with_missing_fields(run, out, config)
 
 
 def _describe_missing_checkpoints(workers: list[int]) -> str:

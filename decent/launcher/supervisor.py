@@ -160,7 +160,7 @@ class Supervisor:
         patience_s = config.runtime.start_s + starting_s(len(self.processes))
         runtime = msgspec.structs.replace(config.runtime, start_s=patience_s)
         self._assigned = msgspec.structs.replace(self.config, runtime=runtime)
-        self._ready_s = math.inf  # when all workers of this machine were ready
+        self._was_ready = False  # whether all workers of this machine have been ready
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports
 
     def start(self) -> None:
@@ -243,26 +243,18 @@ class Supervisor:
     def _open_start_gate(self, control: Control) -> None:
         """Let all workers begin to train at the same time, when the last one is ready."""
         waiting = {process.state for process in self.processes} & {*STARTING}
-        if waiting == {"ready"} and self._others_are_ready() and control.may_begin():
+        if waiting != {"ready"}:
+            return
+        if not self._was_ready:
+            self._was_ready = True
+            self._publish_ready()
+        if control.may_begin():
             for process in self.processes:
                 if process.state == "ready":  # the others train already if this one was restarted
                     process.status["state"] = "training"
                     with contextlib.suppress(OSError):
                         process.child.pipe.send("go")
             self._publish_ready(began=True)
-
-    def _others_are_ready(self) -> bool:
-        """Return whether enough workers of other machines are ready, or `start_s` has passed."""
-        now_s = time.perf_counter()
-        if self._ready_s == math.inf:
-            self._ready_s = now_s
-            self._publish_ready()
-        if not self._here:
-            return True
-        workers = range(self._run.workers)
-        ready = sum(self._files.worker(worker).ready.exists() for worker in workers)
-        enough = min(self.config.runtime.min_workers or len(workers), len(workers))
-        return ready >= enough or now_s > self._ready_s + self.config.runtime.start_s
 
     def _publish_ready(self, began: bool = False) -> None:
         for worker in self._here:
@@ -414,6 +406,7 @@ class Supervisor:
         digests.remove_with_digest(process.folder.result)
         process.status.pop("result", None)
         process.status.pop("error", None)
+        process.status.pop("own_steps", None)  # the new process counts its own
         process.restarts_left -= 1
         process.rejoining = not apart
         self._start_worker(process, span, rejoins=not apart)

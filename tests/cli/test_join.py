@@ -19,7 +19,7 @@ from decent.files.text_files import printable
 from decent.launcher.agreement import Terms
 from decent.launcher.friends import join
 from decent.launcher.friends.invitation import Code, Offer
-from decent.launcher.friends.participant import Participant
+from decent.launcher.friends.invited import Participant
 
 CODE = str(Code(("10.0.0.1:29400",), "run", "secret"))
 TEXT = "import decent, helper\n# \x1b[2Jprint('hidden')\n" + "x = 1\n" * 20

@@ -19,7 +19,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import write_stored
 from decent.launcher.friends import folders
 from decent.launcher.friends.invitation import Code
-from decent.launcher.friends.participant import Participant
+from decent.launcher.friends.invited import Participant
 from decent.launcher.resume import Run
 from launcher.jobs import locked_elsewhere
 

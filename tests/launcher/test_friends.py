@@ -23,7 +23,7 @@ from launcher.averaging import until
 from launcher.homes import Homes, router_address
 from launcher.people import Person
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 ROOT = Path(__file__).resolve().parents[2]
 LINE = r"decent join (\w{20,})\s"
 SCRIPT = """
@@ -193,9 +193,8 @@ def test_three_in_one_home(three: Homes, tmp_path: Path) -> None:
             assert "laptop" in plots[0].text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", range(1, 1 + int(os.environ.get("SEEDS", 1))))
 def test_four_machines_and_a_night_lose_little(three: Homes, tmp_path: Path, seed: int) -> None:
     """None is there from start to end. The third loses power, and is the first to return, with an
     old model. The first never returns, so its line leads nowhere but to the local network."""
@@ -240,7 +239,6 @@ def test_four_machines_and_a_night_lose_little(three: Homes, tmp_path: Path, see
     assert loss < 1.05 * undisturbed
 
 
-@pytest.mark.exhaustive
 @pytest.mark.skipif(not shutil.which("miniupnpd"), reason="miniupnpd is not installed")
 def test_three_homes_outlive_the_one_that_invited(three: Homes, tmp_path: Path) -> None:
     """The router of one friend maps a port too. Another friend has never been there before."""

@@ -1,4 +1,4 @@
 """Runs that people join by an invitation: `decent launch --invite` and `decent join`.
 
-No machine of such a run is special once it has begun. `participant` is what each one does.
+No machine of such a run is special once it has begun. `invited` connects each one.
 """

@@ -6,11 +6,9 @@ A repeated command finds its folder here, so that it never starts a second run.
 from __future__ import annotations
 
 import shutil
-import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from decent.config import Config
 from decent.errors import InputError
@@ -20,9 +18,7 @@ from decent.files.writing import read_json
 from decent.launcher.agreement import Terms
 from decent.launcher.friends.invitation import Code, Offer
 from decent.launcher.resume import check_same_run
-from decent.runtime.shared.checkpoint_files import Checkpoints, newest_of
-from decent.system.files import belongs_to_user, replace
-from decent.worker import Span
+from decent.system.files import belongs_to_user
 
 PATTERNS = "runs/*/", "*/", ""
 """where run folders are looked for"""
@@ -112,32 +108,3 @@ def copy_state(earlier: Path, out: Path) -> None:
     for file in (source.machines, source.identity):
         if file.is_file():
             shutil.copy(file, out)
-
-
-def set_aside(out: Path, worker: int) -> None:
-    """Move the folder of a worker that is another machine's from now on."""
-    files = RunFolder(out)
-    if files.worker(worker).path.is_dir():
-        files.earlier.mkdir(exist_ok=True)
-        replace(files.worker(worker).path, files.earlier / f"{worker}-{int(time.time())}")
-
-
-class Stored(NamedTuple):
-    """The checkpoints from which a machine's workers can resume, by worker, and the run's step
-    there. Without checkpoints, the step is None."""
-
-    spans: dict[int, Span]
-    step: int | None
-    damaged: Sequence[str]
-
-
-def stored_model(out: Path, workers: Iterable[int], group_size: int) -> Stored:
-    """Return the newest checkpoints of these workers that are intact and consistent."""
-    files = {worker: Checkpoints(out, worker, group_size) for worker in workers}
-    damaged: list[str] = []
-    spans = newest_of(files, damaged)
-    if group_size == 1:
-        return Stored(spans, 0, damaged)
-    trees = [files[worker].tree(span, whole=False) for worker, span in spans.items()]
-    steps = [tree.get("progress", {}).get("step", tree["clock"]["steps"]) for tree in trees]
-    return Stored(spans, max(steps, default=None), damaged)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -14,12 +15,12 @@ from decent.errors import DamagedFile, RuntimeFault
 from decent.files.machines import Member
 from decent.files.text_files import printable
 from decent.launcher.agreement import Terms
-from decent.launcher.friends import succession
 from decent.launcher.friends.entrance import how_to_be_reached
 from decent.launcher.friends.invitation import Code, Offer
 from decent.launcher.friends.nearby import announced_servers
+from decent.launcher.machine import succession
+from decent.launcher.machine.roster import Roster
 from decent.launcher.other_versions import TERMS
-from decent.launcher.roster import Roster
 from decent.launcher.servers import Message, Place, Servers, places_in
 from decent.transport.local_network import LocalNetwork
 from decent.transport.versions import PROTOCOL
@@ -68,7 +69,8 @@ class _Search:
         self.servers.run = code.name
         self._code = code
         self._network = network
-        self._roster = Roster(known)
+        self._roster = Roster(time.perf_counter(), known)
+        self._lock = threading.Lock()  # of the roster
         self._terms: dict[str, Terms] = {}  # by machine
         self._other_terms: dict[str, Terms] = {}  # of the machines with another protocol
         self._senders: dict[str, str] = {}  # names by id, of the machines that send now
@@ -78,8 +80,9 @@ class _Search:
             return
         if is_new:
             self._senders[message.sender.id] = message.sender.name
-        for member in (*message.absent, message.sender):
-            self._roster.hear(member, is_new and member is message.sender)
+        with self._lock:
+            for member in (*message.absent, message.sender):
+                self._roster.hear(member, is_new and member is message.sender, time.perf_counter())
         for files in (message.files or {}).values():
             with suppress(KeyError, msgspec.DecodeError):
                 terms = msgspec.json.decode(files[TERMS], type=Terms)
@@ -90,6 +93,8 @@ class _Search:
         end_s = time.perf_counter() + SEARCH_S
         has_server = False
         while time.perf_counter() < end_s:
+            with self._lock:
+                self._roster.advance(time.perf_counter())
             others = self._roster.others
             addresses = [*self._code.addresses, *(a for each in others for a in each.addresses)]
             for place in (*places_in(addresses), *announced_servers(self._network, self._code)):

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from decent.errors import ConfigError, RuntimeFault, did_you_mean
+from decent.errors import ConfigError, did_you_mean
 from decent.files.machines import Member, read_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
-from decent.launcher.roster import Roster
+from decent.launcher.machine.roster import Roster
 from decent.runtime.shared.contacts import REMOVED, Contact, Contacts
 
 
@@ -49,9 +49,7 @@ class Removals:
         self._out = out
         self._own = own
         self._roster = roster
-        self._done: set[tuple[str, str]] = (
-            set()
-        )  # machines that our workers ignore, and in which run
+        self._done = set[tuple[str, str]]()  # machines that our workers ignore, and in which run
 
     def poll(self) -> None:
         """Publish new requests, and tell this machine's workers whom to ignore."""
@@ -67,23 +65,3 @@ class Removals:
                 for worker in {*machine.workers} - taken:
                     epoch = contacts.find(worker).epoch
                     contacts.publish(worker, Contact(epoch=epoch, gone=REMOVED, removed=True))
-
-    def has_removed_own(self) -> bool:
-        """Return whether this machine was removed; also from another folder, unless it is the same
-        computer as the one that has invited."""
-        if self._own.id in self._roster.removed:
-            return True
-        inviters = [each.id for each in (self._own, *self._roster.others) if 0 in each.workers]
-        computers = {*map(_computer_of, self._roster.removed)} - {*map(_computer_of, inviters)}
-        return not self._own.visits and _computer_of(self._own.id) in computers
-
-    def check_own(self) -> None:
-        """Raise RuntimeFault if this machine was removed."""
-        if self.has_removed_own():
-            raise RuntimeFault(
-                "the person who has invited you has removed this machine from the run"
-            )
-
-
-def _computer_of(id: str) -> str:
-    return id.partition("-")[0]

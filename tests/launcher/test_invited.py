@@ -17,18 +17,19 @@ from decent import observe
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.machines import read_machines
 from decent.inputs.script import Script
-from decent.launcher.friends import join, participant, removal
+from decent.launcher.friends import join, removal
 from decent.launcher.friends.entrance import Entrance
 from decent.launcher.friends.invitation import Code, Offer
-from decent.launcher.friends.participant import Participant
+from decent.launcher.friends.invited import Participant
+from decent.launcher.machine import places
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.observe.audit.render import audit_run
 from decent.transport.local_network import LocalNetwork
 from decent.transport.rendezvous_server import RendezvousServer
-from launcher.averaging import both_ways, config_with, until
+from launcher.averaging import config_with, until
 from launcher.jobs import PATIENCE_S, Statuses
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.real
 SCRIPT = """
 import os, sys, time, torch, decent
 
@@ -161,8 +162,7 @@ class Run:
 
 
 @pytest.fixture
-def run(tmp_path: Path, place: RendezvousAddress, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
-    monkeypatch.setattr(participant, "GATHER_S", 3.0)
+def run(tmp_path: Path, place: RendezvousAddress) -> Iterator[Run]:
     made = Run(tmp_path, place)
     with closing(RendezvousServer(place.host, place.port, made.code.token)):
         yield made
@@ -172,11 +172,10 @@ def run(tmp_path: Path, place: RendezvousAddress, monkeypatch: pytest.MonkeyPatc
             machine.future.exception(PATIENCE_S)
 
 
-@both_ways
-def test_the_newest_model_counts_whoever_returns_first(run: Run, averaging: str) -> None:
+def test_the_newest_model_counts_whoever_returns_first(run: Run) -> None:
     """The machine that invited stops early and returns first. A newcomer joins it, at the place
-    that has never been used, before the newest model is back."""
-    run.configure(averaging, places=2)
+    that has never been used, before the newest model is back. tests/real has this with means."""
+    run.configure("pairs", places=2)
     a, b = run.start("a", wait_for=1), run.start("b")
     b.trains()
     assert b.beginning == (0, 0.0)
@@ -253,7 +252,7 @@ def test_places_are_limited_and_a_machine_can_be_removed(run: Run) -> None:
 
 
 def test_a_removed_machine_that_stays_is_ignored(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(removal.Removals, "has_removed_own", lambda removals: False)
+    monkeypatch.setattr(places, "is_removed", lambda *machines: False)
     a, b = run.start("a", wait_for=1), run.start("b")
     b.trains()
     until(lambda: len(read_machines(a.folder)) == 2, "the machine is known")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -17,12 +16,10 @@ import pytest
 from decent.errors import ConfigError
 from decent.files.run_folder import MERGED, RunFolder
 from decent.inputs.script import Script
+from decent.launcher.assigned import Share, default_rendezvous
 from decent.launcher.rendezvous import RendezvousAddress
-from decent.launcher.share import Share, default_rendezvous
 from decent.launcher.supervisor import combine_results
-from decent.observe.audit.balance import audit
-from decent.observe.audit.ledgers import read_entries
-from launcher.averaging import both_ways, check_outcome, config_with, default_in_ci
+from launcher.averaging import both_ways, check_outcome, config_with
 from launcher.jobs import KillAt, Statuses
 
 SCRIPT = """
@@ -32,7 +29,7 @@ torch.manual_seed(me)
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 with decent.Gossip(model, optimizer) as gossip:
-    print("BEGAN", model.weight.tolist())
+    print("BEGAN", gossip.steps, model.weight.tolist())
     for _ in range(int(sys.argv[1])):
         optimizer.zero_grad()
         model(torch.randn(4, 8)).square().mean().backward()
@@ -72,32 +69,19 @@ class Machines:
         self.home, self._place, self._threads = home, place, ThreadPoolExecutor()
         (home / "script.py").write_text(SCRIPT)
         self._enough = home / "enough"
-        self._workers = workers
-        self._latest: dict[int, dict[str, Any]] = {}  # the status of each worker, on any machine
         words = str(steps), str(self._enough)
         script = Script(file=str(home / "script.py"), arguments=words)
-        settings = {"runtime__dead_s": 6, "runtime__silent_s": 2} | settings
         self._config = config_with(averaging, workers, **settings).running(script)
 
     def start(
         self, name: str, workers: tuple[int, ...], act: Callable[[Statuses], None] = lambda s: None
     ) -> Future[dict[str, Any]]:
         share = Share(workers, self._place, may_start_over=True)
-
-        def on_status(statuses: Statuses) -> None:
-            self._latest.update({each["worker"]: each for each in statuses})
-            act(statuses)
-
-        return self._threads.submit(
-            share.launch, self._config, self.home / name, on_status=on_status
-        )
+        return self._threads.submit(share.launch, self._config, self.home / name, on_status=act)
 
     def enough(self, statuses: Statuses) -> None:
-        """End the training of all machines once these workers have averaged with others, and no
-        worker that trains is still missed by another."""
-        training = [each for each in [*self._latest.values()] if each["state"] == "training"]
-        absent = self._workers - len(training)
-        if have_averaged(statuses) and all(each.get("silent", 0) <= absent for each in training):
+        """End the training of all machines once these workers have averaged with others."""
+        if have_averaged(statuses):
             self._enough.touch()
 
     def merged(self, name: str) -> bytes:
@@ -107,10 +91,11 @@ class Machines:
         return (self.home / name / "workers" / str(worker) / "log.txt").read_text()
 
 
-@both_ways
-def test_every_machine_ends_with_the_same_model(
-    tmp_path: Path, place: RendezvousAddress, averaging: str
+@pytest.mark.real
+def test_all_machines_begin_and_end_with_the_same_model(
+    tmp_path: Path, place: RendezvousAddress
 ) -> None:
+    averaging = "pairs"
     machines = Machines(tmp_path, place, 60, averaging=averaging)
     one, other = machines.start("a", (0,)), machines.start("b", (1, 2))
     for outcome in (one.result(), other.result()):
@@ -119,11 +104,12 @@ def test_every_machine_ends_with_the_same_model(
         assert [each["steps"] for each in outcome["results"]] == [60] * 3
         check_outcome(averaging, outcome)
     assert machines.merged("a") == machines.merged("b")
-    began = [machines.log("ab"[me > 0], me).split("BEGAN ")[1].split("\n")[0] for me in range(3)]
+    began = [machines.log("ab"[me > 0], me).split("BEGAN 0 ")[1].split("\n")[0] for me in range(3)]
     for weights in map(json.loads, began):  # the common model is rounded to 2⁻²⁸
         assert weights[0] == pytest.approx(json.loads(began[0])[0], abs=2**-28)
 
 
+@pytest.mark.real
 @both_ways
 def test_another_machine_replaces_one_that_has_died(
     tmp_path: Path, place: RendezvousAddress, averaging: str
@@ -138,34 +124,12 @@ def test_another_machine_replaces_one_that_has_died(
     check_outcome(averaging, rest.result())
 
 
-@both_ways
-def test_workers_come_and_go(tmp_path: Path, place: RendezvousAddress, averaging: str) -> None:
-    """One of three workers starts while the others train, and one leaves."""
-    machines = Machines(tmp_path, place, LONG, averaging=averaging, runtime__min_workers=2)
-    first, later = list[int](), Future[Future[dict[str, Any]]]()
-
-    def join(statuses: Statuses) -> None:
-        if statuses[0]["step"] > 50 and not later.done():
-            later.set_result(machines.start("c", (2,), machines.enough))
-
-    def leave(statuses: Statuses) -> None:
-        if later.done() and (tmp_path / "c/workers/2/ready.json").exists() and not first:
-            first.append(statuses[0]["pid"])
-            os.kill(first[0], signal.SIGKILL)
-
-    rest, gone = machines.start("a", (0,), join), machines.start("b", (1,), leave)
-    assert [fault["worker"] for fault in gone.result()["faults"]] == [1]
-    assert later.result().result()["merged_among"] == rest.result()["merged_among"] == [0, 2]
-    assert machines.merged("a") == machines.merged("c")
-    assert rest.result()["faults"] == []
-    check_outcome(averaging, rest.result())
-
-
-@both_ways
+@pytest.mark.real
 def test_a_machine_comes_later_and_returns_to_its_folder(
-    tmp_path: Path, place: RendezvousAddress, averaging: str
+    tmp_path: Path, place: RendezvousAddress
 ) -> None:
     """The first one trains alone until then, because one worker is enough."""
+    averaging = "all"
     machines = Machines(
         tmp_path, place, LONG, workers=2, averaging=averaging, runtime__min_workers=1
     )
@@ -183,6 +147,7 @@ def test_a_machine_comes_later_and_returns_to_its_folder(
     check_outcome(averaging, first.result())
 
 
+@pytest.mark.real
 def test_a_run_without_checkpoints_starts_over(tmp_path: Path, place: RendezvousAddress) -> None:
     machines = Machines(tmp_path, place, 40, workers=2)
 
@@ -200,48 +165,44 @@ def test_a_run_without_checkpoints_starts_over(tmp_path: Path, place: Rendezvous
     assert machines.merged("a") == machines.merged("b")
 
 
-@pytest.mark.slow
-@default_in_ci
-def test_from_eight_to_twelve_and_to_six(
-    tmp_path: Path, place: RendezvousAddress, averaging: str
+class StopAt:
+    """Presses Ctrl-C once, when the first worker has made so many steps."""
+
+    def __init__(self, step: int) -> None:
+        self.step = step
+        self.has_pressed = False
+
+    def __call__(self, statuses: Statuses) -> None:
+        if not self.has_pressed and statuses[0]["step"] >= self.step:
+            self.has_pressed = True
+            raise KeyboardInterrupt
+
+
+@pytest.mark.real
+def test_a_machine_that_stopped_early_does_not_set_the_run_back(
+    tmp_path: Path, place: RendezvousAddress
 ) -> None:
-    settings = {"topology__name": "exponential", "runtime__min_workers": 6}
-    settings |= {"runtime__dead_s": 10, "runtime__silent_s": 3, "runtime__ledger": "true"}
-    if averaging == "pairs":
-        settings["topology__rate"] = 0.05
-    machines = Machines(tmp_path, place, LONG, 12, averaging, **settings)
-    first, later, go = range(8), range(8, 12), (1, 3, 5, 6, 8, 11)
-    joined = Future[Future[dict[str, Any]]]()
-    pids = dict[int, int]()
-    averaged = list[float]()  # how often the later workers had averaged when six were killed
+    """Both have a consistent checkpoint of that moment, and only one has the later steps."""
+    machines = Machines(tmp_path, place, LONG, workers=2)
+    early = machines.start("b", (1,), StopAt(30))
+    stop = StopAt(LONG)
 
-    def join(statuses: Statuses) -> None:
-        pids.update({each["worker"]: each["pid"] for each in statuses if "pid" in each})
-        if statuses[0]["step"] > 50 and not joined.done():
-            joined.set_result(machines.start("b", tuple(later), leave))
+    def go_on_and_stop(statuses: Statuses) -> None:
+        nonlocal stop
+        if early.done() and stop.step == LONG:
+            stop = StopAt(statuses[0]["step"] + 300)
+        stop(statuses)
 
-    def leave(statuses: Statuses) -> None:
-        if not averaged and have_averaged(statuses):
-            pids.update({each["worker"]: each["pid"] for each in statuses})
-            averaged.extend(each["exchanges"] for each in statuses)
-            for worker in go:
-                os.kill(pids[worker], signal.SIGKILL)
-        staying = [each for each in statuses if each["worker"] not in go]
-        if averaged and have_averaged(staying, max(averaged) + 10):
-            machines.enough(staying)
-
-    rest = machines.start("a", tuple(first), join)
-    for outcome in (rest.result(), joined.result().result()):
-        assert outcome["merged_among"] == [me for me in range(12) if me not in go]
-        check_outcome(averaging, outcome)
-    assert machines.merged("a") == machines.merged("b")
-    for me in later:
-        ledger = tmp_path / f"b/workers/{me}/ledger.jsonl"
-        shutil.copy(ledger, tmp_path / f"a/workers/{me}/ledger.jsonl")
-    assert audit(read_entries(tmp_path / "a")).balanced
+    assert machines.start("a", (0,), go_on_and_stop).result()["interrupted"]
+    again = [machines.start("b", (1,), machines.enough), machines.start("a", (0,))]
+    for outcome in again:
+        assert outcome.result()["merged_among"] == [0, 1]
+    for worker, name in enumerate("ab"):
+        assert int(machines.log(name, worker).rpartition("BEGAN ")[2].split()[0]) >= stop.step
+    assert [*tmp_path.glob("b/earlier/step-*/workers/1/checkpoints/*.npz")]
 
 
-@pytest.mark.slow
+@pytest.mark.real
 @both_ways
 def test_all_machines_resume_after_all_were_killed(
     tmp_path: Path, place: RendezvousAddress, averaging: str

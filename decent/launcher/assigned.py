@@ -1,0 +1,159 @@
+"""Connects a machine that was told its workers, as by `decent worker --place`, to the others.
+
+Each machine has a run folder of its own, and supervises its own workers. They find the others at a
+rendezvous server, which also passes on the results. So every machine ends with the merged model, a
+summary of the whole run, and an exit code that tells whether all of it succeeded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from decent.config import Config, RuntimeTable
+from decent.errors import ConfigError
+from decent.files.records import Outcome
+from decent.files.run_folder import RunFolder
+from decent.files.writing import folder_lock
+from decent.launcher import driver, supervisor
+from decent.launcher.agreement import Agreement
+from decent.launcher.machine.setup import Setup
+from decent.launcher.machine.succession import next_name
+from decent.launcher.rendezvous import Rendezvous, RendezvousAddress, own_address, route
+from decent.launcher.resume import read_unfinished_run
+from decent.launcher.slurm import first_node
+from decent.topology import Topology
+from decent.transport import configured
+
+WILDCARDS = "0.0.0.0", "::"
+"""addresses to listen on that others cannot connect to"""
+
+
+def default_rendezvous(environment: Mapping[str, str]) -> str | None:
+    """Return the address at which the workers of a torchrun or Slurm job can meet: the port after
+    torchrun's own store, or a port of the job's first node. None outside such a job."""
+    known = environment.get
+    host = known("MASTER_ADDR")
+    port = known("MASTER_PORT")
+    if host and port:
+        attempt = known("TORCHELASTIC_RESTART_COUNT", "0")
+        return f"{host}:{int(port) + 1}/{known('TORCHELASTIC_RUN_ID', 'run')}.{attempt}"
+    node = first_node(environment)
+    job = known("SLURM_JOB_ID")
+    if node and job:
+        return f"{node}:{20_000 + int(job) % 10_000}/{job}.{known('SLURM_STEP_ID', '0')}"
+    return None
+
+
+@dataclass(frozen=True)
+class Share:
+    """The `workers` that this machine runs, and the `rendezvous` at which they find the others.
+
+    `token` is a secret that all machines of the run share. `host` is the address or network
+    interface at which others reach this machine; by default it is found out. `may_start_over`: an
+    interrupted run of which no machine has a checkpoint begins from scratch, in the same folder.
+    """
+
+    workers: tuple[int, ...]
+    rendezvous: RendezvousAddress
+    token: str = ""
+    host: str | None = None
+    may_start_over: bool = False
+
+    def launch(
+        self, config: Config, out: Path, *, on_status: supervisor.OnStatus = lambda statuses: None
+    ) -> Outcome:
+        """Run the workers in the folder `out`, or resume the run that is there. Return the outcome
+        as `supervisor.launch` does, but of all workers."""
+        topology = config.make_topology()
+        for worker in self.workers:
+            if not 0 <= worker < topology.n:
+                raise ConfigError(
+                    f"there is no worker {worker}: this run has workers 0 to {topology.n - 1}"
+                )
+        config = self._with_reachable_host(config, topology)
+        out.mkdir(parents=True, exist_ok=True)
+        with folder_lock(out):
+            return self._launch(config, topology.n, out, on_status)
+
+    def _launch(
+        self, config: Config, workers: int, out: Path, on_status: supervisor.OnStatus
+    ) -> Outcome:
+        name = ""  # a new one tells a server that the run which it still knows is over
+        if RunFolder(out).identity.exists():
+            name = next_name([read_unfinished_run(out).name], self.workers[0], workers)
+        stored = driver.read_models(config, out, self.workers)
+        own = driver.own_machine(config, out)
+        own.wait_with(stored, self.may_start_over)
+        driver.remove_published(out, self.workers)
+        agreement = Agreement(config, out, self.workers)
+        agreement.publish()
+        runtime = config.runtime
+        with Rendezvous(
+            self.rendezvous,
+            self.workers,
+            out,
+            self.token,
+            runtime.start_s,
+            name,
+            own,
+            runtime.dead_s,
+        ) as rendezvous:
+            setup = Setup(
+                workers,
+                rendezvous.run,
+                is_assigned=True,
+                may_start_over=self.may_start_over,
+                least=min(runtime.min_workers or workers, workers),
+                start_s=runtime.start_s,
+                apart=config.apart,
+            )
+            connection = _Connection(rendezvous, agreement)
+            outcome = driver.Driver(setup, config, out, stored, connection, on_status).run()
+            rendezvous.finished = own.member.state == "done" or config.apart
+            return outcome
+
+    def _with_reachable_host(self, config: Config, topology: Topology) -> Config:
+        """Return `config` with an address that others can connect to. Raises ConfigError if the run
+        needs a token and has none."""
+        config = with_reachable_host(config, self.host, self.rendezvous.host)
+        if configured.uses_encryption(config, topology) and not (self.token or topology.keys):
+            raise ConfigError(
+                f"a rendezvous server at {self.rendezvous} needs a secret token, as anyone in the "
+                "network can reach it",
+                remedy="set DECENT_TOKEN on all machines to what `decent keygen --token` prints",
+            )
+        return config
+
+
+class _Connection:
+    """The `driver.Connection` through a rendezvous, at which the workers are registered."""
+
+    def __init__(self, rendezvous: Rendezvous, agreement: Agreement) -> None:
+        self.mirror = rendezvous.mirror
+        self._rendezvous = rendezvous
+        self._agreement = agreement
+
+    def poll(self, is_starting: bool) -> None:
+        if is_starting:
+            self._rendezvous.check_token()
+
+    def on_place(self) -> Agreement:
+        return self._agreement
+
+    def reachable(self, config: Config) -> Config:
+        return config
+
+
+def with_reachable_host(config: Config, interface: str | None, other: str) -> Config:
+    """Return `config` with the address of this machine at which its workers listen: that of the
+    `interface`, or of the configuration, or the one that leads to the host `other`."""
+    host = own_address(interface) if interface else config.runtime.host
+    if host in (RuntimeTable().host, *WILDCARDS):
+        host = route(other)
+        host = f"[{host}]" if ":" in host else host
+    runtime = msgspec.structs.replace(config.runtime, host=host)
+    return msgspec.structs.replace(config, runtime=runtime)

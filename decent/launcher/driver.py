@@ -1,0 +1,287 @@
+"""Drives a `Machine` in real time: gives it the clock, the servers' answers and the workers'
+statuses, and carries out what it decides.
+
+How machines find each other is up to a `Connection`: `assigned` has that of `decent worker`, and
+`friends.invited` that of an invited run.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from decent.config import Config
+from decent.errors import InputError
+from decent.files import digests
+from decent.files.machines import Member, read_machines
+from decent.files.records import Outcome, Status
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic
+from decent.launcher import outcomes, stored_models, supervisor
+from decent.launcher.agreement import Agreement
+from decent.launcher.machine.actions import Action, Claim, Finish, KeepModel, Say, SetAside, Start
+from decent.launcher.machine.decisions import Machine, Stage
+from decent.launcher.machine.own import OwnMachine
+from decent.launcher.machine.setup import Setup
+from decent.launcher.machine.stored import Stored
+from decent.launcher.mirror import Mirror
+from decent.launcher.resume import Run, read_run_file, with_checkpoints
+from decent.launcher.worker_process import STARTING
+from decent.runtime.shared.checkpoint_files import Checkpoints
+from decent.runtime.shared.contacts import Contact, Contacts
+
+POLL_S = 0.1
+FIRST_MODEL = "first model"
+"""the name of the document that describes the model at the start (see `common_start`)"""
+
+
+class Connection(Protocol):
+    """How a machine is in touch with the others."""
+
+    @property
+    def mirror(self) -> Mirror: ...
+
+    def poll(self, is_starting: bool) -> None:
+        """Do what is due at any time. `is_starting`: the workers do not train yet."""
+
+    def on_place(self) -> Agreement:
+        """Tell the others that this machine has its workers, and return its published terms."""
+
+    def reachable(self, config: Config) -> Config:
+        """Return `config` with the address at which this machine's workers listen."""
+
+
+def own_machine(config: Config, out: Path, prefix: str = "") -> OwnMachine:
+    """Return this machine as it was in the folder `out`, or a new one with this id `prefix`."""
+    before = next((each for each in read_machines(out) if each.here), None)
+    if before is None:
+        before = Member(
+            name=socket.gethostname().partition(".")[0], id=prefix + secrets.token_hex(6)
+        )
+    name = config.runtime.machine or before.name
+    return OwnMachine(replace(before, name=name, arguments=[*config.script.arguments]))
+
+
+def read_models(config: Config, out: Path, workers: Sequence[int]) -> Stored:
+    """Return what these workers could resume from, and warn of damaged checkpoints."""
+    run = ""
+    with suppress(OSError, InputError):
+        run = read_run_file(out).name
+    damaged: list[str] = []
+    stored = stored_models.read_stored(out, run, workers, _group_size(config), damaged)
+    for damage in damaged:
+        _tell(f"warning: {damage}. It is not used")
+    return stored
+
+
+def remove_published(out: Path, own: Sequence[int], also_own: bool = True) -> None:
+    """Remove what workers have published in an earlier generation. The terms of the `own` workers
+    stay, and the description of the first model."""
+    for worker in RunFolder(out).existing_workers():
+        if also_own or worker.me not in own:
+            kept = [worker.first_model, *([worker.terms] if worker.me in own else [])]
+            for path in {*worker.published, worker.finish} - {*kept}:
+                digests.remove_with_digest(path)
+
+
+class Driver(supervisor.Control):
+    """Runs one machine of the run in the folder `out`, which has the `stored` model."""
+
+    def __init__(
+        self,
+        setup: Setup,
+        config: Config,
+        out: Path,
+        stored: Stored,
+        connection: Connection,
+        on_status: supervisor.OnStatus,
+    ) -> None:
+        self._config = config
+        self._out = out
+        self._files = RunFolder(out)
+        self._stored = stored
+        self._connection = connection
+        self._on_status = on_status
+        self._mirror = mirror = connection.mirror
+        self._own = mirror.own.member
+        self._agreement = connection.on_place() if setup.is_assigned else None
+        with mirror.lock:
+            self._machine = Machine(setup, mirror.own, mirror.roster, stored, time.perf_counter())
+
+    def run(self) -> Outcome:
+        """Train until the run ends here, and return the outcome of all machines."""
+        machine = self._machine
+        while True:
+            run = self._prepare(self._wait_for_start())
+            outcome = supervisor.launch(
+                self._connection.reachable(self._config),
+                self._out,
+                on_status=self._watch,
+                resume=run,
+                here=self._own.workers,
+                control=self,
+            )
+            if not self.must_stop() or not outcome["interrupted"] or outcome["signal"]:
+                break
+            self._stored = read_models(self._config, self._out, self._own.workers)
+            with self._mirror.changing_run():
+                machine.on_stopped(self._stored)
+                remove_published(self._out, self._own.workers)
+
+        with self._mirror.lock:
+            machine.on_ended(outcome)
+        if self._files.merged.exists() and not self._config.runtime.checkpoint_every:
+            self._discard_checkpoints()
+        while machine.stage is not Stage.ENDED:
+            machine.on_results(outcomes.complete_results(outcome, self._out))
+            self._mirror.publish()
+            self._advance()
+            time.sleep(POLL_S)
+        workers = machine.setup.workers
+        least = self._config.runtime.min_workers or workers
+        return outcomes.of_all_machines(outcome, self._out, self._mirror, workers, least)
+
+    def may_begin(self) -> bool:
+        return self._machine.stage is Stage.TRAINING
+
+    def must_stop(self) -> bool:
+        return self._machine.stage is Stage.STOPPING
+
+    # what the machine is told
+
+    def _wait_for_start(self) -> Start:
+        while True:
+            self._poll(is_starting=True)
+            start = self._advance()
+            if start is not None:
+                return start
+            time.sleep(POLL_S)
+
+    def _watch(self, statuses: list[Status]) -> None:
+        with suppress(OSError):  # a full disk does not end the training
+            self._poll(is_starting=any(each["state"] in STARTING for each in statuses))
+            with self._mirror.lock:
+                self._machine.on_statuses(statuses, _times_of_exchanges(statuses))
+                method = statuses[0].get("method")
+                planned = statuses[0].get("steps")
+                if method and planned and self._config.shares_progress_with(method["averaging"]):
+                    self._machine.on_plan(planned)
+            self._advance()
+        self._on_status(statuses)
+
+    def _poll(self, is_starting: bool) -> None:
+        servers = self._mirror.servers
+        self._machine.on_servers(is_displaced=any(link.occupied_s for link in servers.in_use))
+        first_model = self._files.worker(0).first_model
+        if FIRST_MODEL not in self._own.documents and self._own.run and first_model.is_file():
+            self._own.documents[FIRST_MODEL] = servers.add_document(first_model.read_text("utf-8"))
+        self._connection.poll(is_starting)
+        if is_starting and self._agreement is not None:
+            self._agreement.check()
+
+    def _advance(self) -> Start | None:
+        """Let the machine decide, and carry that out. A start is returned instead."""
+        with self._mirror.lock:
+            actions = self._machine.advance(time.perf_counter())
+        for action in actions:
+            if isinstance(action, Start):
+                return action
+            self._carry_out(action)
+        return None
+
+    # what it decides
+
+    def _carry_out(self, action: Action) -> None:
+        match action:
+            case Say(text):
+                _tell(text)
+            case Claim(workers):
+                is_granted = self._mirror.servers.claim(workers)
+                with self._mirror.lock:
+                    self._machine.on_claim(workers, is_granted)
+                if is_granted:
+                    self._agreement = self._connection.on_place()
+            case SetAside(worker):
+                stored_models.set_aside(self._out, worker)
+                self._stored = Stored(self._stored.run)
+            case KeepModel():
+                group_size = _group_size(self._config)
+                copy = stored_models.keep_copy(
+                    self._out, self._own.workers, self._stored, group_size
+                )
+                if copy is not None:
+                    _tell(f"the model that this machine had is kept in {copy}")
+            case Finish():
+                self._files.worker(self._own.workers[0]).finish.touch()
+
+    def _prepare(self, start: Start) -> Run:
+        """Bring the run folder into the generation of `start`, and return the run for the
+        workers."""
+        own = self._own
+        run = Run.new(self._config, self._out).named(start.run)
+        if start.spans:
+            run = with_checkpoints(run, self._out, self._config, start.spans)
+        elif start.follows:
+            run = replace(run, returning=tuple(own.workers))
+            self._fetch_first_model(start.follows)
+        else:
+            self._discard_checkpoints()
+            self._files.worker(0).first_model.unlink(missing_ok=True)
+            own.documents.pop(FIRST_MODEL, None)
+        with self._mirror.changing_run():
+            remove_published(self._out, own.workers, also_own=not start.follows)
+            self._machine.on_start()
+        for worker in run.returning:  # its epoch has to be higher than any before at this place
+            epochs = _epochs_in(self._mirror.versions_of(self._files.worker(worker).contact))
+            if epochs:
+                Contacts(self._out).publish(worker, Contact(epoch=max(epochs)))
+        return run
+
+    def _fetch_first_model(self, leader: str) -> None:
+        [documents] = [each.documents for each in self._mirror.roster.others if each.id == leader]
+        if FIRST_MODEL in documents:
+            text = self._mirror.servers.fetch_document(documents[FIRST_MODEL])
+            if text is not None:
+                write_atomic(self._files.worker(0).first_model, text.encode())
+
+    def _discard_checkpoints(self) -> None:
+        for worker in self._own.workers:
+            Checkpoints(self._out, worker, _group_size(self._config)).discard(after=-1)
+
+
+def _group_size(config: Config) -> int:
+    return 1 if config.apart else config.make_topology().n
+
+
+def _times_of_exchanges(statuses: Sequence[Status]) -> dict[int, float]:
+    """Return when these workers have last exchanged with each other one, by `perf_counter`."""
+    now_s = time.perf_counter()
+    unix_s = time.time()
+    times: dict[int, float] = {}
+    for status in statuses:
+        for peer, at in status.get("exchanged_at", {}).items():
+            if at <= unix_s:  # otherwise the clock has been set back since
+                at_s = now_s - (unix_s - at)
+                times[int(peer)] = max(at_s, times.get(int(peer), at_s))
+    return times
+
+
+def _epochs_in(contacts: Sequence[str]) -> list[int]:
+    epochs = []
+    for text in contacts:
+        with suppress(msgspec.DecodeError):
+            epochs.append(msgspec.json.decode(text, type=Contact).epoch)
+    return epochs
+
+
+def _tell(text: str) -> None:
+    print(f"decent: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,209 @@
+"""Connects a machine of an invited run to the others: publishes the offer, keeps the invitation up
+to date, and finds servers, by the invitation and in the local network."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import socket
+import time
+import uuid
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from decent.config import Config
+from decent.files.machines import Member, read_machines
+from decent.files.records import Outcome
+from decent.files.run_folder import RunFolder
+from decent.files.writing import folder_lock, write_secret, write_stored
+from decent.launcher import driver, supervisor
+from decent.launcher.agreement import Agreement
+from decent.launcher.assigned import with_reachable_host
+from decent.launcher.friends import folders
+from decent.launcher.friends.entrance import Entrance
+from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.join import OFFER
+from decent.launcher.friends.nearby import Reception, announced_servers
+from decent.launcher.friends.removal import Removals
+from decent.launcher.machine.own import OwnMachine
+from decent.launcher.machine.roster import Roster
+from decent.launcher.machine.setup import Setup
+from decent.launcher.mirror import Mirror
+from decent.launcher.rendezvous import outer_address
+from decent.launcher.servers import Place, places_in
+from decent.system.sockets import LOOPBACK
+from decent.transport.local_network import LocalNetwork
+
+CHECKPOINT_S = 60.0
+"""between two checkpoints, unless the configuration says otherwise"""
+MOST_ADDRESSES = 10
+"""in the code that a friend passes on"""
+
+
+@dataclass(frozen=True)
+class Participant:
+    """A machine of the run with this `code` and `offer`. It `invites`, or it has joined.
+
+    The script has the `arguments` on all machines, and further ones on some. Training from scratch
+    begins when `wait_for` other machines are ready.
+    """
+
+    code: Code
+    offer: Offer
+    entrance: Entrance
+    network: LocalNetwork
+    arguments: Sequence[str] = ()
+    invites: bool = False
+    wait_for: int = 0
+    interface: str | None = None
+    machines: Sequence[Member] = ()
+    servers: Sequence[Place] = ()
+    """machines and servers that have been found already"""
+    earlier: Path | None = None
+    """another folder in which this machine took part before"""
+
+    @property
+    def line(self) -> Code:
+        """The code with which others join through this machine."""
+        if self.offer.has_relay:
+            return self.code
+        others = () if self.invites else self.code.addresses
+        addresses = [*dict.fromkeys([*self.entrance.addresses, *others])]
+        return replace(self.code, addresses=tuple(addresses[:MOST_ADDRESSES]))
+
+    def launch(
+        self, config: Config, out: Path, *, on_status: supervisor.OnStatus = lambda statuses: None
+    ) -> Outcome:
+        """Take part in the run, in the folder `out`. Return the outcome of all machines.
+
+        Raises ConfigError if there is no place or no model to begin with, or the run has ended;
+        RuntimeFault if this machine is removed from it.
+        """
+        if config.runtime.checkpoint_s is None:
+            config = replace(config, runtime=replace(config.runtime, checkpoint_s=CHECKPOINT_S))
+        out.mkdir(parents=True, exist_ok=True)
+        with folder_lock(out), ExitStack() as stack:
+            if self.earlier is not None:
+                folders.copy_state(self.earlier, out)
+            own = driver.own_machine(config, out, f"{_machine_tag(self.code)}-")
+            if self.invites:
+                own.member.workers = [*range(self.offer.workers)]
+            stored = driver.read_models(config, out, own.member.workers)
+            own.wait_with(stored, may_start_over=self.invites)
+            driver.remove_published(out, own.member.workers)
+
+            title = config.script.name or config.task.name.rpartition(":")[2]
+            reception = stack.enter_context(closing(Reception(self.network, title, out)))
+            connection = _Connection(self, config, out, own, reception)
+            stack.callback(connection.mirror.close, "free")
+            connection.open()
+            return driver.Driver(
+                self._setup(config), config, out, stored, connection, on_status
+            ).run()
+
+    def _setup(self, config: Config) -> Setup:
+        workers = config.make_topology().n
+        return Setup(
+            workers,
+            secrets.token_hex(8),
+            is_assigned=False,
+            places=range(0) if self.invites else range(self.offer.workers, workers),
+            may_start_over=self.invites,
+            least=min(config.runtime.min_workers or workers, workers),
+            wait_for=self.wait_for,
+            start_s=config.runtime.start_s,
+            apart=config.apart,
+        )
+
+
+class _Connection:
+    """The `driver.Connection` of a participant, whose machine is `own`."""
+
+    def __init__(
+        self,
+        participant: Participant,
+        config: Config,
+        out: Path,
+        own: OwnMachine,
+        reception: Reception,
+    ) -> None:
+        self._participant = participant
+        self._config = config
+        self._files = RunFolder(out)
+        self._reception = reception
+        self._line = ""  # as it is in the folder
+        self._own = own.member
+        self._own.server = participant.entrance.server.id
+        now_s = time.perf_counter()
+        roster = Roster(now_s, read_machines(out), config.runtime.dead_s)
+        for member in participant.machines:
+            if member.id == self._own.id:
+                own.outdate(member.version)
+            else:
+                roster.hear(member, False, now_s)
+        code = participant.code
+        unpublished = [self._files.worker(0).checkpoint_list.name]  # each machine resumes alone
+        self.mirror = Mirror(code.name, code.token, out, own, roster, True, unpublished)
+        self._removals = Removals(out, self._own, roster)
+
+    def open(self) -> None:
+        """Publish the offer, and begin to exchange messages with all servers that are known."""
+        participant = self._participant
+        servers = self.mirror.servers
+        servers.run = participant.code.name
+        write_stored(self._files.offer, msgspec.to_builtins(participant.offer))
+        offer = msgspec.json.encode(participant.offer).decode()
+        self._own.documents[OFFER] = servers.add_document(offer)
+        self.poll(is_starting=True)
+        self.mirror.start()
+        own = (LOOPBACK, participant.entrance.server.port)
+        is_own_code = participant.invites and not participant.offer.has_relay
+        others = [] if is_own_code else places_in(participant.code.addresses)
+        servers.exchange(servers.link_to(own))
+        for place in (own, *participant.servers, *others):
+            servers.keep_in_touch(place)
+
+    def poll(self, is_starting: bool) -> None:
+        participant = self._participant
+        self._own.addresses = participant.entrance.addresses
+        self._own.forwards_port = participant.entrance.mapping is not None
+        if str(participant.line) != self._line:  # the router's address may change
+            self._line = str(participant.line)
+            write_secret(self._files.invitation, f"{self._line}\n".encode())
+        for place in announced_servers(participant.network, participant.code):
+            self.mirror.servers.keep_in_touch(place)
+        self._reception.poll(participant.line)
+        with self.mirror.lock:
+            self._removals.poll()
+
+    def on_place(self) -> Agreement:
+        participant = self._participant
+        script = replace(self._config.script, arguments=tuple(participant.arguments))
+        config = replace(self._config, script=script)
+        agreement = Agreement(config, self._files.path, self._own.workers, warns=False)
+        agreement.publish()
+        self._reception.announce(participant.code, self._own, participant.entrance.server.port)
+        return agreement
+
+    def reachable(self, config: Config) -> Config:
+        participant = self._participant
+        links = self.mirror.servers.in_use
+        reached = [link.place[0] for link in links if link.server != self._own.server]
+        if participant.offer.has_relay:
+            reached.append(places_in(participant.code.addresses)[0][0])
+        own = [outer_address(), *(each.host for each in participant.entrance.own)]
+        hosts = [host for host in (*reached, *own) if host]
+        other = min(hosts, key=lambda host: ":" in host, default=LOOPBACK)  # IPv4 if possible
+        return with_reachable_host(config, participant.interface, other)
+
+
+def _machine_tag(code: Code) -> str:
+    """Return a word that tells this computer from others, whatever the folder. It means nothing
+    outside the run."""
+    computer = f"{code.token} {socket.gethostname()} {uuid.getnode()}"
+    return hashlib.sha256(computer.encode()).hexdigest()[:8]

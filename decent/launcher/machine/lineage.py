@@ -1,0 +1,61 @@
+"""Counts how much training a machine's model has had, so that two models can be compared.
+
+A machine's step does not tell. A slow laptop at step 30 has the training of a PC at step 400 if the
+two have averaged all the time, and lacks it if the laptop has slept. So `Member.trained` counts the
+longest chain of steps that leads to the model, as a Lamport clock does: each own step adds one, and
+after an exchange it is at least what the peer's was before. Statuses take time, so the count of a
+slow machine is too low by a few seconds of a fast one's steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from decent.files.machines import Member
+
+MOST_MILESTONES = 200
+
+
+class Lineage:
+    """Keeps `trained` and `milestones` of the machine `own` up to date during one visit, which
+    begins with a model that has had so much training."""
+
+    def __init__(self, own: Member, trained: int) -> None:
+        self._own = own
+        self._inherited = trained  # all that is not from own steps in this visit
+        self._offered: dict[str, tuple[float, int]] = {}  # when a peer was heard, and its count
+
+    def update(
+        self, steps: int, peers: Sequence[Member], exchanged_s: Mapping[int, float], now_s: float
+    ) -> None:
+        """Take the own `steps` in this visit, the `peers` in the same generation, and the time of
+        the latest exchange with each worker."""
+        own = self._own
+        for peer in peers:
+            offered = self._offered.get(peer.id)
+            if offered is not None:
+                heard_s, trained = offered
+                if not any(exchanged_s.get(worker, heard_s) > heard_s for worker in peer.workers):
+                    continue
+                self._inherited = max(self._inherited, trained - steps)
+            if peer.trained is not None:
+                self._offered[peer.id] = now_s, peer.trained
+        own.trained = self._inherited + steps
+        if not own.milestones or trained_at(own.milestones[-1:], own.step) != own.trained:
+            earlier = [each for each in own.milestones if each[0] < own.step]
+            if len(earlier) >= MOST_MILESTONES:
+                half = MOST_MILESTONES // 2
+                earlier = [*earlier[:half:2], *earlier[half:]]
+            own.milestones = [*earlier, (own.step, own.trained)]
+
+
+def trained_at(milestones: Sequence[tuple[int, int]], step: int) -> int:
+    """Return the training that a machine's model had at one of its steps.
+
+    Folders of earlier releases have no milestones. Then the step has to do.
+    """
+    before = [trained + step - at for at, trained in milestones if at <= step]
+    after = [trained for at, trained in milestones if at > step]
+    if not before:
+        return max(0, after[0] - (milestones[0][0] - step)) if after else step
+    return min([before[-1], *after[:1]])

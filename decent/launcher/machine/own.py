@@ -1,0 +1,164 @@
+"""How a machine describes itself to the others: its state, steps, speed, loss and visits."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Sequence
+from statistics import fmean, median_high
+
+from msgspec.structs import replace
+
+from decent.files.machines import ACTIVE, Member, State, Visit
+from decent.files.records import Outcome, Status
+from decent.launcher.machine.lineage import trained_at
+from decent.launcher.machine.roster import with_loss
+from decent.launcher.machine.stored import Stored
+
+GROUP_S = 1.0
+"""steps are timed in groups that take at least so long"""
+RECENT = 10
+"""so many groups give the speed, and so many reports the loss"""
+MOST_VISITS = 20
+VERSIONS = 1 << 32
+"""Each command begins with a multiple of this as the version of its description. So the others take
+it for newer than any of an earlier command, whatever this machine's clock says."""
+STATES: dict[str, State] = {
+    "starting": "starting",
+    "ready": "ready",
+    "training": "training",
+    "leaving": "training",
+    "merging": "merging",
+}
+"""the state of a worker → that of its machine. The first that any worker has counts"""
+
+
+class OwnMachine:
+    """Keeps `member`, this machine's description, up to date. `before` is that of its last command,
+    or has only a name and an id."""
+
+    def __init__(self, before: Member) -> None:
+        visits = [
+            replace(each, end="lost") if each.end in ACTIVE else each for each in before.visits
+        ]
+        self.member = Member(
+            name=before.name,
+            id=before.id,
+            workers=before.workers,
+            arguments=before.arguments,
+            here=True,
+            step=before.step,
+            own_steps=before.own_steps,
+            batch_size=before.batch_size,
+            steps_per_s=before.steps_per_s,
+            loss=before.loss,
+            visits=visits[-MOST_VISITS:],
+            removed=before.removed,
+            losses=before.losses,
+            stored_run=before.stored_run,
+            milestones=before.milestones,
+        )
+        self.steps_of_workers: dict[int, int] = {}
+        """the own steps of each worker in this visit"""
+        self._counted: dict[int, int] = {}  # steps of each process that are in `own_steps`
+        self._losses: deque[float | None] = deque(maxlen=RECENT)
+        self._speeds: deque[float] = deque(maxlen=RECENT)
+        self._timed: tuple[float, int] | None = None  # time and own steps when a group began
+        self._visit: Visit | None = None
+        self.outdate(before.version)
+
+    def outdate(self, version: int) -> None:
+        """Make the next descriptions newer than one with this version, which others may have."""
+        if version >= self.member.version:
+            self.member.version = min(version // VERSIONS + 1, 1 << 30) * VERSIONS
+
+    def describe(self) -> Member:
+        """Return a new description for the other machines."""
+        member = self.member
+        member.version += 1
+        member.losses = with_loss(member.losses, member)
+        visits = [replace(each) for each in member.visits]
+        return replace(member, losses=[], milestones=[], visits=visits)
+
+    def wait_with(self, stored: Stored, may_start_over: bool) -> None:
+        """Note that no workers run here, and which model they could start with."""
+        member = self.member
+        member.state = "waiting"
+        member.run = ""
+        member.first_cut = None
+        member.phase = 1
+        member.checkpoints = {me: [*spans] for me, spans in stored.spans.items()}
+        if stored.spans:
+            member.stored_run = member.stored_run or stored.run
+            member.trained = trained_at(member.milestones, stored.step)
+        else:
+            member.trained = 0 if may_start_over else None
+
+    def update(self, statuses: Sequence[Status], now_s: float) -> None:
+        """Take the latest statuses of this machine's workers."""
+        member = self.member
+        states = {each.get("state") for each in statuses}
+        member.state = next((STATES[each] for each in STATES if each in states), member.state)
+        member.phase = max(each.get("phase", 1) for each in statuses)
+        stepping = [each for each in statuses if "own_steps" in each]
+        if not stepping:
+            return
+        before = member.own_steps
+        for each in stepping:
+            steps = each["own_steps"] - each.get("steps_before", 0)
+            new_steps = max(0, steps - self._counted.get(each["pid"], 0))
+            self._counted[each["pid"]] = steps
+            member.own_steps += new_steps
+            worker = each["worker"]
+            self.steps_of_workers[worker] = self.steps_of_workers.get(worker, 0) + new_steps
+        member.step = max(each["step"] for each in stepping)
+        member.batch_size = max(each.get("batch_size", 0) for each in stepping)
+        if self._visit is None:
+            first = member.step - max(self._counted[each["pid"]] for each in stepping)
+            self._visit = Visit(max(0, first), member.step)
+            member.visits.append(self._visit)
+        self._visit.last = member.step
+        if member.own_steps > before:
+            self._measure(stepping, now_s)
+
+    def _measure(self, statuses: Sequence[Status], now_s: float) -> None:
+        """Take speed and loss after further steps. The speed is a median, so that a pause for an
+        evaluation does not count."""
+        member = self.member
+        self._losses.append(_mean(each.get("loss") for each in statuses))
+        member.loss = _mean(self._losses)
+        since_s, steps = self._timed = self._timed or (now_s, member.own_steps)
+        if now_s >= since_s + GROUP_S:
+            self._speeds.append((member.own_steps - steps) / (now_s - since_s))
+            self._timed = now_s, member.own_steps
+            member.steps_per_s = float(f"{median_high(self._speeds):.4g}")
+
+    def end(self, state: State, why: str = "") -> None:
+        """Note that this machine's workers have ended."""
+        self.member.state = state
+        self.member.why = why
+        self.member.__post_init__()
+        if self._visit is not None:
+            self._visit.end = "stopped" if state in ACTIVE else state
+        self._visit = None
+        self._timed = None
+        self.steps_of_workers = {}
+
+    def end_with(self, outcome: Outcome) -> None:
+        """Do the same, given the outcome of its own workers."""
+        ends = {each.get("ended") for each in outcome["results"]}
+        if ends & {"merged", "apart"}:
+            self.end("done")
+        elif outcome["interrupted"]:
+            self.end("stopped")
+        elif ends == {"left"}:
+            self.end("left")
+        else:
+            faults = [fault["what"] for fault in outcome["faults"]]
+            self.end("failed", next(iter(faults), "its script ended without gossip.merge()"))
+
+
+def _mean(values: Iterable[float | None]) -> float | None:
+    """Return the mean of the finite values, with five digits; None if there are none."""
+    finite = [each for each in values if each is not None and math.isfinite(each)]
+    return float(f"{fmean(finite):.5g}") if finite else None

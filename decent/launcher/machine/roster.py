@@ -1,0 +1,113 @@
+"""The other machines of a run: the latest description of each, and whether it is still there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from decent.files.machines import ACTIVE, Member, State
+
+STATUS_S = 1.0
+"""between two statuses of a machine"""
+FEW_MACHINES = 8
+"""in a run with more, statuses are rarer in proportion"""
+MISSED = 5
+"""statuses after which a machine does not count as present"""
+SILENT_S = MISSED * STATUS_S
+MOST_LOSSES = 100
+"""points of a machine's curve"""
+
+
+class Roster:
+    """The other machines at the time `now_s`, beginning with those that are `known` from a run
+    folder. A machine that has sent no status for `lost_s` is lost."""
+
+    def __init__(self, now_s: float, known: Iterable[Member] = (), lost_s: float = 15.0) -> None:
+        self._members = {each.id: each for each in known if not each.here}
+        self._heard_s: dict[str, float] = {}
+        self._lost_s = lost_s
+        self._began_s = now_s
+        self._now_s = now_s
+        self.removed = {id for each in known for id in each.removed}
+        """the ids of machines that were removed from the run"""
+        self.others: list[Member] = []
+        """all other machines, in the state in which this one sees them"""
+        self.present: list[Member] = []
+        """those that take part now, by their workers"""
+        self._update_lists()
+
+    @property
+    def status_s(self) -> float:
+        """The time between two statuses of a machine."""
+        return STATUS_S * max(1.0, len(self._members) / FEW_MACHINES)
+
+    def advance(self, now_s: float) -> None:
+        """Let time pass. If this machine did not run for long, the others have not been silent."""
+        self._set_time(now_s)
+        self._update_lists()
+
+    def hear(self, member: Member, is_new: bool, now_s: float) -> None:
+        """Take a description of another machine. It `is_new` if that machine has just sent it."""
+        self._set_time(now_s)
+        before = self._members.get(member.id)
+        if before is None or member.version > before.version:
+            losses = before.losses if before and before.losses else member.losses
+            self._members[member.id] = replace(member, here=False, losses=with_loss(losses, member))
+            if member.id not in self.removed:
+                self.removed |= {*member.removed}
+        if is_new and (before is None or member.version >= before.version):
+            self._heard_s[member.id] = self._now_s
+        self._update_lists()
+
+    def confirm(self, workers: Iterable[int]) -> None:
+        """Note that our workers hear these, whatever the servers know of their machines. That says
+        nothing about a machine whose place another one has taken."""
+        heard = {*workers} - {worker for each in self.present for worker in each.workers}
+        for each in self.others:
+            if each.state == "silent" and each.id in self._heard_s and heard & {*each.workers}:
+                self._heard_s[each.id] = self._now_s - MISSED * self.status_s
+
+    def is_lost(self, member: Member) -> bool:
+        """Return whether a machine has sent nothing for long, whatever it said last."""
+        silent_s = MISSED * self.status_s
+        if member.id not in self._heard_s:
+            return self._now_s >= self._began_s + silent_s
+        return self._now_s >= self._heard_s[member.id] + max(self._lost_s, 2 * silent_s)
+
+    def _set_time(self, now_s: float) -> None:
+        passed_s = now_s - self._now_s
+        if passed_s > SILENT_S:
+            self._heard_s = {id: at_s + passed_s for id, at_s in self._heard_s.items()}
+        self._now_s = max(self._now_s, now_s)
+
+    def _update_lists(self) -> None:
+        others = []
+        for member in self._members.values():
+            state = self._state_of(member)
+            others.append(member if state == member.state else replace(member, state=state))
+        self.others = others
+        present = [each for each in others if each.state in ACTIVE]
+        self.present = sorted(present, key=lambda each: each.workers)
+
+    def _state_of(self, member: Member) -> State:
+        if member.id in self.removed:
+            return "removed"
+        if member.state not in ACTIVE and member.state != "silent":
+            return member.state
+        heard_s = self._heard_s.get(member.id)
+        if heard_s is not None and self._now_s < heard_s + MISSED * self.status_s:
+            return member.state
+        return "lost" if self.is_lost(member) else "silent"
+
+
+def with_loss(losses: Sequence[tuple[int, float]], member: Member) -> list[tuple[int, float]]:
+    """Return a curve with the present loss of a machine, and at most MOST_LOSSES points."""
+    if member.state != "training" or member.loss is None:
+        return [*losses]
+    kept = [point for point in losses if point[0] < member.step]
+    if kept and member.step - kept[-1][0] < (member.step - kept[0][0]) / MOST_LOSSES:
+        return kept
+    if len(kept) >= MOST_LOSSES:
+        kept = kept[::2]
+    return [*kept, (member.step, member.loss)]

@@ -1,0 +1,53 @@
+"""The checkpoints that a machine could resume from, and the choice among them.
+
+Checkpoints of several workers are consistent if they cover the same *cut* (see
+`worker.checkpoint`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from decent.worker import Span
+
+Spans = Mapping[int, Sequence[tuple[int, int]]]
+"""the checkpoints of some workers, by worker; the oldest first. Each is a `Span`"""
+
+
+@dataclass(frozen=True)
+class Stored:
+    """What a run folder has: the recent checkpoints of its workers, and the run's `step` at the
+    newest one. `run` is the name in its run.json."""
+
+    run: str = ""
+    spans: Spans = field(default_factory=dict)
+    step: int = 0
+
+    @property
+    def newest_cut(self) -> int:
+        """The cut of the newest checkpoint; 0 if there is none."""
+        return max((spans[-1][1] for spans in self.spans.values()), default=0)
+
+
+def covering(spans: Spans, cut: int) -> dict[int, Span]:
+    """Return the checkpoint of each worker that belongs to `cut`, for those that have one."""
+    return {
+        worker: Span(since, last)
+        for worker, own in spans.items()
+        for since, last in own
+        if since < cut <= last
+    }
+
+
+def best_cut(own: Spans, others: Iterable[Spans] = ()) -> int:
+    """Return the cut at which most workers can resume, among those of the worker in `own` that has
+    got furthest. So workers that stopped early never set the run back."""
+    furthest = {0: max(own.values(), key=lambda spans: spans[-1][1])}
+    machines = [own, *others]
+    cuts = {cut for machine in machines for spans in machine.values() for _, cut in spans}
+
+    def rank(cut: int) -> tuple[int, int]:
+        return sum(len(covering(machine, cut)) for machine in machines), cut
+
+    return max((cut for cut in cuts if covering(furthest, cut)), key=rank)

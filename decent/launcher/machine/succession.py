@@ -1,0 +1,134 @@
+"""The rules by which machines choose the model that a run continues with.
+
+A machine *leads* if it starts from its own checkpoint, or from scratch. Others *follow*: they read
+the model of a machine that trains. Each time that one leads, a new *generation* of the run begins,
+which has another name in the workers' messages. So workers of two generations never exchange.
+
+If machines of two generations meet, for example because the one with the newest model has returned
+last, those whose model has had less training (see `lineage`) stop, and then follow. Every machine
+decides that for itself.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from decent.files.machines import Member
+
+FEW_STEPS = 10
+SMALL_SHARE = 0.01
+"""A checkpoint that is ahead by no more than one of these is not worth the others' restart."""
+IN_TOUCH_S = 10.0
+"""A checkpoint that lacks more than this much of another machine's training was not taken while the
+two exchanged."""
+SHORT_WAIT_S = 15.0
+SHORT_WAIT_SHARE = 0.05
+"""Others wait for a slow machine for this time, or for this share of its training's time."""
+
+
+def generation(run: str) -> int:
+    """Return the generation in the name of a run."""
+    number = run.partition("+")[2]
+    return int(number) if number.isdecimal() else 0
+
+
+def next_name(known: Sequence[str], worker: int, workers: int) -> str:
+    """Return the name of a generation that is later than the `known` names, with the id of the
+    first. No other of the run's `workers` than `worker` would choose it."""
+    id = known[0].partition("+")[0]
+    latest = max(map(generation, known))
+    return f"{id}+{(latest // workers + 1) * workers + worker}"
+
+
+def training_of(machine: Member) -> int:
+    """Return the steps of training that a machine's model has had; -1 if it has no model."""
+    return -1 if machine.trained is None else machine.trained
+
+
+def is_newer(trained: int, other: int) -> bool:
+    """Return whether a model with so much training is clearly newer than one with the `other`."""
+    if other <= 0:
+        return trained > other
+    return trained - other > max(FEW_STEPS, SMALL_SHARE * trained)
+
+
+def trainers(machines: Sequence[Member]) -> list[Member]:
+    """Return the machines from which others can read a model, now or soon."""
+    return [each for each in machines if each.run and each.trained is not None]
+
+
+def has_begun(machine: Member) -> bool:
+    """Return whether a machine's workers have begun to train."""
+    return bool(machine.run) and machine.trained is not None and machine.first_cut is None
+
+
+def rank_as_leader(machine: Member) -> tuple[int, int, str]:
+    """Return a key by which all machines put the candidates into the same order."""
+    return training_of(machine), -min(machine.workers, default=0), machine.id
+
+
+def choose_leader(own: Member, present: Sequence[Member]) -> Member | None:
+    """Return the machine whose model `own` continues with, which may be itself; None if no machine
+    has one."""
+    waiting = [each for each in (own, *present) if not each.run and each.trained is not None]
+    candidate = max(waiting, key=rank_as_leader, default=None)
+    trainer = max(trainers(present), key=rank_as_leader, default=None)
+    if candidate is None or trainer is None:
+        return candidate or trainer
+    return candidate if is_newer(training_of(candidate), training_of(trainer)) else trainer
+
+
+def can_resume_together(own: Member, leader: Member) -> bool:
+    """Return whether the checkpoints of two machines are of about the same moment of one run.
+
+    Their numbers do not tell: machines that cannot reach each other count on by themselves.
+    """
+    lacking = training_of(leader) - training_of(own)
+    allowed = max(FEW_STEPS, IN_TOUCH_S * (leader.steps_per_s or math.inf))
+    return own.stored_run == leader.stored_run and lacking <= allowed
+
+
+def is_later(run: str, other: str) -> bool:
+    """Return whether `run` is a later generation than the `other`."""
+    return (generation(run), run) > (generation(other), other)
+
+
+def superseded_by(run: str, trained: int, rivals: Sequence[Member]) -> Member | None:
+    """Return one of the `rivals` in other generations whose model is ahead of that of the
+    generation `run`, which has had so much training. Of two equal models the later one is ahead."""
+    for rival in rivals:
+        lead = training_of(rival) - trained
+        if lead > 0 or (lead == 0 and is_later(rival.run, run)):
+            return rival
+    return None
+
+
+def reason_of_end(others: Sequence[Member], present: Sequence[Member]) -> str:
+    """Return why it is too late to join, or an empty text."""
+    merging = [each for each in present if each.state == "merging"]
+    done = [each for each in others if each.state == "done"]
+    if merging:
+        return f"this run has made its steps, and {names_of(merging)} will have the merged model"
+    if done and not trainers(present):
+        return f"this run has ended, and {names_of(done)} received the merged model"
+    return ""
+
+
+def keeps_others_waiting(
+    own: Member, planned: int, present: Sequence[Member], trained_s: float
+) -> bool:
+    """Return whether another machine has made the `planned` steps, and `own`, which has trained for
+    `trained_s`, would need long for the rest. The machine that has invited is always waited for."""
+    if own.state != "training" or not own.steps_per_s:
+        return False
+    if any(0 in each.workers and each.state != "merging" for each in (own, *present)):
+        return False
+    is_complete = any(each.state == "merging" and each.step >= planned for each in present)
+    left_s = (planned - own.step) / own.steps_per_s
+    return is_complete and left_s > max(SHORT_WAIT_S, SHORT_WAIT_SHARE * trained_s)
+
+
+def names_of(machines: Sequence[Member]) -> str:
+    """Return the names of machines, for a sentence."""
+    return " and ".join(each.name for each in machines)

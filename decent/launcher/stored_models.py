@@ -1,0 +1,100 @@
+"""The models that a machine has in its run folder: which it can resume from, and the copies that it
+keeps of those that are replaced."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+from decent.files import digests
+from decent.files.run_folder import RunFolder
+from decent.launcher.machine.stored import Stored
+from decent.runtime.shared.checkpoint_files import Checkpoints
+from decent.system.files import replace
+from decent.worker import Span
+
+SAME_TIME_S = 5.0
+"""A worker may resume from an earlier checkpoint than its newest, to be consistent with others, if
+that loses no more training than this."""
+MOST_KEPT = 3
+"""copies of replaced models"""
+
+
+def read_stored(
+    out: Path, run: str, workers: Iterable[int], group_size: int, damaged: list[str]
+) -> Stored:
+    """Return the recent intact checkpoints of these workers of the `run` in `out`. What is wrong
+    with others is added to `damaged`."""
+    spans = {}
+    step = 0
+    for worker in workers:
+        recent, last_step = _recent_checkpoints(Checkpoints(out, worker, group_size), damaged)
+        if recent:
+            spans[worker] = recent
+            step = max(step, last_step)
+    return Stored(run, spans, step)
+
+
+def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[Span], int]:
+    """Return a worker's recent intact checkpoints, and the run's step at the newest."""
+    recent: list[Span] = []
+    newest = None
+    for span in reversed(files.spans()):
+        damage = files.damage(span)
+        if damage:
+            damaged.append(damage)
+            continue
+        if files.workers == 1:  # it has no peers to be consistent with
+            return [span], 0
+        tree = files.tree(span, whole=False)
+        newest = newest or tree
+        if tree["s"] < newest["s"] - SAME_TIME_S:
+            break
+        recent.insert(0, span)
+    if newest is None:
+        return [], 0
+    return recent, newest.get("progress", {}).get("step", newest["clock"]["steps"])
+
+
+def keep_copy(out: Path, workers: Iterable[int], stored: Stored, group_size: int) -> Path | None:
+    """Keep the newest checkpoints and saved models of these workers in a run folder of their own,
+    and return it; None if they have none. Only the latest MOST_KEPT such folders remain."""
+    files = RunFolder(out)
+    models = [files.worker(worker).model for worker in workers]
+    for worker, spans in stored.spans.items():
+        checkpoints = Checkpoints(out, worker, group_size)
+        found = (checkpoints.find(Span(*spans[-1]), part) for part in checkpoints.parts)
+        models += filter(None, found)
+    if not any(path.is_file() for path in models):
+        return None
+    copy = files.earlier / (f"step-{stored.step}" if stored.spans else "unmerged")
+    shutil.rmtree(copy, ignore_errors=True)
+    for path in (*models, files.config, files.identity):
+        for each in filter(Path.is_file, (path, digests.digest_path(path))):
+            _link_or_copy(each, copy / each.relative_to(out))
+    older = [each for each in files.earlier.glob("step-*") if each != copy]
+    older.sort(key=lambda each: each.stat().st_mtime, reverse=True)
+    for each in older[MOST_KEPT - 1 :]:
+        shutil.rmtree(each, ignore_errors=True)
+    return copy
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    """A link takes no time and no space. It is safe because these files are replaced, and never
+    changed."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy(source, target)
+
+
+def set_aside(out: Path, worker: int) -> None:
+    """Move the folder of a worker that is another machine's from now on."""
+    files = RunFolder(out)
+    if files.worker(worker).path.is_dir():
+        files.earlier.mkdir(exist_ok=True)
+        replace(files.worker(worker).path, files.earlier / f"{worker}-{int(time.time())}")
