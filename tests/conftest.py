@@ -9,13 +9,13 @@ from __future__ import annotations
 import gc
 import os
 import socket
+import sys
 from collections.abc import Generator
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before numpy is imported; tests run side by side
 
 import pytest
 from hypothesis import settings
-from hypothesis.internal.conjecture import providers
 
 from decent.launcher.rendezvous import RendezvousAddress
 
@@ -26,7 +26,8 @@ more = os.environ.get("EXAMPLES")
 settings.register_profile("same", deadline=None, derandomize=True, max_examples=50)
 settings.register_profile("more", deadline=None, max_examples=int(more or 100))
 settings.load_profile("more" if more else "same")
-if not more:
+providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # not in early versions
+if providers and not more:
     # Hypothesis also draws the constants of all modules that are imported by then. The examples
     # would depend on which tests have run before, and no setting turns that off.
     providers._get_local_constants = lambda: providers._local_constants

@@ -147,7 +147,6 @@ UNUSABLE: dict[str, dict[str, Any]] = {
     "an unknown name": {"config": "digit"},
     "an unknown key": {"config": {"stepps": 3}},
     "a value of another type": {"settings": {"steps": "many"}},
-    "an unknown task, which the engine notices": {"config": {"task": "digit"}},
     "no such script": {"config": "train.py"},
     "arguments without a script": {"arguments": ["3"]},
     "a simulation method": {"settings": {"method.name": "ideal"}},
@@ -167,6 +166,14 @@ def test_unusable_input_leaves_no_folder(given: dict[str, Any], here: Path) -> N
     with pytest.raises(InputError):
         decent.run(**given)
     assert [path.name for path in here.iterdir()] == ["mine"]
+
+
+@pytest.mark.real
+def test_an_unknown_task_leaves_no_folder(here: Path) -> None:
+    """Only the workers notice it."""
+    with pytest.raises(InputError):
+        decent.run({"task": "digit"})
+    assert not [*here.iterdir()]
 
 
 def test_a_worker_cannot_start_a_run(monkeypatch: pytest.MonkeyPatch, here: Path) -> None:

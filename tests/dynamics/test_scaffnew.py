@@ -41,7 +41,14 @@ def test_it_reaches_the_common_optimum_and_local_steps_do_not() -> None:
     assert far(Scaffnew(RATE, EVERY)) < 1e-3
 
 
-@pytest.mark.parametrize("command", [("simulate",), ("simulate", "--method", "ideal"), ("launch",)])
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("simulate",),
+        ("simulate", "--method", "ideal"),
+        pytest.param(("launch",), marks=pytest.mark.real),
+    ],
+)
 def test_it_needs_the_learning_rate(command: tuple[str, ...]) -> None:
     words = ("-n", "2", "--set", "steps=5", "--set", "dynamics=scaffnew", "--set", "task.lr=0.05")
     odd = decent(*command, *words)

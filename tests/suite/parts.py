@@ -169,7 +169,7 @@ def parts_in(file: str, text: str) -> set[Part]:
     """Return the parts that have tests in `file`, from its `text` and without importing it."""
     if MARKED_AS_A_WHOLE.search(text):
         marks = [True]
-    elif re.search(r"mark\.(real|slow|exhaustive)|default_in_ci", text):
+    elif re.search(r"mark\.(real|slow|exhaustive)", text):
         marks = [True, False]
     else:
         marks = [False]
