@@ -134,7 +134,7 @@ class Driver(supervisor.Control):
                 break
             self._stored = read_models(self._config, self._out, self._own.workers)
             with self._mirror.changing_run():
-                machine.on_stopped(self._stored)
+                machine.on_stopped(self._stored, time.perf_counter())
                 remove_published(self._out, self._own.workers)
 
         with self._mirror.lock:
@@ -142,8 +142,9 @@ class Driver(supervisor.Control):
         if self._files.merged.exists() and not self._config.runtime.checkpoint_every:
             self._discard_checkpoints()
         while machine.stage is not Stage.ENDED:
-            machine.on_results(outcomes.complete_results(outcome, self._out))
-            self._mirror.publish()
+            machine.on_results(outcomes.complete_results(outcome["results"], self._out))
+            with suppress(OSError):  # a full disk
+                self._mirror.publish()
             self._advance()
             time.sleep(POLL_S)
         workers = machine.setup.workers
@@ -169,8 +170,11 @@ class Driver(supervisor.Control):
     def _watch(self, statuses: list[Status]) -> None:
         with suppress(OSError):  # a full disk does not end the training
             self._poll(is_starting=any(each["state"] in STARTING for each in statuses))
+            results = [each["result"] for each in statuses if "result" in each]
+            self._machine.on_results(outcomes.complete_results(results, self._out))
             with self._mirror.lock:
-                self._machine.on_statuses(statuses, _times_of_exchanges(statuses))
+                exchanged_s = _times_of_exchanges(statuses)
+                self._machine.on_statuses(statuses, exchanged_s, time.perf_counter())
                 method = statuses[0].get("method")
                 planned = statuses[0].get("steps")
                 if method and planned and self._config.shares_progress_with(method["averaging"]):

@@ -64,11 +64,12 @@ def of_all_machines(
     }
 
 
-def complete_results(outcome: Outcome, out: Path) -> list[int]:
-    """Return the workers that were merged with ours, and whose final result is in `out`."""
-    phase = max((each.get("phase", 1) for each in outcome["results"]), default=1)
-    files = RunFolder(out)
-    return [me for me in outcome["merged_among"] if _is_complete(files.worker(me).result, phase)]
+def complete_results(own: Sequence[WorkerResult], out: Path) -> list[int]:
+    """Return the workers that were merged with those of the `own` results, and whose final result
+    is in `out`."""
+    phase = max((each.get("phase", 1) for each in own), default=1)
+    merged = {worker for each in own for worker in each.get("merged_among") or []}
+    return [me for me in merged if _is_complete(RunFolder(out).worker(me).result, phase)]
 
 
 def _is_complete(file: Path, phase: int) -> bool:

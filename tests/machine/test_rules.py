@@ -23,6 +23,7 @@ NAMES = st.lists(st.sampled_from(["id", "id+1", "id+7", "id+80", "id+x"]), min_s
 
 def test_the_machine_has_no_clock_and_no_input_or_output() -> None:
     allowed = {"__future__", "collections", "dataclasses", "enum", "math", "statistics", "msgspec"}
+    allowed.add("typing")
     records = "errors", "files.machines", "files.records", "launcher.machine", "worker"
     for file in Path(machine.__file__).parent.glob("*.py"):
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):

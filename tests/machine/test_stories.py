@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from decent.errors import RuntimeFault
-from decent.launcher.machine.decisions import QUIET_S, RESULTS_S, Stage
+from decent.launcher.machine.decisions import RESULTS_S, Stage
+from decent.launcher.machine.situation import QUIET_S
 from machine.world import START_S, Computer, Hardware, World
 
 PC = Hardware(steps_per_s=10)

@@ -15,10 +15,11 @@ import msgspec
 from decent.errors import ConfigError
 from decent.files.machines import ACTIVE, Member
 from decent.launcher.machine import actions
-from decent.launcher.machine.decisions import QUIET_S, Machine, Stage
+from decent.launcher.machine.decisions import Machine, Stage
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import SILENT_S, Roster
 from decent.launcher.machine.setup import Setup
+from decent.launcher.machine.situation import QUIET_S
 from decent.launcher.machine.stored import Stored
 from decent.launcher.machine.succession import FEW_STEPS, SMALL_SHARE, next_name
 from decent.launcher.stored_models import SAME_TIME_S
@@ -319,7 +320,7 @@ class Computer:
         if machine.stage is Stage.STOPPING:
             self.world.counts["stopped by the machine"] += 1
             self._stop_worker()
-            return machine.on_stopped(self.folder.stored())
+            return machine.on_stopped(self.folder.stored(), self.clock_s)
         if worker.state == "training":
             self._train(worker)
         elif worker.state == "ready" and machine.stage is Stage.TRAINING:
@@ -343,7 +344,7 @@ class Computer:
             status |= {"steps_before": 0}
         if worker.own_steps:
             status |= {"step": worker.step, "own_steps": worker.own_steps}
-        machine.on_statuses([status], worker.exchanged_s)
+        machine.on_statuses([status], worker.exchanged_s, self.clock_s)
 
     def _train(self, worker: Worker) -> None:
         """Make one second's steps of a plain loop, so that a slow computer's step lags."""

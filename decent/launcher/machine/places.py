@@ -1,11 +1,74 @@
-"""Chooses a machine's place in an invited run, which is the number of its worker, and its name."""
+"""Finds a machine's place in a run, which is the number of its worker, and a name of its own."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from decent.errors import ConfigError
 from decent.files.machines import NAME_LENGTH, Member
-from decent.launcher.machine.succession import rank_as_leader
+from decent.launcher.machine.situation import Situation
+from decent.launcher.machine.succession import is_newer, rank_as_leader, trainers, training_of
+
+PATIENCE_S = 4.0
+"""how long a machine asks for its former place: servers keep that for a process that has died"""
+AGAIN_S = 0.5
+
+
+class Search:
+    """Decides which workers a machine asks the servers for, from the time `now_s` on."""
+
+    def __init__(self, now: Situation, now_s: float) -> None:
+        self._now = now
+        self._patient_until_s = now_s + PATIENCE_S
+        self._next_s = now_s
+        self._refused: set[tuple[int, ...]] = set()
+
+    def next_claim(self, now_s: float) -> tuple[int, ...] | None:
+        """Return the workers to ask for; None if it is too early to ask again.
+
+        Raises ConfigError if there is no place for this machine.
+        """
+        if now_s < self._next_s:
+            return None
+        now = self._now
+        former = tuple(now.own.workers)
+        choices = [former]
+        if now.setup.places:
+            free = free_places(now.setup.places, now.own, now.roster.others, now.roster.present)
+            choices = [(place,) for place in free]
+        workers = next((each for each in choices if each not in self._refused), None)
+        if former and workers != former:
+            self._check_may_move()
+        if workers is None:
+            raise ConfigError(
+                "all places for other machines are taken",
+                remedy="try again when someone has left, or ask for a run with more places",
+            )
+        return workers
+
+    def on_refusal(self, workers: Sequence[int], now_s: float) -> None:
+        """Note that the servers keep these workers for another machine."""
+        if [*workers] == self._now.own.workers and now_s < self._patient_until_s:
+            self._next_s = now_s + AGAIN_S
+        else:
+            self._refused.add(tuple(workers))
+
+    def _check_may_move(self) -> None:
+        """Raise ConfigError if this machine needs its former place for its checkpoints."""
+        now = self._now
+        place = now.own.workers[0]
+        if not now.setup.places:
+            raise ConfigError(
+                f"worker {place} of this run has been started again elsewhere",
+                remedy="stop that first",
+            )
+        newest = max(map(training_of, trainers(now.roster.present)), default=-1)
+        if now.stored.spans and is_newer(training_of(now.own), newest):
+            raise ConfigError(
+                f"this machine has the newest model (step {now.stored.step}), but another one has "
+                f"its place, worker {place}",
+                remedy="ask that one to stop, and to join again after you",
+            )
 
 
 def free_places(
@@ -37,8 +100,8 @@ def unique_name(name: str, others: Sequence[Member]) -> str:
 def is_removed(own: Member, others: Sequence[Member], removed: set[str]) -> bool:
     """Return whether `own` is among the `removed` ids; also if that was from another folder, unless
     it is the same computer as the one that has invited."""
-    if not removed or own.id in removed:
-        return bool(removed)
+    if own.id in removed:
+        return True
     inviters = [each.id for each in (own, *others) if 0 in each.workers]
     computers = {*map(_computer_of, removed)} - {*map(_computer_of, inviters)}
     return not own.visits and _computer_of(own.id) in computers

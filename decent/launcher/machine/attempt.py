@@ -1,0 +1,127 @@
+"""One start of a machine's workers: when they may make their first step, and when they have to stop
+because the run continues without their generation."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+from decent.files.machines import ACTIVE, Member
+from decent.launcher.machine import succession
+from decent.launcher.machine.choice import Choice
+from decent.launcher.machine.lineage import Lineage
+from decent.launcher.machine.situation import Situation, Wait
+from decent.launcher.machine.succession import has_begun, is_newer, names_of, trainers, training_of
+
+SPLIT_S = 10.0
+"""after which the earlier of two generations stops, if they are too close to tell which is ahead"""
+ENDED = "done", "left", "stopped", "failed"
+"""the states in which a machine has said that its workers have ended"""
+
+
+class Attempt:
+    """Enters the generation of this `choice`, and follows the machine's workers in it."""
+
+    def __init__(self, now: Situation, choice: Choice) -> None:
+        own = now.own
+        self._now = now
+        self._start = choice.start
+        self._given_up = training_of(own) if now.stored.spans else -1  # of the stored model
+        self._first_training = choice.trained  # the least that the workers may have begun with
+        self._ready_s = math.inf
+        self._lineage: Lineage | None = None
+        self._split: tuple[float, int] | None = None  # since when, and our training then
+        own.run = choice.start.run
+        own.state = "starting"
+        own.first_cut = choice.cut
+        own.trained = None if choice.start.follows else choice.trained
+
+    def count(self, steps: int, exchanged_s: Mapping[int, float], now_s: float) -> None:
+        """Take the own steps of workers that train, and the times of their latest exchanges."""
+        own = self._now.own
+        if self._lineage is None:
+            self._lineage = Lineage(own, self._first_training)
+            own.stored_run = own.run
+            own.checkpoints = {}
+            own.milestones = []
+        self._lineage.update(steps, self._now.peers, exchanged_s, now_s)
+
+    # the first step
+
+    def wait_before_first_step(self, now_s: float) -> Wait | None:
+        """Return what the workers wait for; None if they may train."""
+        peers = self._now.peers
+        wait = None
+        if self._start.follows:
+            sources = map(training_of, trainers(peers))
+            self._first_training = min([self._first_training, *sources])
+            if not any(map(has_begun, self._worth_following(peers))):
+                wait = Wait("waiting until the machine that has the model begins to train")
+        elif not any(map(has_begun, peers)):
+            wait = self._wait_for_others(peers, now_s)
+        if wait is None and self._now.own.state != "ready":
+            return Wait()
+        return wait
+
+    def _wait_for_others(self, peers: Sequence[Member], now_s: float) -> Wait | None:
+        """Return which machines a generation lacks for its first step."""
+        now = self._now
+        own = now.own
+        setup = now.setup
+        ready = [each for each in peers if each.state == "ready"]
+        if not self._start.spans and len(ready) < setup.wait_for and not setup.apart:
+            noun = "machine has" if setup.wait_for == 1 else "machines have"
+            return Wait(f"training begins when {setup.wait_for} other {noun} joined", quiet_s=0.0)
+        if own.state == "ready":
+            self._ready_s = min(self._ready_s, now_s)
+        if now_s > self._ready_s + setup.start_s:
+            return None
+
+        ended = [each for each in now.roster.others if each.run == own.run and each.state in ENDED]
+        counted = {worker for each in (own, *ready, *ended) for worker in each.workers}
+        loading = [each for each in now.roster.present if each not in ready]
+        resumes = bool(self._start.spans) and not setup.apart
+        if len(counted) >= setup.least and not (loading and resumes):
+            return None
+        if setup.workers - len(now.missing_workers) < setup.least:
+            return now.wait_for_missing()
+        if own.state == "ready":
+            return Wait(f"waiting for {names_of(loading)} to get ready")
+        return Wait()
+
+    def _worth_following(self, machines: Sequence[Member]) -> list[Member]:
+        """Return the machines in this generation whose model is not older than the stored one."""
+        ours = [each for each in trainers(machines) if each.run == self._start.run]
+        return [each for each in ours if not is_newer(self._given_up, training_of(each))]
+
+    # an early end
+
+    def reason_to_stop(self, is_training: bool, now_s: float) -> str:
+        """Return why the workers have to stop and start again, or an empty text."""
+        rival = self._newer_rival(now_s)
+        if rival is not None:
+            return f"{rival.name} has a newer model (step {rival.trained})"
+        if self._start.follows and not is_training:
+            there = [each for each in self._now.roster.others if each.state in (*ACTIVE, "silent")]
+            if not self._worth_following(there):
+                return "the others have stopped training before this machine could begin"
+        return ""
+
+    def _newer_rival(self, now_s: float) -> Member | None:
+        """Return a machine of another generation for whose sake this one has to stop."""
+        now = self._now
+        run = self._start.run
+        rivals = [each for each in trainers(now.roster.present) if each.run != run]
+        if not rivals:
+            self._split = None
+            return None
+        ours = max(map(training_of, (now.own, *now.peers)))
+        newer = succession.superseded_by(run, ours, rivals)
+        # Statuses are a little old, so each of two generations may believe that it is ahead.
+        self._split = self._split or (now_s, ours)
+        since_s, ours_then = self._split
+        if newer is None and now_s > since_s + SPLIT_S:
+            self._split = None
+            later = [each for each in rivals if succession.is_later(each.run, run)]
+            return succession.superseded_by(run, ours_then, later)
+        return newer

@@ -1,0 +1,144 @@
+"""Chooses what a machine's workers start with: its checkpoints, another's model, or nothing."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from decent.errors import ConfigError
+from decent.files.machines import ACTIVE, Member
+from decent.launcher.machine import succession
+from decent.launcher.machine.actions import Start
+from decent.launcher.machine.situation import Situation, Wait
+from decent.launcher.machine.stored import best_cut, covering
+from decent.launcher.machine.succession import has_begun, is_newer, trainers, training_of
+from decent.worker import Span
+
+GATHER_S = 5.0
+"""how long a machine looks for others before it does without them"""
+
+
+class Choice(NamedTuple):
+    """The `start` of the workers, with a model that has had so much training.
+
+    `cut` is described at `Member.first_cut`. The `lines` are for the user.
+    """
+
+    start: Start
+    trained: int = 0
+    cut: int | None = 0
+    lines: tuple[str, ...] = ()
+
+
+def check_not_too_late(now: Situation) -> None:
+    """Raise ConfigError if the run is too far for this machine to join."""
+    if now.setup.apart:
+        return
+    if any(each.phase > 1 for each in now.roster.present):
+        raise ConfigError(
+            "the other workers are in a later training of the script, and a worker can return "
+            "only in the first one",
+            remedy="wait for the end of the run, or start a new one",
+        )
+    reason = succession.reason_of_end(now.roster.others, now.roster.present)
+    if reason:
+        raise ConfigError(reason, remedy="it is too late to join: ask for a copy")
+
+
+def is_new_run(now: Situation) -> bool:
+    """Return whether this machine may start from scratch at once: none has ever had a model."""
+    if not now.setup.may_start_over or now.stored.spans or now.stored.run == now.setup.name:
+        return False
+    if not now.setup.is_assigned:
+        return not now.stored.run
+    return not any(
+        each.checkpoints or each.visits or has_begun(each) or _had_our_place(each, now.own)
+        for each in now.roster.others
+    )
+
+
+def choose(now: Situation, waited_s: float) -> Choice | Wait:
+    """Return the choice of a machine that has had its place for `waited_s`.
+
+    Raises ConfigError if there is no model to start with.
+    """
+    present = now.roster.present
+    if now.setup.apart:  # the workers exchange nothing, and share a name only to see all results
+        name = min((each.run for each in present if each.run), default=now.setup.name)
+        return Choice(Start(name, {me: Span(*own[-1]) for me, own in now.stored.spans.items()}))
+    if is_new_run(now) and not trainers(present):
+        return Choice(Start(now.setup.name))
+
+    leader = succession.choose_leader(now.own, present)
+    if leader is not None and leader is not now.own:
+        return _join(now, leader)
+    resumes_together = now.setup.is_assigned and (leader is None or bool(now.stored.spans))
+    is_patient = waited_s < now.setup.start_s and not trainers(present)
+    if resumes_together and is_patient and now.missing_workers:
+        return now.wait_for_missing()
+    if leader is not None:
+        return _lead(now)
+    if now.setup.is_assigned:
+        raise ConfigError(
+            "no machine of this run has a checkpoint",
+            remedy="start a new run; --checkpoint-every N takes checkpoints",
+        )
+    if waited_s < GATHER_S:
+        return Wait()
+    raise ConfigError(
+        "no machine of this run trains at the moment, and this one has no model",
+        remedy="try again when one has returned",
+    )
+
+
+def _lead(now: Situation) -> Choice:
+    """Begin a generation with this machine's checkpoints, or from scratch."""
+    own = now.own
+    stored = now.stored
+    known = [stored.run, *(each.run for each in now.roster.others), now.setup.name]
+    cut = 0
+    if stored.spans:
+        waiting = [each for each in now.roster.present if now.setup.is_assigned and not each.run]
+        together = [each for each in waiting if succession.can_resume_together(each, own)]
+        cut = best_cut(stored.spans, [each.checkpoints for each in together])
+        known.insert(0, own.stored_run)  # its checkpoints belong to this id
+    name = succession.next_name([*filter(None, known)], own.workers[0], now.setup.workers)
+
+    beginning = f"step {stored.step}" if stored.spans else "the start"
+    lines = [f"the run continues from {beginning} on this machine"]
+    absent = [each for each in now.roster.others if each.state not in (*ACTIVE, "removed")]
+    newest = max(absent, key=training_of, default=None)
+    if newest is not None and is_newer(training_of(newest), training_of(own)):
+        lines.append(
+            f"{newest.name} got to step {newest.step}. If it returns with a newer model, the run "
+            "continues from that"
+        )
+    return Choice(Start(name, covering(stored.spans, cut)), training_of(own), cut, tuple(lines))
+
+
+def _join(now: Situation, leader: Member) -> Choice | Wait:
+    """Join the generation of another machine, as soon as that has one."""
+    trained = training_of(leader)
+    cut = leader.first_cut
+    if cut is not None and _can_start_with(now, leader, cut):
+        return Choice(Start(leader.run, covering(now.stored.spans, cut)), trained, cut)
+    has_described_model = leader.state != "starting"  # which a friend's worker compares with
+    if leader.run and (now.setup.is_assigned or has_described_model):
+        return Choice(Start(leader.run, follows=leader.id), trained, None)
+    return Wait(f"waiting until {leader.name}, which has the model, has started", quiet_s=1.0)
+
+
+def _can_start_with(now: Situation, leader: Member, cut: int) -> bool:
+    """Return whether this machine has what the `leader`, which does not train yet, starts with.
+    Then it need not read a model, and keeps the state of its optimizer."""
+    generation = [each for each in now.roster.others if each.run == leader.run]
+    if not now.setup.is_assigned:
+        return False
+    if any(has_begun(each) or _had_our_place(each, now.own) for each in generation):
+        return False
+    if not cut:
+        return True
+    return bool(covering(now.stored.spans, cut)) and succession.can_resume_together(now.own, leader)
+
+
+def _had_our_place(other: Member, own: Member) -> bool:
+    return bool(other.run) and not {*other.workers}.isdisjoint(own.workers)
