@@ -6,7 +6,9 @@ with the names that they have in other pipelines.
 
 from __future__ import annotations
 
+import inspect
 import shutil
+from collections import defaultdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -82,6 +84,12 @@ class ExpertPipeline(DiffusionPipeline):
             guidance_scale=guidance_scale,
             shift=shift,
         )
+
+    @classmethod
+    def _get_signature_types(cls) -> dict[str, Any]:
+        """Let diffusers 0.35 load this class. It cannot read annotations that are postponed, and
+        then fails to look up the types of the arguments."""
+        return defaultdict(lambda: (inspect.Signature.empty,), super()._get_signature_types())
 
     @torch.no_grad()
     def __call__(
