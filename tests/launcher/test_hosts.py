@@ -127,7 +127,7 @@ def test_one_command_for_all_hosts(launch: Start, tmp_path: Path) -> None:
         probe.stop()
     said, told = run.communicate(timeout=PATIENCE_S)
     assert run.returncode == 0, told
-    assert "3 of 3 workers" in said
+    assert "3 workers (graph: complete)" in " ".join(said.split())
     assert "two:1 │ training: 2 workers" in told
     check_one_model("all", tmp_path.glob("here/runs/[!.]*/"), 3)
 
