@@ -15,7 +15,7 @@ REAL_RUNS_OF_THE_CORE = "real/*"
 ENGINE = ("decent/worker", "decent/runtime")
 """Nearly every part uses these folders, and the core tests them from all sides. Only two short
 parts run again when they change, so that CI stays within 15 minutes."""
-MARKED_AS_A_WHOLE = re.compile(r"^pytestmark = (\[[^]]*)?pytest\.mark\.(real|slow)\b", re.MULTILINE)
+MARKED_AS_A_WHOLE = re.compile(r"^pytestmark = (\[[^]]*)?pytest\.mark\.real\b", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,14 @@ SEPARATE = (
     ),
     Part(
         "tools",
-        tests=("bench/*", "chaos/*", "testbed/*", "reproduce/*"),
+        tests=(
+            "bench/*",
+            "chaos/*",
+            "testbed/*",
+            "reproduce/*",
+            "cli/test_topology.py",
+            "topology/test_optimize.py",
+        ),
         sources=("decent/dev", "decent/cli/dev", "decent/plan", "experiments/**/*.py"),
         packages=(IMAGES, "iproute2"),
     ),
@@ -123,7 +130,7 @@ SEPARATE = (
     ),
     Part(
         "browser",
-        tests=("launcher/test_friends.py::test_three_in_one_home*",),
+        tests=("cli/test_report.py", "launcher/test_friends.py::test_three_in_one_home*"),
         sources=("decent/observe/report",),
         packages=(*NETWORKS, "chromium", "chromium-driver"),
         all_real=True,
@@ -169,7 +176,7 @@ def parts_in(file: str, text: str) -> set[Part]:
     """Return the parts that have tests in `file`, from its `text` and without importing it."""
     if MARKED_AS_A_WHOLE.search(text):
         marks = [True]
-    elif re.search(r"mark\.(real|slow|exhaustive)", text):
+    elif "mark.real" in text:
         marks = [True, False]
     else:
         marks = [False]

@@ -49,7 +49,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item], config: pytest.Confi
     kept = []
     for item in items:
         file = _below_tests(item.path)
-        marked = any(mark.name in ("real", "slow", "exhaustive") for mark in item.iter_markers())
+        marked = item.get_closest_marker("real") is not None
         part = part_of(file, item.name, marked)
         if chosen in (None, part):
             kept.append(item)
