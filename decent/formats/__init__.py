@@ -7,6 +7,7 @@ when a reader of the release before could not read what is written now.
     2    what the release 3ad193f wrote, without a number
     3    what the release 2bbe3a4 wrote, the first with its number
     4    what the release 04b5e068 wrote: configurations and summaries say how workers average
+    5    recordings have lines about limits and about connections
 
 Readers call `upgrade_data`, and know nothing of older formats. A kind of file that has changed has
 a module here with its upgrade steps: `from_1` takes what a file of format 1 holds and returns it as
@@ -23,7 +24,7 @@ from typing import Any
 from decent.errors import DamagedFile, NewerFormat
 from decent.formats import aliases
 
-FORMAT = 4
+FORMAT = 5
 """of everything that this version writes"""
 KEY = "format"
 """where a table, a JSON object or a checkpoint has its number"""

@@ -2,7 +2,7 @@
 
 A recording cannot be upgraded. It says when a worker has read the clock and which messages it has
 sent, so a replay has to follow the protocol of the release that wrote it. `PROTOCOLS` describes
-these for each earlier format.
+these for each earlier format whose workers sent other messages.
 
 If a change of the protocol alters which messages are sent or when, give it a value in
 `worker.Limits` that restores the earlier behaviour, and set that value here. A recording says its

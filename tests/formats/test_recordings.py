@@ -19,6 +19,7 @@ from decent.files import digests
 from decent.formats import tape
 from decent.model.arithmetic import arithmetic_environment
 from decent.runtime.replay.replay import recorded_on
+from decent.worker.wire import frames
 from formats import RELEASES, archives
 from formats.conftest import Stored
 
@@ -39,7 +40,10 @@ def rewrite(file: Path, text: str) -> None:
 
 
 def test_every_earlier_format_has_its_protocol() -> None:
-    assert sorted(tape.PROTOCOLS) == list(range(2, formats.FORMAT))
+    versions = {2: 9, 3: 10, 4: 11}
+    assert [*versions] == [*range(2, formats.FORMAT)]
+    changed = {number: each for number, each in versions.items() if each != frames.VERSION}
+    assert {number: each.version for number, each in tape.PROTOCOLS.items()} == changed
 
 
 @pytest.mark.parametrize(("release", "name"), RECORDED)
