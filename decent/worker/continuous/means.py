@@ -206,7 +206,10 @@ class ContinuousMeans:
             other.link.on_receipt(status.receipt, other.round_trip_s)
         if status.dropped > (before.dropped if before else 0):
             self.context.count_far_change(status.src, left_out=True)
-        if status.complete and status.root == self.replica.history.root:
+        history = self.replica.history
+        lacks_too_much = not all(map(int.__le__, status.forgotten, history.counts))
+        has_both = status.complete and self.replica.complete
+        if has_both and status.root == history.root and not lacks_too_much:
             self.context.stats.exchanged_s[str(status.src)] = round(self.context.now_s, 3)
         self._has_news |= self.replica.screen.holds  # it may decide what this worker does
 

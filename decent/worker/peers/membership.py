@@ -237,7 +237,8 @@ class Membership:
             elif change:
                 self.reductions.means.on_silence(peer.id)
         if not may_have_ended:
-            self.context.stats.silent = len(self.peers.suspended)
+            states = [peer.state for peer in self.peers.values()]
+            self.context.stats.silent = states.count("silent") + states.count("dead")
 
     # the end of a peer
 
