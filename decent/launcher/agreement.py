@@ -11,11 +11,9 @@ Every setting has to be equal, unless `MAY_DIFFER` lists it.
 from __future__ import annotations
 
 import json
-import math
 import re
 import shlex
 import sys
-import time
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
@@ -72,9 +70,6 @@ INHERITED = ("batch_size", "work.until")
 """those of them that a machine which joins takes from the run, unless it sets them"""
 OWN_FILES = ("task.options.data", "task.options.model")
 """options of tasks that name files of this machine"""
-
-PATIENCE_S = 15.0
-"""how long other workers may take to appear before the user is told that they are missing"""
 
 
 class Terms(msgspec.Struct, frozen=True):
@@ -232,11 +227,9 @@ class Agreement:
     def __init__(self, config: Config, out: Path, here: Sequence[int], warns: bool = True) -> None:
         self._terms = Terms.of(config, here)
         self._workers = config.make_topology().n
-        self._needed = min(config.runtime.min_workers or self._workers, self._workers)
         self._files = RunFolder(out)
         self._here = here
         self._warned = not warns
-        self._tell_at_s = time.perf_counter() + PATIENCE_S
 
     def publish(self) -> None:
         """Write the terms of this machine, which the rendezvous copies to the others."""
@@ -260,21 +253,6 @@ class Agreement:
         if not self._warned:
             self._warned = True
             self._warn_of(theirs, whose)
-
-    def tell_missing(self) -> None:
-        """Print once which workers are missing, if too few are there after PATIENCE_S."""
-        if time.perf_counter() < self._tell_at_s:
-            return
-        self._tell_at_s = math.inf
-        found = {*self._here}
-        for worker in range(self._workers):
-            terms = self._read_terms(worker)
-            if terms is not None:
-                found.update(terms.workers)
-        missing = [str(worker) for worker in range(self._workers) if worker not in found]
-        if len(found) < self._needed:
-            text = f"waiting for worker {', '.join(missing)}, which no machine has started yet"
-            print(f"decent: {text}", file=sys.stderr, flush=True)
 
     def _warn_of(self, theirs: Terms, whose: str) -> None:
         """Warn of differences with which a run is possible."""

@@ -49,6 +49,8 @@ SEARCH_S, LONG_SEARCH_S = 1.0, 15.0
 """between two attempts to reach an address: at first or if it has ever answered, and later"""
 ATTEMPTS = 30
 """after which the search is slower"""
+NEW_S = 10.0
+"""after a longer pause, as when this process was suspended, a server's texts may be old"""
 ALL_KNOWN = 1 << 62
 """the count of a client that wants no texts"""
 TOLD_S = 10.0
@@ -84,7 +86,8 @@ class Link:
     occupied_s: float = 0.0
     """since when another machine has one of our workers there; 0 if none has"""
     count: int = 0
-    """that of the latest response"""
+    read_s: float = 0.0
+    """the count of the latest response, and when it came"""
     files: Message | None = None
     status: Message | None = None
     documents: set[str] = field(default_factory=set)
@@ -219,8 +222,11 @@ class Servers:
         if link.count > response.count or (link.count and link.server != response.server):
             link.forget()
             return response
+        now_s = time.perf_counter()
+        are_new = link.count > 0 and link.answers and now_s < link.read_s + NEW_S
+        link.read_s = now_s
         for each in response.texts:
-            self._receive(each, link.count > 0 and link.answers)
+            self._receive(each, are_new)
         for version in response.versions:
             self._tell_of(version)
         link.server = response.server

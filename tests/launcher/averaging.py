@@ -24,7 +24,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "pairs": {"averaging": "pairs", "topology.rate": 0.5},  # many exchanges in a short run
 }
 both_ways = pytest.mark.parametrize("averaging", ["all", "pairs"])
-default_in_ci = pytest.mark.parametrize("averaging", ["all"])
+with_the_default = pytest.mark.parametrize("averaging", ["all"])
 """for tests in which the way to average does not matter"""
 
 

@@ -142,13 +142,6 @@ class Homes:
         self._plug_in(home, f"s{home}", "192.168.7.3", "192.168.7.1")
         self._signal(f"{self._name}{home}", signal.SIGCONT)
 
-    def has_old_connection(self, home: int, port: int) -> bool:
-        """Return whether a computer that has moved still has a connection from its former address
-        to this port of the public host."""
-        command = ["ip", "netns", "exec", f"{self._name}{home}", "ss", "-Htn", "state"]
-        command += ["established", "src", COMPUTER, "dst", f"{PUBLIC}:{port}"]
-        return bool(subprocess.run(command, capture_output=True, check=True).stdout)
-
     def _signal(self, name: str, number: int) -> None:
         """Send a signal to all processes in a namespace."""
         found = subprocess.run(["ip", "netns", "pids", name], capture_output=True, text=True)

@@ -15,10 +15,10 @@ from decent.files.writing import read_json
 from launcher.averaging import (
     Probe,
     check_one_model,
-    default_in_ci,
     hears,
     options_for,
     until,
+    with_the_default,
 )
 from launcher.homes import PUBLIC, Homes, router_address
 from launcher.jobs import PATIENCE_S
@@ -95,7 +95,7 @@ def test_two_homes_and_a_public_host(
     assert run.relayed() == [[], [2], [1]]
 
 
-@default_in_ci
+@with_the_default
 def test_a_relay_that_restarts_loses_nobody(three: Homes, tmp_path: Path, averaging: str) -> None:
     """All are at home, and the public host does not train."""
     run = Run(three, tmp_path, averaging, f"runtime.dead_s={DEAD_S}")
@@ -113,7 +113,7 @@ def test_a_relay_that_restarts_loses_nobody(three: Homes, tmp_path: Path, averag
     assert not any("peer dead" in run.trace(me) for me in range(3))
 
 
-@default_in_ci
+@with_the_default
 def test_a_forwarded_port_makes_relays_unnecessary(
     three: Homes, tmp_path: Path, averaging: str
 ) -> None:
@@ -128,7 +128,7 @@ def test_a_forwarded_port_makes_relays_unnecessary(
     assert run.relayed() == [[], [], []]
 
 
-@default_in_ci
+@with_the_default
 def test_two_that_slept_and_moved_are_merged(three: Homes, tmp_path: Path, averaging: str) -> None:
     """Neither can be reached at its former address, which the other one knows."""
     run = Run(three, tmp_path, averaging, f"runtime.dead_s={DEAD_S}")
@@ -140,8 +140,6 @@ def test_two_that_slept_and_moved_are_merged(three: Homes, tmp_path: Path, avera
     until(lambda: run.trace(0).count("peer dead") >= 2, "both count as dead")
     for home in (1, 2):
         three.wake(home)
-    # Otherwise the run could end before the rendezvous has noticed the move, and lack their results
-    until(lambda: not any(three.has_old_connection(home, PORT) for home in (1, 2)), "time-outs")
     until(lambda: hears(tmp_path / "run1", 1, 2) and hears(tmp_path / "run2", 2, 1), "contact")
     run.learn_from_each_other()
     run.merge()

@@ -25,9 +25,9 @@ from launcher.averaging import (
     check_one_model,
     check_run_folder,
     config_with,
-    default_in_ci,
     options_for,
     until,
+    with_the_default,
 )
 from launcher.jobs import (
     PACED,
@@ -144,7 +144,7 @@ def test_a_run_whose_processes_were_all_killed_resumes(
 
 
 @pytest.mark.real
-@default_in_ci
+@with_the_default
 def test_workers_learn_from_each_other_after_a_resumption(tmp_path: Path, averaging: str) -> None:
     out = tmp_path / "out"
     probe = Probe(tmp_path, 3)
@@ -305,7 +305,7 @@ def test_the_newest_consistent_checkpoints_are_used(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
-@default_in_ci
+@with_the_default
 def test_a_worker_without_a_checkpoint_rejoins_the_others(tmp_path: Path, averaging: str) -> None:
     out = tmp_path / "out"
     settings = [*options_for(averaging), "--set", "steps=300", "--set", PACED]

@@ -104,7 +104,7 @@ def play(seed: int) -> World:
         happen(random.choice(EVENTS), random.choice(world.computers))
         world.pass_time(random.choice(PAUSES_S))
     settle(world)
-    merge(world, cut_off_s=random.randint(0, 6))
+    merge(world, cut_off_s=random.choice([0, 2, 6, 20]))
     return world
 
 

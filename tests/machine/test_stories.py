@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from decent.errors import RuntimeFault
-from decent.launcher.machine.decisions import RESULTS_S, Stage
+from decent.launcher.machine.decisions import RESULTS_S
 from decent.launcher.machine.situation import QUIET_S
 from machine.world import START_S, Computer, Hardware, World
 
@@ -149,14 +149,14 @@ def test_a_removed_machine_stops() -> None:
     assert friend.worker is None
 
 
-def test_results_are_awaited_only_while_their_machine_is_there() -> None:
+def test_the_results_of_a_machine_that_is_lost_are_not_awaited_for_ever() -> None:
     world = trained_together(PC, PC)
     first, second = world.computers
     first.finish()
     second.power_cut()
-    world.pass_time(10)
-    assert first.machine.stage is Stage.COLLECTING
-    world.pass_time(int(RESULTS_S) // 4)
+    world.pass_time(int(RESULTS_S) - 1)
+    assert first.said[-1] == "waiting for the results of m1"
+    world.pass_time(2)
     assert first.machine is None
 
 

@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 
 from decent.errors import RuntimeFault
-from decent.files.machines import ACTIVE
+from decent.files.machines import Member
 from decent.files.records import Outcome, Status
 from decent.launcher.machine import choice, places, succession
 from decent.launcher.machine.actions import Action, Claim, Finish, KeepModel, Say, SetAside
@@ -266,17 +266,19 @@ class Machine:
 
     def _collect(self) -> None:
         """Stay until this machine and those that were merged with it have each other's results.
-        It may run the only server through which they can come."""
+        It may run the only server through which they can come. Silence is no reason to leave: the
+        workers have just merged, but the way to a server can take longer to mend."""
         own = self.own.member
         ours = {*own.workers} & {*own.results} & self._merged
-        awaited = []
-        for other in self.roster.others:
-            theirs = {*other.workers} & self._merged
-            is_there = other.run == own.run and other.state in (*ACTIVE, "silent", "done")
-            if not theirs or not is_there or self.roster.is_lost(other):
+        awaited: list[Member] = []
+        for worker in sorted(self._merged - {*own.workers}):
+            other = self.roster.machine_of(worker, own.run)
+            if other is None or other.state == "removed" or other in awaited:
+                continue
+            if other.has_left and other.state != "done":
                 continue
             needs_ours = not other.has_left and not ours <= {*other.results}
-            if needs_ours or not theirs <= {*own.results}:
+            if needs_ours or worker not in own.results:
                 awaited.append(other)
         if awaited and self._now_s < self._stage_s + RESULTS_S:
             self._wait(Wait(f"waiting for the results of {succession.names_of(awaited)}"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
@@ -68,8 +69,12 @@ class Roster:
             if each.state == "silent" and each.id in self._heard_s and heard & {*each.workers}:
                 self._heard_s[each.id] = self._now_s - MISSED * self.status_s
 
-    def is_lost(self, member: Member) -> bool:
-        """Return whether a machine has sent nothing for long, whatever it said last."""
+    def machine_of(self, worker: int, run: str) -> Member | None:
+        """Return the machine that was last heard to have this worker in the generation `run`."""
+        had_it = [each for each in self.others if worker in each.workers and each.run == run]
+        return max(had_it, key=lambda each: self._heard_s.get(each.id, -math.inf), default=None)
+
+    def _is_lost(self, member: Member) -> bool:
         silent_s = MISSED * self.status_s
         if member.id not in self._heard_s:
             return self._now_s >= self._began_s + silent_s
@@ -98,7 +103,7 @@ class Roster:
         heard_s = self._heard_s.get(member.id)
         if heard_s is not None and self._now_s < heard_s + MISSED * self.status_s:
             return member.state
-        return "lost" if self.is_lost(member) else "silent"
+        return "lost" if self._is_lost(member) else "silent"
 
 
 def with_loss(losses: Sequence[tuple[int, float]], member: Member) -> list[tuple[int, float]]:

@@ -13,7 +13,7 @@ as MessagePack (see `worker.checkpoint`). `decent.formats` reads the files of ol
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
@@ -178,11 +178,7 @@ def _span_in(name: str) -> Span | None:
 
 
 def resume_points(
-    run: Path,
-    workers: int,
-    together: int | None = None,
-    damaged: list[str] | None = None,
-    told: bool = False,
+    run: Path, workers: int, together: int | None = None, damaged: list[str] | None = None
 ) -> dict[int, Span]:
     """Return the checkpoint from which each worker resumes, by worker.
 
@@ -190,20 +186,14 @@ def resume_points(
     fewer than all `workers` train `together`, each resumes from its newest checkpoint instead.
 
     If the list `damaged` is given, the files are read: damaged checkpoints are not used, and what
-    is wrong with them is added to the list. `told` is described in `Checkpoints.spans`.
+    is wrong with them is added to the list.
     """
     if together is None:
         together = workers
-    return newest_of({me: Checkpoints(run, me, together) for me in range(workers)}, damaged, told)
-
-
-def newest_of(
-    files: Mapping[int, Checkpoints], damaged: list[str] | None = None, told: bool = False
-) -> dict[int, Span]:
-    """Return the same for some workers of a run, given the checkpoints of each."""
-    available = {me: each.spans(told) for me, each in files.items()}
+    files = {me: Checkpoints(run, me, together) for me in range(workers)}
+    available = {me: each.spans() for me, each in files.items()}
     while True:
-        if all(each.workers > 1 for each in files.values()):
+        if together > 1:
             found = consistent_cut(available)
         else:
             found = {me: spans[-1] for me, spans in available.items() if spans}
