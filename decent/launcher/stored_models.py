@@ -56,7 +56,8 @@ def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[Sp
         recent.insert(0, span)
     if newest is None:
         return [], 0
-    return recent, newest.get("progress", {}).get("step", newest["clock"]["steps"])
+    own_steps = newest.get("clock", {}).get("steps", 0)  # all that earlier releases have
+    return recent, newest.get("progress", {}).get("step", own_steps)
 
 
 def keep_copy(out: Path, workers: Iterable[int], stored: Stored, group_size: int) -> Path | None:

@@ -71,7 +71,7 @@ def test_the_machines_of_an_invited_run_are_read(stored: Stored, name: str, here
     assert {each.name: each.workers for each in machines} == {"pc": [0], "laptop": [1]}
     [own] = [each for each in machines if each.here]
     assert (own.name, own.state) == (here, "stopped")
-    assert own.model_step == own.visits[0].last == {"pc": 47, "laptop": 44}[here]
+    assert own.step == own.visits[0].last == {"pc": 47, "laptop": 44}[here]
 
 
 def test_an_audit_has_its_former_keys(stored: Stored) -> None:

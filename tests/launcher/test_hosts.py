@@ -98,6 +98,7 @@ def launch(
     server.wait()
 
 
+@pytest.mark.real
 def test_greetings_of_login_shells_are_not_in_the_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
