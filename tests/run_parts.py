@@ -19,7 +19,9 @@ from suite import changes
 from suite.parts import CORE, LOWEST, PARTS, SEPARATE, TESTS, WINE, Part
 
 ROOT = TESTS.parent
-PARALLEL = ("-n", "auto", "--maxprocesses", "4", "--dist", "loadgroup", "--no-loadscope-reorder")
+PROCESSES = os.environ.get("JOBS") or str(min(4, 1 + (os.cpu_count() or 1)))
+"""one for each core, and one for the real runs, which wait for much of their time"""
+PARALLEL = ("-n", PROCESSES, "--dist", "loadgroup", "--no-loadscope-reorder")
 
 
 @dataclass

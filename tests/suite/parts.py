@@ -54,7 +54,19 @@ WINE = Part(
     packages=("wine", "wine64", "binutils"),
     all_real=True,
 )
+TIME_OUTS = Part(
+    "timeouts",
+    tests=(
+        "real/test_hosts.py::test_a_host_joins_late*",
+        "real/test_faults.py::test_scripts_that_end_badly*",
+        "real/test_faults.py::test_a_worker_that_sleeps*",
+    ),
+    sources=("decent/launcher",),
+    all_real=True,
+)
+"""the runs of tests/real that mostly wait for a default time-out"""
 SEPARATE = (
+    TIME_OUTS,
     Part(
         "experts",
         tests=("experts/*", "formats/test_captions.py", "formats/test_ensembles.py"),
@@ -65,6 +77,10 @@ SEPARATE = (
         "simulators",
         tests=(
             "simulation/*",
+            "test_testing.py",
+            "formats/test_recordings.py",
+            "formats/test_stored_checkpoints.py::test_an_interrupted_simulation*",
+            "worker/test_continuous.py::test_survivors_end_with_one_good_model*",
             "cli/test_ideal.py",
             "dynamics/test_reference.py",
             "learning/test_convex.py",
@@ -155,7 +171,16 @@ SEPARATE = (
         only_real=True,
         follows_engine=True,
     ),
-    Part("commands", tests=("*",), sources=("decent/cli/*.py",), only_real=True),
+    Part(
+        "commands",
+        tests=("*",),
+        sources=(
+            "decent/cli/*.py",
+            "decent/formats",
+            "tests/formats",
+        ),
+        only_real=True,
+    ),
     LOWEST,
 )
 PARTS = {part.name: part for part in (CORE, *SEPARATE)}
@@ -164,7 +189,8 @@ PARTS = {part.name: part for part in (CORE, *SEPARATE)}
 def part_of(file: str, name: str, marked: bool) -> Part:
     """Return the part of a test. `file` is below tests/; `marked` says if it is marked `real`."""
     if fnmatchcase(file, REAL_RUNS_OF_THE_CORE):
-        return CORE
+        is_long = any(fnmatchcase(name, pattern) for pattern in TIME_OUTS.names_in(file))
+        return TIME_OUTS if is_long else CORE
     for part in SEPARATE:
         matches = any(fnmatchcase(name, pattern) for pattern in part.names_in(file))
         if matches and (marked or not part.only_real):
