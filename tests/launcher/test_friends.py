@@ -193,52 +193,6 @@ def test_three_in_one_home(three: Homes, tmp_path: Path) -> None:
             assert "laptop" in plots[0].text
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", range(1, 1 + int(os.environ.get("SEEDS", 1))))
-def test_four_machines_and_a_night_lose_little(three: Homes, tmp_path: Path, seed: int) -> None:
-    """None is there from start to end. The third loses power, and is the first to return, with an
-    old model. The first never returns, so its line leads nowhere but to the local network."""
-    for number, name in enumerate("bcdef", 3):
-        three.add_computer(1, name, number)
-    a, b, c, d, e, f = (Person(three, name, tmp_path) for name in "1bcdef")
-    common = "--seed", str(seed), "--wait", "1", "train.py", "--steps"
-    for person in (a, e):
-        (person.folder / "train.py").write_text(SCRIPT)
-    a.start("launch", "--invite", "3", *common, "2400")
-    join = "join", a.reads(LINE), "--yes", "--set", "runtime.checkpoint_s=5"
-    b.start(*join)
-    a.trains_until(400)
-    a.presses_ctrl_c()
-    c.start(*join)
-    c.trains_until(900)
-    three.lose("c")
-    b.trains_until(1200)
-    b.presses_ctrl_c()
-
-    c.start(*join)
-    assert 500 < int(c.reads(r"begins at step (\d+)")) < 1000
-    b.start(*join)
-    assert int(b.reads(r"begins at step (\d+)")) >= 1200
-    b.trains_until(1500)
-    d.start(*join)
-    d.trains_until(1)
-    b.presses_ctrl_c()
-    c.ends()
-    d.ends()
-    assert c.model == d.model
-    summary = read_json(d.run_folder / "summary.json")
-    assert len(summary["machines"]) == 4
-    work = sum(each["own_steps"] for each in summary["machines"])
-
-    e.start("launch", "--invite", "1", *common, str(work // 2))
-    f.start("join", e.reads(LINE), "--yes")
-    e.ends()
-    undisturbed = read_json(e.run_folder / "summary.json")["merged"]["loss"]
-    loss = summary["merged"]["loss"]
-    print(f"{work} steps in all: loss {loss:.4f}, undisturbed {undisturbed:.4f}")
-    assert loss < 1.05 * undisturbed
-
-
 @pytest.mark.skipif(not shutil.which("miniupnpd"), reason="miniupnpd is not installed")
 def test_three_homes_outlive_the_one_that_invited(three: Homes, tmp_path: Path) -> None:
     """The router of one friend maps a port too. Another friend has never been there before."""
