@@ -140,8 +140,9 @@ def read_machines(folder: Path) -> list[Member]:
     A damaged file, as after a loss of power, counts as missing: the other machines have the same.
     """
     try:
-        found: _File = read_stored(RunFolder(folder).machines, "machines", _File)
-    except (OSError, DamagedFile):
+        data = read_stored(RunFolder(folder).machines, "machines")
+        found = msgspec.convert(data, _File, str_keys=True)
+    except (OSError, DamagedFile, msgspec.ValidationError):
         return []
     return found.machines
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.files.machines import Member
+from decent.files.machines import Member, read_machines, write_machines
 from decent.launcher import machine
 from decent.launcher.machine import lineage, succession
 from decent.launcher.machine.lineage import Lineage, trained_at
@@ -151,6 +151,12 @@ def test_exchanges_keep_a_machine_from_being_lost_unless_it_was_replaced() -> No
         roster.advance(second)
         roster.confirm([1])
     assert states(roster, 60) == ["lost", "training"]
+
+
+def test_a_description_is_read_as_it_was_written(tmp_path: Path) -> None:
+    own = Member(name="", id="", here=True, checkpoints={2: [(0, 1)]}, milestones=[(30, 400)])
+    write_machines(tmp_path, [own])
+    assert read_machines(tmp_path) == [own]
 
 
 def test_steps_speed_and_visits_follow_the_workers() -> None:
