@@ -41,10 +41,7 @@ def test_tensorboard_reads_the_metrics(tmp_path: Path) -> None:
 
 @pytest.mark.real
 def test_workers_run_as_actors_of_ray(tmp_path: Path) -> None:
-    # Without this file, Ray asks the metadata services of clouds where it runs.
-    (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     on_loopback = {
-        "HOME": str(tmp_path),
         "RAY_ADDRESS": "local",
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
         "RAY_USAGE_STATS_ENABLED": "0",
