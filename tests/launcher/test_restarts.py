@@ -70,10 +70,13 @@ def test_a_worker_that_is_restarted_too_late_is_ended(job: Job) -> None:
     """The others are done. It does not wait for them, and there is no second result."""
     late = SCRIPT.replace("model =", """
 from pathlib import Path
+restarted = decent.world().folder / "restarted"
 if decent.world().rejoins:
+    restarted.touch()
     while not Path(sys.argv[1]).exists(): time.sleep(0.1)
 model =""", 1)  # fmt: skip
-    code = late + "if me == 1: raise ValueError('once')\n" + STEPS
+    fails = "if me == 1: raise ValueError('once')\n"
+    code = late + fails + "while not restarted.exists(): time.sleep(0.1)\n" + STEPS
     merged = job.folder / "run/merged.safetensors"
     settings = config(3, runtime__restarts=1)
     outcome = job.run(settings, code, [str(merged)])
