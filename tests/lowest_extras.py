@@ -45,6 +45,7 @@ def test_workers_run_as_actors_of_ray(tmp_path: Path) -> None:
         "RAY_ADDRESS": "local",
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
         "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_worker_niceness": "0",  # else whatever else runs here comes first
     }
     words = ["launch", "digits", "--engine", "ray", "-n", "2", "--set", "steps=50"]
     command = [sys.executable, "-m", "decent", *words]
