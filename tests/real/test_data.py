@@ -38,6 +38,8 @@ def test_fast_workers_take_over_samples_of_a_slow_one(project: Project) -> None:
     assert Counter(samples_of(run, 0, 1, 2)) == dict.fromkeys(range(SAMPLES), 3)
     assert len(samples_of(run, 2)) < SAMPLES
     assert samples_of(run, 0)[:20] != sorted(samples_of(run, 0)[:20])
+    batches = [tuple(batch) for batch in run.said(0, "samples") if len(batch) == 4]
+    assert len({*batches}) == len(batches)  # each epoch has another order
     assert run.summary["data_seen"] == 1
     assert all(text.endswith("adds little") for text in run.summary["notices"])
 
