@@ -29,6 +29,8 @@ def pytest_configure() -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Import nothing from a file or folder that has no test of the chosen part."""
     chosen = PARTS.get(config.getoption("part"))
+    if not collection_path.is_relative_to(TESTS):  # an environment has tests of its libraries
+        return None
     paths = [collection_path, *collection_path.rglob("*.py")]
     files = [path for path in paths if path.match("test_*.py")]
     if chosen is None or not files:
