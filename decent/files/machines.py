@@ -106,6 +106,8 @@ class Member(Machine, kw_only=True):
     if they read another machine's model"""
     stored_run: str = ""
     """the name of the run in which its checkpoints were taken"""
+    led: str = ""
+    """the name of the latest generation that it has begun, alone or with others"""
     checkpoints: dict[int, list[tuple[Whole, Whole]]] = {}
     """the recent ones of each worker, until it trains again"""
     results: list[Whole] = []

@@ -17,6 +17,8 @@ from machine.world import Computer, Hardware, World
 HISTORIES = int(os.environ.get("EXAMPLES", 600))
 EVENTS = [*3 * ["start"], "ctrl_c", "power_cut", "sleep", "wake", "restart", "cut_off", "reconnect"]
 PAUSES_S = 0, 1, 2, 4, 7, 15, 30
+ONCE_BROKEN = 811, 3299, 3745, 4783, 5152, 5449, 7024, 7218, 8509
+"""seeds beyond the default ones that have found a fault"""
 SETTLE_S = 180
 REPEAT_S = 20
 """after which owners repeat a command that has ended with an error"""
@@ -110,7 +112,7 @@ def play(seed: int) -> World:
 
 def test_no_history_breaks_an_invariant() -> None:
     seen: Counter[str] = Counter()
-    for seed in range(HISTORIES):
+    for seed in sorted({*range(HISTORIES), *ONCE_BROKEN}):
         try:
             seen.update(play(seed).counts.keys())
         except Exception as error:

@@ -97,10 +97,12 @@ def test_a_peer_counts_only_as_it_was_before_an_exchange() -> None:
     peer.trained = 200
     counter.update(2, [peer], {1: 0.0}, now_s=2.0)
     assert own.trained == 7
-    counter.update(3, [peer], {1: 2.5}, now_s=3.0)
+    counter.update(3, [peer], {1: 2.5}, now_s=4.0)
     assert own.trained == 100
-    counter.update(4, [], {1: 2.5}, now_s=4.0)
+    counter.update(4, [], {1: 2.5}, now_s=5.0)
     assert own.trained == 101
+    counter.update(5, [peer], {1: 5.9}, now_s=6.0)  # statuses are older than this exchange
+    assert own.trained == 200
 
 
 def test_the_training_of_a_checkpoint_is_never_overestimated() -> None:

@@ -341,9 +341,9 @@ class Computer:
                 return machine.on_ended(_outcome("none", []))
         status: Any = {"worker": self.holds[0], "pid": worker.pid, "state": worker.state}
         if worker.state == "training":
-            status |= {"steps_before": 0}
+            status |= {"step": worker.step, "steps_before": 0}
         if worker.own_steps:
-            status |= {"step": worker.step, "own_steps": worker.own_steps}
+            status |= {"own_steps": worker.own_steps}
         machine.on_statuses([status], worker.exchanged_s, self.clock_s)
 
     def _train(self, worker: Worker) -> None:

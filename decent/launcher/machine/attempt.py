@@ -32,6 +32,8 @@ class Attempt:
         self._lineage: Lineage | None = None
         self._split: tuple[float, int] | None = None  # since when, and our training then
         own.run = choice.start.run
+        if not choice.start.follows:
+            own.led = own.run
         own.state = "starting"
         own.first_cut = choice.cut
         own.trained = None if choice.start.follows else choice.trained

@@ -101,7 +101,8 @@ def _lead(now: Situation) -> Choice:
         together = [each for each in waiting if succession.can_resume_together(each, own)]
         cut = best_cut(stored.spans, [each.checkpoints for each in together])
         known.insert(0, own.stored_run)  # its checkpoints belong to this id
-    name = succession.next_name([*filter(None, known)], own.workers[0], now.setup.workers)
+    known = [*filter(None, known), own.led]
+    name = succession.next_name(known, own.workers[0], now.setup.workers)
 
     beginning = f"step {stored.step}" if stored.spans else "the start"
     lines = [f"the run continues from {beginning} on this machine"]

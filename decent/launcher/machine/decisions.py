@@ -4,13 +4,11 @@
         ↑                                  ↓         ↓
         └────────────────────────────────── STOPPING ┘
 
-It aims at these promises, which tests/machine checks in generated histories:
+It keeps these promises, which tests/machine checks in generated histories:
 
 - A model is given up only for one with as much training (see `succession`), and a copy is kept.
 - Machines that reach each other end up in one generation, and so with one model.
 - A machine that waits says for what.
-
-The first can fail if a machine stops just after it has woken or joined; the copy is kept even then.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from decent.files.machines import Member
+from decent.launcher.machine.roster import STATUS_S
 
 MOST_MILESTONES = 200
 
@@ -35,8 +36,11 @@ class Lineage:
             offered = self._offered.get(peer.id)
             if offered is not None:
                 heard_s, trained = offered
-                if not any(exchanged_s.get(worker, heard_s) > heard_s for worker in peer.workers):
+                met_s = max((exchanged_s.get(each, heard_s) for each in peer.workers), default=0.0)
+                if met_s <= heard_s:
                     continue
+                if met_s > now_s - STATUS_S:  # so the latest status is no newer than the exchange
+                    trained = max(trained, peer.trained or 0)
                 self._inherited = max(self._inherited, trained - steps)
             if peer.trained is not None:
                 self._offered[peer.id] = now_s, peer.trained

@@ -57,6 +57,7 @@ class OwnMachine:
             losses=before.losses,
             stored_run=before.stored_run,
             milestones=before.milestones,
+            led=before.led,
         )
         self.steps_of_workers: dict[int, int] = {}
         """the own steps of each worker in this visit"""
@@ -100,18 +101,19 @@ class OwnMachine:
         states = {each.get("state") for each in statuses}
         member.state = next((STATES[each] for each in STATES if each in states), member.state)
         member.phase = max(each.get("phase", 1) for each in statuses)
+        steps = [each["step"] for each in statuses if "step" in each]
+        member.step = max(steps, default=member.step)
         stepping = [each for each in statuses if "own_steps" in each]
         if not stepping:
             return
         before = member.own_steps
         for each in stepping:
-            steps = each["own_steps"] - each.get("steps_before", 0)
-            new_steps = max(0, steps - self._counted.get(each["pid"], 0))
-            self._counted[each["pid"]] = steps
+            made = each["own_steps"] - each.get("steps_before", 0)
+            new_steps = max(0, made - self._counted.get(each["pid"], 0))
+            self._counted[each["pid"]] = made
             member.own_steps += new_steps
             worker = each["worker"]
             self.steps_of_workers[worker] = self.steps_of_workers.get(worker, 0) + new_steps
-        member.step = max(each["step"] for each in stepping)
         member.batch_size = max(each.get("batch_size", 0) for each in stepping)
         if self._visit is None:
             first = member.step - max(self._counted[each["pid"]] for each in stepping)

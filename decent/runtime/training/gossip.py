@@ -272,7 +272,8 @@ class Gossip:
             self._first_batch = FirstBatch(model)
         seeding.save_initial_model(world, self._inventory, self._own_steps)
         self._checkpointer.begin(self._session, self._progress.state)
-        self._report_status(state="training", steps_before=self._progress.fields()["own_steps"])
+        steps_before = self._progress.fields()["own_steps"]
+        self._report_status(state="training", step=self.steps, steps_before=steps_before)
         world.stop.patient = True
 
     # training
