@@ -114,6 +114,8 @@ SEPARATE = (
             "learning/test_model_files.py::test_folders_are_merged_into_one_that_the_library_loads",
             "learning/test_recipe.py::test_a_compiled_model_is_trained_in_the_same_way",
             "runtime/test_shard.py::test_a_share_has_the_type_of_the_data",
+            "surface/test_aliases.py::test_every_alias_leads_to_something_that_exists",
+            "surface/test_surface.py::test_names_of_the_integrations_are_there",
         ),
         sources=(
             "decent/integrations",
