@@ -27,6 +27,7 @@ class ForkServer:
     """The process that is copied."""
 
     def __init__(self) -> None:
+        self.is_closed = False
         self._lock = threading.Lock()
         self._socket, theirs = socket.socketpair()
         with theirs:
@@ -46,6 +47,7 @@ class ForkServer:
             return NUMBER.unpack(self._socket.recv(NUMBER.size))[0]
 
     def close(self) -> None:
+        self.is_closed = True
         self._process.kill()
         self._process.wait()
         self._socket.close()
@@ -59,6 +61,8 @@ class Child(Fork):
         self.pid = pid
 
     def poll(self) -> int | None:
+        if self._server.is_closed:  # a Gossip that has failed to start is closed only at exit
+            return 0
         code = self._server.ask(self.pid)
         return None if code == RUNS else code
 
