@@ -124,6 +124,21 @@ def test_a_list_in_parts_is_that_of_the_json_module(
         assert [row for _, row in rows.RowReader().read(path)] == json.loads(path.read_text())
 
 
+@pytest.mark.parametrize("suffix", [".json", ".jsonl", ".ndjson"])
+@pytest.mark.parametrize("form", ["lines", "a list", "an indented list", "an indented table"])
+def test_each_form_of_json_is_read_under_each_name(tmp_path: Path, suffix: str, form: str) -> None:
+    given = [{"text": "one [1]"}, {"text": "two"}]
+    path = tmp_path / f"rows{suffix}"
+    texts = {
+        "lines": "\n".join(map(json.dumps, given)),
+        "a list": json.dumps(given),
+        "an indented list": json.dumps(given, indent=1),
+        "an indented table": json.dumps({"data": given}, indent=1),
+    }
+    path.write_text(texts[form] + "\n")
+    assert [row for _, row in rows.RowReader().read(path)] == given
+
+
 def test_another_encoding_is_noticed_late_in_a_file(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("text\n" + "plain words\n" * 20_000 + "Grüße\n", "cp1252")
     with pytest.warns(InputWarning, match="cp1252"):

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from datasets import Dataset
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 from trl import SFTConfig, SFTTrainer
 from trl.chat_template_utils import get_training_chat_template
@@ -74,6 +74,17 @@ def tokenizer_with(name: str) -> Any:
     return PreTrainedTokenizerFast(
         tokenizer_object=core, bos_token="<s>", eos_token="</s>", chat_template=source
     )
+
+
+@pytest.mark.parametrize("text", ["ab", "<s>ab", "ab</s>", "<s>ab</s>"])
+@pytest.mark.parametrize("added", ["<s> $A", "<s> $A </s>"])
+def test_a_text_begins_and_ends_with_one_special_token(text: str, added: str) -> None:
+    tokenizer = tokenizer_with(NAMES[0])
+    special = [(each, tokenizer.convert_tokens_to_ids(each)) for each in ("<s>", "</s>")]
+    adding = processors.TemplateProcessing(single=added, special_tokens=special)
+    tokenizer.backend_tokenizer.post_processor = adding
+    tokens, _ = tokens_of({"text": text}, tokenizer)
+    assert tokenizer.decode(tokens.ids) == "<s>ab</s>"
 
 
 def tokens_of(row: dict[str, Any], tokenizer: Any) -> tuple[Tokens | None, Counter[str]]:

@@ -32,7 +32,8 @@ def answer_all(model: Any, tokenizer: Any, samples: Sequence[Sample]) -> Iterato
         if sample.messages:
             asked = sample.messages[: _first_answer(sample)]
             prompt = template.apply(asked, sample.variables, add_generation_prompt=True)
-        ids = tokenizer(prompt, add_special_tokens=not sample.messages, return_tensors="pt")
+        is_complete = sample.messages or prompt.startswith(tokenizer.bos_token or ())
+        ids = tokenizer(prompt, add_special_tokens=not is_complete, return_tensors="pt")
         ids = ids["input_ids"].to(model.device)
         ends = model.generation_config.eos_token_id
         ends = {*(ends if isinstance(ends, list) else [ends]), tokenizer.eos_token_id} - {None}

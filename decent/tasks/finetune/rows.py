@@ -1,7 +1,6 @@
 """Read rows, dictionaries from column to value, from the files of a data set.
 
-.jsonl .ndjson    a row on each line
-.json             a list of rows, a table that contains one, or the same as .jsonl
+.json .jsonl      a row on each line, a list of rows, or a table that contains one; also .ndjson
 .csv .tsv         a line near the top names the columns
 .parquet .arrow   need the library datasets, like its saved folders and its names on the hub
 other text        rows whose only column is `text`
@@ -48,6 +47,8 @@ CHUNK = 1 << 20
 CONTINUES = "decent.continues"
 """a column of rows that are only a part of a long text"""
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
+ONE_VALUE = re.compile(r"\[\s*\{(?!.*\]\s*\n\s*\S)|[\[{][ \t]*\n")
+"""the start of a list of rows, or of a value on several lines"""
 TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow")
 DESCRIPTIONS = re.compile(r"(readme|licen[cs]e)(\.\w+)?|dataset_infos?\.json", re.IGNORECASE)
 """files that describe the tables next to them"""
@@ -170,7 +171,7 @@ class RowReader:
                 return
         with text_files.open_text(opener, str(name)) as text:
             if suffix in (".jsonl", ".ndjson"):
-                yield from self._parse_lines(text)
+                yield from self._read_lines_of_json(text)
             elif suffix == ".json":
                 yield from self._read_json(text)
             elif suffix in (".csv", ".tsv"):
@@ -210,8 +211,16 @@ class RowReader:
                 else:
                     yield from self._as_row(value)
 
-    def _read_json(self, file: TextIO) -> Iterator[Row]:
+    def _read_lines_of_json(self, file: TextIO) -> Iterator[Row]:
+        """Yield the row on each line, unless the file has the form of a .json file after all."""
         start = file.read(CHUNK).lstrip()
+        if ONE_VALUE.match(start):
+            yield from self._read_json(file, start)
+        else:
+            yield from self._parse_lines(chain((start + file.readline()).split("\n"), file))
+
+    def _read_json(self, file: TextIO, start: str = "") -> Iterator[Row]:
+        start = start or file.read(CHUNK).lstrip()
         if start.startswith("["):
             values = self._list_items(start[1:], file)
         else:

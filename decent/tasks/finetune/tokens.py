@@ -45,8 +45,20 @@ def tokenize(
             yield sample, tokens
 
 
+def _ids_of_text(text: str, tokenizer: Any) -> list[int]:
+    """Return the tokens of a text, with those that the tokenizer adds unless the text has them."""
+    ids: list[int] = tokenizer(text, verbose=False)["input_ids"]
+    begin = tokenizer.bos_token
+    if begin and text.startswith(begin) and ids[:2] == 2 * [tokenizer.bos_token_id]:
+        del ids[0]
+    end = tokenizer.eos_token
+    if end and text.endswith(end) and ids[-2:] == 2 * [tokenizer.eos_token_id]:
+        del ids[-1]
+    return ids
+
+
 def _tokenize_text(sample: Sample, tokenizer: Any) -> Tokens:
-    ids = tokenizer(sample.text, verbose=False)["input_ids"]
+    ids = _ids_of_text(sample.text, tokenizer)
     end = tokenizer.eos_token_id
     if sample.is_end and end is not None and ids[-1:] != [end]:
         ids.append(end)
