@@ -176,9 +176,8 @@ class Driver(supervisor.Control):
                 exchanged_s = _times_of_exchanges(statuses)
                 self._machine.on_statuses(statuses, exchanged_s, time.perf_counter())
                 method = statuses[0].get("method")
-                planned = statuses[0].get("steps")
-                if method and planned and self._config.shares_progress_with(method["averaging"]):
-                    self._machine.on_plan(planned)
+                if method and self._config.shares_progress_with(method["averaging"]):
+                    self._machine.on_plan(statuses[0].get("steps") or 0)
             self._advance()
         self._on_status(statuses)
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.files.machines import Member, read_machines, write_machines
+from decent.files.machines import Member, Visit, read_machines, write_machines
 from decent.launcher import machine
 from decent.launcher.machine import lineage, succession
 from decent.launcher.machine.lineage import Lineage, trained_at
@@ -72,6 +72,19 @@ def test_only_slow_friends_end_early(
         Member(name="", id="", workers=[me], state=state, step=at) for me, state, at in others
     ]
     assert succession.keeps_others_waiting(own, 100, present, trained_s=10.0) == ends
+
+
+@pytest.mark.parametrize("planned", [0, 100])
+@pytest.mark.parametrize(
+    ("first", "step", "ends"), [(80, 101, True), (80, 95, False), (0, 10, True), (0, 101, False)]
+)
+def test_a_friend_who_has_joined_late_does_not_make_all_steps(
+    planned: int, first: int, step: int, ends: bool
+) -> None:
+    own = Member(name="", id="", workers=[1], state="training", step=step, steps_per_s=1.0)
+    own.visits = [Visit(first, step)]
+    inviter = Member(name="", id="", workers=[0], state="merging", step=100)
+    assert succession.keeps_others_waiting(own, planned, [inviter], trained_s=10.0) == ends
 
 
 @pytest.mark.parametrize(

@@ -200,7 +200,7 @@ class Machine:
             self._attempt.count(steps, exchanged_s, now_s)
 
     def on_plan(self, planned: int) -> None:
-        """Take the planned steps of workers that share their progress with the others. If those
+        """Take the planned steps, or 0, of workers that share their progress. If the others
         would wait long for this machine, because its loop cannot skip steps, end it early."""
         if self.setup.is_assigned or self._has_finished:
             return

@@ -119,14 +119,21 @@ def keeps_others_waiting(
     own: Member, planned: int, present: Sequence[Member], trained_s: float
 ) -> bool:
     """Return whether another machine has made the `planned` steps, and `own`, which has trained for
-    `trained_s`, would need long for the rest. The machine that has invited is always waited for."""
+    `trained_s`, would need long for the rest. The machine that has invited is always waited for,
+    and its steps are the plan if there is none."""
     if own.state != "training" or not own.steps_per_s:
         return False
-    if any(0 in each.workers and each.state != "merging" for each in (own, *present)):
+    inviters = [each for each in (own, *present) if 0 in each.workers]
+    if any(each.state != "merging" for each in inviters):
         return False
-    is_complete = any(each.state == "merging" and each.step >= planned for each in present)
+    planned = planned or max((each.step for each in inviters), default=0)
+    if not planned or not any(each.state == "merging" and each.step >= planned for each in present):
+        return False
+    has_joined_late = bool(own.visits and own.visits[-1].first)
+    if has_joined_late and own.step > planned:  # its loop has begun at the first step
+        return True
     left_s = (planned - own.step) / own.steps_per_s
-    return is_complete and left_s > max(SHORT_WAIT_S, SHORT_WAIT_SHARE * trained_s)
+    return left_s > max(SHORT_WAIT_S, SHORT_WAIT_SHARE * trained_s)
 
 
 def names_of(machines: Sequence[Member]) -> str:
