@@ -33,7 +33,7 @@ INDIRECT = ["pyarrow==21.0.0"]
 """the lowest that trl allows. The latest needs numpy 2, and does not say so"""
 
 OWN = "lowest_extras.py"
-DIES = "integrations/test_attaching.py::test_a_worker_that_dies_continues_from_its_checkpoint"
+UNCHANGED = "attached/test_frameworks.py::test_a_generated_script"
 RESUMES = "test_a_killed_trainer_continues_in_its_epoch"
 TESTS_OF_DEPENDENCIES = [
     "cli/test_bad_input.py",
@@ -54,15 +54,18 @@ TESTS_IN_BASE = {
         f"{OWN}::test_images_are_read_from_a_data_set",
         "runtime/test_shard.py::test_a_share_has_the_type_of_the_data",
     ],
-    "lightning": [f"integrations/test_lightning.py::{RESUMES}[automatic-11]", f"{DIES}[lightning]"],
+    "lightning": [
+        f"integrations/test_lightning.py::{RESUMES}[automatic-11]",
+        f"{UNCHANGED}[lightning-1]",
+    ],
     "rates": ["topology/test_optimize.py"],
     "ray": [f"{OWN}::test_workers_run_as_actors_of_ray"],
     "tensorboard": [f"{OWN}::test_tensorboard_reads_the_metrics"],
     "testing": ["merge"],
     "transformers": [
         f"integrations/test_transformers.py::{RESUMES}[list]",
-        f"{DIES}[transformers]",
-        f"{DIES}[accelerate]",
+        f"{UNCHANGED}[transformers-1]",
+        f"{UNCHANGED}[accelerate-1]",
     ],
 }
 TESTS_IN_LATER = {

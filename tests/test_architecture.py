@@ -42,7 +42,10 @@ LAYERS = [
 """Lowest first: each may import those below it, not those beside it."""
 ANYTHING = {"testing", "", "__main__"}  # the public tools of tests; the package itself, lazily
 INNER_LAYERS = {
-    "runtime": ["data", "shared", "communicator", "world", "training", "replay", "process"],
+    "runtime": [
+        *("data", "shared", "communicator", "world", "training"),
+        *("attached", "replay", "process"),
+    ],
     "experts": [
         *("extras", "data", "model", "output", "encoding", "folder", "training"),
         *("owners", "task", "launch", "remote", "export", "benchmark"),

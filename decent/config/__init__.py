@@ -164,6 +164,9 @@ class WorkTable(Strict, frozen=True):
     """Which data the workers have. "same": the same kind, so every sample counts alike. "private":
     each its own, so a slow worker's samples count more. "auto": "private" for a task, and if
     `decent.shard` finds that they differ."""
+    batches: Literal["auto", "whole"] = "auto"
+    """For a script without `Gossip`. "auto": workers divide the samples of each step if they can,
+    and so end sooner. "whole": each takes whole batches of other samples, in the same time."""
     until: datetime | None = None
     """Date and time at which training ends at the latest, such as 2027-01-31T07:00:00."""
 

@@ -52,6 +52,13 @@ class MethodNames(TypedDict):
     codec: str
 
 
+class Sooner(TypedDict):
+    """How long a worker has trained on its parts of the steps, and would have on whole ones."""
+
+    took_s: float
+    alone_s: float
+
+
 class Status(TypedDict, total=False):
     """The state of a worker while it runs. Any key may be missing."""
 
@@ -107,6 +114,9 @@ class Status(TypedDict, total=False):
     """which training of its script this is, counted from 1"""
     error: tuple[str, str]
     """type and text of the error that has ended it"""
+    sooner: Sooner
+    whole_because: str
+    """why it has to start again with whole batches"""
     result: WorkerResult
     what: str
     """why the training of an expert has failed"""
@@ -171,6 +181,9 @@ class WorkerResult(TypedDict, total=False):
     notes: list[str]
     notices: list[str]
     """warnings about the user's input"""
+    sooner: Sooner
+    whole_because: str
+    """why the workers have not divided the steps of a script without a Gossip"""
     first_batch: str
     held_out: HeldOut
     arithmetic: dict[str, str]
@@ -314,6 +327,8 @@ class Summary(TypedDict):
     data_seen: NotRequired[float | None]
     """the least of the workers' figures; missing in files of earlier releases"""
     buffers: dict[str, dict[str, Any]]
+    sooner: NotRequired[Sooner]
+    """of the first worker of this machine, if the steps were divided"""
     virtual_s: NotRequired[float | None]
     ideal: NotRequired[IdealSummary | None]
     wall_s: float | None

@@ -111,6 +111,8 @@ class WorkerFolder:
         self.alive = path / "alive.txt"
         """changes while the worker is alive between two trainings; only on several machines"""
         self.prepared = path / "prepared.json"
+        self.barrier = path / "barrier.json"
+        self.hidden = path / "hidden"
         """which calls of `decent.first` have ended"""
 
     @property

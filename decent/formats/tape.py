@@ -61,6 +61,11 @@ _FIELDS_2 = {
     "result": (*_MERGE, "of", "weight", "cut"),
 }
 _FIELDS_3 = _FIELDS_2 | {kind: (*_FIELDS_2[kind], "reference") for kind in ("partial", "result")}
+_FIELDS_4 = _FIELDS_3 | {
+    **{kind: (*_FIELDS_3[kind], "verdict") for kind in ("partial", "result")},
+    "update": ("src", "dst", "epoch", "content", "timing", "cut"),
+    "values": ("src", "dst", "epoch", "chunk", "asked_s", "mark", "cut"),
+}
 
 _LIMITS_3: dict[str, Any] = {"screens": False, "skips_silent": False}
 _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": False}
@@ -68,6 +73,7 @@ _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": Fa
 PROTOCOLS = {
     2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_DynamicsOf2),
     3: Protocol(version=10, limits=_LIMITS_3, fields=_FIELDS_3),
+    4: Protocol(version=11, limits={}, fields=_FIELDS_4),
 }
 """by the number of the format"""
 

@@ -183,6 +183,7 @@ class Supervisor:
             "here": self._here,
             "rejoins": rejoins,
             "returns": process.restarts_left > 0,
+            "whole_because": process.whole_because,
         }
         process.child = Child(entry.main, assignment, self._environment)
         process.reported_s = time.perf_counter()
@@ -371,6 +372,9 @@ class Supervisor:
             if result:
                 self._merged.update(result["merged_among"])
             return
+        if process.status.get("whole_because") and not process.whole_because:
+            self._start_with_whole_batches(process)
+            return
         reason = process.exit_reason(code)
         process.status["state"] = "dead"
         if reason.input_error is not None and not started:
@@ -384,6 +388,14 @@ class Supervisor:
                 event["what"] += f". {NOT_RESTARTED}"
             self.faults.append(event)
             Contacts(self.out).publish(process.worker, Contact(gone=reason.text))
+
+    def _start_with_whole_batches(self, process: WorkerProcess) -> None:
+        """Start a worker as before, whose script has failed at its first smaller batches."""
+        worker = process.worker
+        process.whole_because = process.status["whole_because"]
+        for key in ("error", "own_steps", "steps_before"):
+            process.status.pop(key, None)  # type: ignore[misc]
+        self._start_worker(process, self._run.spans.get(worker), self._run.rejoins(worker))
 
     def _trains_again(self, process: WorkerProcess) -> bool:
         """Return whether a worker, or any that it exchanges with, has begun a second training."""

@@ -51,6 +51,8 @@ class WorkerProcess:
     """whether it was restarted while the other workers run"""
     ended_because: str = ""
     """why the supervisor has ended it; empty if it has not"""
+    whole_because: str = ""
+    """see `World.whole_because`"""
     kept_s: float = 0.0
     """when it had saved its state after a signal; 0 if there was none"""
 

@@ -19,6 +19,8 @@ NORMALISED = re.compile("Adam|Muon|Lion|RMSprop|Adafactor")
 """names of optimizers whose steps do not grow with the gradient, so that they cannot explode"""
 SELF_TUNING = re.compile("Adapt|Prodigy|Free")
 """names of their variants that find a step size themselves"""
+DECOUPLED = re.compile("AdamW|Muon|Lion|Adafactor")
+"""names of optimizers whose weight decay is apart from the gradient"""
 FADING = 10.0
 """a raised rate exceeds the script's highest one by at most this, times the share of the run that
 is left. So it comes down in the end, also if the script's rate is constant"""
@@ -30,11 +32,12 @@ def power_for(schedule: Schedule, optimizers: Sequence[Optimizer]) -> float:
     Plain SGD gets 0, because its best rate is often near the one at which it diverges.
     """
     if isinstance(schedule, Continuous) and schedule.scale_lr:
-        return min(map(_power_of, optimizers))
+        return min(map(power_of, optimizers))
     return 0.0
 
 
-def _power_of(optimizer: Optimizer) -> float:
+def power_of(optimizer: Optimizer) -> float:
+    """Return 1 for Adam and the like, 0.5 for SGD with momentum, and otherwise 0."""
     groups = optimizer.param_groups
     names = " ".join(kind.__name__ for kind in type(optimizer).__mro__)
     if SELF_TUNING.search(names) or not all(isinstance(each.get("lr"), float) for each in groups):
@@ -61,16 +64,21 @@ def describe(optimizers: Sequence[Optimizer], power: float, largest: float) -> s
 class ScaledRates:
     """Multiplies the learning rates of `optimizers` by `factor` in each of their steps.
 
-    `progress` returns the share of the planned steps that is done, or None without a plan.
+    `progress` returns the share of the planned steps that is done, or None without a plan. With
+    `keeps_decay`, a weight decay that is proportional to the rate stays as strong as it was.
     """
 
     def __init__(
-        self, optimizers: Sequence[Optimizer], progress: Callable[[], float | None] = lambda: None
+        self,
+        optimizers: Sequence[Optimizer],
+        progress: Callable[[], float | None] = lambda: None,
+        keeps_decay: bool = False,
     ) -> None:
         self.factor = 1.0
         self._progress = progress
         self._highest: dict[int, float] = {}  # rate of the script, by the id of a group
-        self._rates: list[tuple[dict[str, Any], float]] = []  # of the running step, by group
+        self._keeps_decay = keeps_decay
+        self._rates: list[tuple[dict[str, Any], dict[str, Any]]] = []  # groups, and their values
         self._depth = 0  # one optimizer may call the step of another
         self._handles = []
         for optimizer in optimizers:
@@ -93,8 +101,11 @@ class ScaledRates:
         self._depth += 1
         for group in optimizer.param_groups:
             if self.factor != 1 and not any(group is scaled for scaled, _ in self._rates):
-                self._rates.append((group, group["lr"]))
-                group["lr"] = self._raised_rate(group)
+                changes = {"lr": self._raised_rate(group)}
+                if self._keeps_decay and _decays_with_rate(optimizer, group):
+                    changes["weight_decay"] = group["weight_decay"] / self.factor
+                self._rates.append((group, {name: group[name] for name in changes}))
+                group.update(changes)
 
     def _raised_rate(self, group: dict[str, Any]) -> float:
         rate: float = group["lr"]
@@ -113,5 +124,11 @@ class ScaledRates:
     def _restore_rates(self) -> None:
         self._depth = 0
         while self._rates:
-            group, lr = self._rates.pop()
-            group["lr"] = lr
+            group, values = self._rates.pop()
+            group.update(values)
+
+
+def _decays_with_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+    """Return whether the weight decay is apart from the gradient, as that of AdamW is."""
+    is_decoupled = group.get("decoupled_weight_decay", DECOUPLED.search(type(optimizer).__name__))
+    return bool(is_decoupled and group.get("weight_decay"))

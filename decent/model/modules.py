@@ -61,7 +61,7 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
 
 
 @contextmanager
-def unfrozen(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+def unfrozen(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
     """Make all `parameters` learnable, and freeze those again that were frozen before."""
     frozen = [parameter for parameter in parameters if not parameter.requires_grad]
     for parameter in frozen:

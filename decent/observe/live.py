@@ -30,7 +30,7 @@ from rich.text import Text
 from decent.files.machines import ACTIVE, Member, read_machines
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
-from decent.observe import contribution, machines
+from decent.observe import contribution, machines, sooner
 from decent.observe.console import DisplayGuard
 from decent.observe.formatting import format_count, format_share, format_value, make_table
 from decent.runtime.shared.waiting import describe_wait, format_duration
@@ -176,7 +176,8 @@ class View:
         return ", ".join(filter(None, [self._describe(), self._speed_text, together, self.note]))
 
     def _work_of_all(self) -> str:
-        return machines.describe_present_work(self._machines)
+        times = sooner.describe(sooner.first_of(self._statuses), len(self._statuses))
+        return times or machines.describe_present_work(self._machines)
 
     def _describe(self) -> str:
         """Return what the line says about the statuses."""
@@ -213,8 +214,8 @@ class View:
             shown = sorted(self._machines, key=lambda each: each.state not in ACTIVE)
             room = max(rows - len(statuses) - 5, 2)
             more += ["", machines.machines_table(shown, self._console.width, room)]
-            if self._work_of_all():
-                more += ["", Text(self._work_of_all(), style="bold green")]
+        if self._work_of_all():
+            more += ["", Text(self._work_of_all(), style="bold green")]
         elapsed = time.strftime("%H:%M:%S", time.gmtime(self._clock() - self._start_s))
         title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
         return Group(title, "", table, *more, "", Text(self._line(), style="dim"))

@@ -19,7 +19,7 @@ from rich.text import Text
 
 from decent.files.records import Fault, HeldOut, IdealSummary, Summary, WorkerSummary
 from decent.files.text_files import printable
-from decent.observe import machines
+from decent.observe import machines, sooner
 from decent.observe.console import make_console
 from decent.observe.formatting import format_count, format_share, format_value, make_table
 
@@ -60,7 +60,9 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     all_machines = machines.machines_of(summary)
     if all_machines:
         parts.append(Padding(machines.machines_table(all_machines, width, MOST), (1, 0, 0, 0)))
-    if work := machines.describe_total_work(all_machines):
+    here = sum(len(each.workers) for each in all_machines if each.here) or len(workers)
+    work = sooner.describe(summary.get("sooner"), here)
+    if work := work or machines.describe_total_work(all_machines):
         parts.append(Text(f"\n{work}", "bold green"))
     held_out = summary.get("held_out")
     if has_metrics(summary):

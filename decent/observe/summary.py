@@ -48,7 +48,7 @@ from decent.files.records import (
 from decent.files.writing import read_stored
 from decent.inputs.script import LINES_TO_ADD
 from decent.merge import sets
-from decent.observe import changes, contribution
+from decent.observe import changes, contribution, sooner
 from decent.observe.formatting import format_count, format_workers
 from decent.observe.method import planned_method
 from decent.observe.unmerged import how_to_merge
@@ -125,6 +125,9 @@ def summarise(
         "interrupted": bool(outcome.get("interrupted")),
         "compare": compare,
     }
+    here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
+    if times := sooner.first_of(results[me] for me in results if me in (here or results)):
+        summary["sooner"] = times
     if "virtual_s" in outcome:
         summary["virtual_s"] = outcome["virtual_s"]
     if "machines" in outcome:
@@ -282,8 +285,8 @@ def _wrong_end(result: WorkerResult, apart: bool) -> str:
         model = "its model is saved, but not merged"
     no_steps = "" if steps else "never called gossip.step()"
     ends = {
-        "none": "did not create a decent.Gossip, and used no trainer that decent attaches to, so "
-        f"it trained alone and was not merged. Add these lines:\n{LINES_TO_ADD}",
+        "none": "did not create a decent.Gossip, and made no step with an optimizer of torch, so "
+        f"it was not merged. If it trains in another way, add these lines:\n{LINES_TO_ADD}",
         "unsaid": f"exited {after} without cleaning up, as os._exit() does; {model}",
         "training": f"ended {after} without calling gossip.merge(); {model}",
         "merging": f"left gossip.merge() {after}, before the merge was complete; {model}",
@@ -370,6 +373,11 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     found += dict.fromkeys(
         text for each in _reported_results(outcome) for text in each.get("notices", [])
     )
+    for because in dict.fromkeys(each.get("whole_because") for each in _reported_results(outcome)):
+        if because:
+            found.append(
+                f"the steps took as long as alone, and were not divided, because {because}"
+            )
     found += _warn_of_unseen_data(_reported_results(outcome))
     found += _warn_of_other_split(_reported_results(outcome))
     found += changes.warn_of_changes(_reported_results(outcome))

@@ -77,6 +77,16 @@ class World:
     """the number of this process among those that train the worker (see `worker_group`)"""
     before_gossip: Callable[[World], None] = lambda world: None
     """is called before a Gossip is created"""
+    on_own_gossip: list[Callable[[], None]] = field(default_factory=list)
+    """are called before that, if the script itself creates it"""
+    asked_for_rank: list[str] = field(default_factory=list)
+    """the ways in which a script without a Gossip has asked which worker it is"""
+    whole_because: str = ""
+    """why such a script gets whole batches, if an earlier process of this worker has found that"""
+    is_attached: bool = False
+    """whether this belongs to the Gossip that decent has created for such a script"""
+    first_step: int = 0
+    """then the step of a checkpoint that the script has loaded by itself"""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "n", self.n or self.config.workers or 1)
@@ -115,6 +125,8 @@ class World:
         Raises ConfigError if the run has another that has not ended, because peers, files and the
         summary know one model for each worker at a time.
         """
+        for call in () if self.is_attached else self.on_own_gossip:
+            call()
         self.before_gossip(self)
         if self.folder is not None and self.phases:
             if self.is_training:

@@ -27,6 +27,14 @@ PINNED = "DECENT_PINNED_MB"
 WSL_PINNED_MB = 512
 
 
+def time_without_core_s() -> float:
+    """Return for how long this thread has waited for a core; 0 if the system does not say."""
+    try:
+        return int(Path("/proc/thread-self/schedstat").read_text("ascii").split()[1]) / 1e9
+    except (OSError, ValueError, IndexError):
+        return 0.0
+
+
 def cores() -> int:
     """Return how many processor cores this process may use."""
     return len(os.sched_getaffinity(0)) if LINUX else os.cpu_count() or 1

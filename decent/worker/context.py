@@ -69,6 +69,8 @@ class Limits:
     """whether the merge asks other workers before it leaves out a dead one (see `missed_peers`)"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
+    effort: float = 1.0
+    """the share of their usual processor time that continuous means take"""
     weighs_by_speed: bool = False
     """whether the share of a worker in continuous means follows from its speed and its data"""
     alone: bool = False

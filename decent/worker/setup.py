@@ -30,6 +30,8 @@ class RunSettings:
     papers"""
     lr_power: float = 0.0
     """how far continuous means may raise the step size (see `learning.scaled_rates`)"""
+    first_step: int = 0
+    """that of its initial parameters. Continuous means begin with those of the highest"""
     merges_at_rest: bool = False
     """whether the drift reaches its limit before the final merge"""
     checkpoint_every: int = 0

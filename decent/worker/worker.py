@@ -113,7 +113,13 @@ class Worker:
             check_continuous(topology, dynamics)
             self.identity["schedule"] = "continuous"
             self.means = ContinuousMeans(
-                context, slots, self.peers, self.run_progress, self._continue_at, settings.lr_power
+                context,
+                slots,
+                self.peers,
+                self.run_progress,
+                self._continue_at,
+                settings.lr_power,
+                settings.first_step,
             )
         else:
             kind = Means if context.limits.calls_to_means else UncalledMeans

@@ -137,6 +137,7 @@ class Liar:
             "steps": self._near(0, 0.5),
             "recent": choice([0.0, 1.0, 1e300]),
             "round_s": seconds,
+            "flushed": self._near(0, 0.5),
             "dropped": self._near(0, 0.9),
             "receipt": choice([None, m.Receipt(timing, choice([0.0, m.LONGEST_S]))]),
             "begins": self.random.random() < 0.5,

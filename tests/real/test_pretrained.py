@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections import Counter
 
 import pytest
 import torch
@@ -78,8 +77,11 @@ def test_an_unchanged_script_with_a_trainer(project: Project, base: str) -> None
     run = project.launch(SCRIPT, 2, arguments=[base, str(out)])
     run.check_merged([0, 1])
     assert "attached to" in run.log(0)
-    read = [each for me in (0, 1) for batch in run.said(me, "samples") for each in batch]
-    assert Counter(read) == dict.fromkeys(range(SAMPLES), 2)
+    first, second = (run.said(me, "samples") for me in (0, 1))
+    assert len(first) == len(second) == 2 * SAMPLES // 3  # the steps of one machine
+    assert first[0] == second[0]  # which is whole, until a step has followed it
+    assert {each for batch in first + second for each in batch} == {*range(SAMPLES)}
+    assert sum(map(len, first + second)) < 3 * SAMPLES
     before, after = run.said(0, "loss")
     assert after < before / 2
     assert run.said(1, "loss") == [before, after]

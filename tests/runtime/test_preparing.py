@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ def alone() -> Iterator[None]:
 
 def begin(**fields: object) -> None:
     """Let this process be a worker that has called `first` never before."""
-    preparing._calls.clear()
+    preparing._calls = count()
     preparing._outcomes = {}
     set_current(World(**fields))  # type: ignore[arg-type]
 

@@ -107,6 +107,7 @@ SEPARATE = (
         "trainers",
         tests=(
             "integrations/*",
+            "attached/test_frameworks.py",
             "finetune/*",
             "devices/*",
             "learning/test_adapter_merge.py",
@@ -165,6 +166,7 @@ SEPARATE = (
         packages=(*NETWORKS, "openssh-server"),
         only_real=True,
     ),
+    Part("scripts", tests=("attached/*",), sources=("decent/runtime/attached",), only_real=True),
     Part("launcher", tests=("launcher/*",), sources=("decent/launcher",), only_real=True),
     Part(
         "runtime",

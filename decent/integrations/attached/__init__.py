@@ -1,5 +1,6 @@
-"""Let the trainers of other libraries take part in a run, with no change in the script.
+"""Tell `decent.runtime.attached` what frameworks know about a script's training.
 
-`runtime.process.attaching` calls these modules. The script plans its training as on one machine: it
-sees loaders of the full length, and a single process. `training` divides that work.
+That is which process is the main one, how many batches a step accumulates, and where the training
+begins and ends. `runtime.process.attaching` calls `attach` of a module here when the script imports
+its framework.
 """

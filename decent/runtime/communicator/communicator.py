@@ -14,6 +14,8 @@ Messages are dictionaries. The training process sends {do: …}:
     peers     send their progress
     finish    ask all workers to end their training now
     common    send the common model of continuous means
+    flush     within_s: send the peers what they lack of the steps so far
+    drop      give up what they still lack
     leave     within_s: exchange once more with each neighbour, because the worker leaves
     close     end
 
@@ -233,6 +235,11 @@ class Communicator:
                 self.worker.run_progress.finish = True
             elif message["do"] == "common":
                 self.worker.deferred.run("common", self._show_common, self.now())
+            elif message["do"] == "flush":
+                self._note_new_steps()
+                self._continuous.sender.flush(message["within_s"])
+            elif message["do"] == "drop":
+                self._continuous.drop_rest()
             elif message["do"] == "leave":
                 self._note_new_steps()
                 self._leaving = True
@@ -266,9 +273,13 @@ class Communicator:
         }
         self._tell(peers=peers, own=progress.report())
 
-    def _show_common(self) -> None:
+    @property
+    def _continuous(self) -> ContinuousMeans:
         assert isinstance(self.worker.means, ContinuousMeans)
-        self._tell(common=self.worker.means.common_model().data)
+        return self.worker.means
+
+    def _show_common(self) -> None:
+        self._tell(common=self._continuous.common_model().data)
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""
@@ -296,6 +307,8 @@ class Communicator:
             self._has_to_show = False
             self._showing = True
             self._tell(fixed=True)
+        if isinstance(self.worker.means, ContinuousMeans):
+            self.shared.met_step = self.worker.means.met
         if self._leaving and self.worker.departure.done:
             self._leaving = False
             self._tell(left=self.worker.departure.reached)

@@ -85,11 +85,6 @@ class Division:
         self._has_stepped = False  # in this pass
         self._is_uneven = False  # whether a pass may have other than `len(loader)` batches
 
-    def plan_for_all(self, epochs: int) -> None:
-        """Note that the planned steps are those which one worker alone needs for so many epochs."""
-        self.epochs = epochs
-        self._is_uneven = True
-
     def begin(self, run: Run, owner: Owner) -> None:
         """Read by leases from now on: before a pass, or at the first step of the first one."""
         self._run = run
@@ -115,11 +110,6 @@ class Division:
     def samples_in_step(self) -> int:
         """0 before the first step."""
         return self._in_step * self.data.batch_size
-
-    @property
-    def samples_ahead(self) -> int:
-        """The samples of this epoch that this worker has, and that the script has not got yet."""
-        return self._samples_left(self.epoch) - self.unused * self.data.batch_size
 
     @property
     def _last_epoch(self) -> int:

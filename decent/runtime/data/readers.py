@@ -76,8 +76,6 @@ class Readers:
         """batches that all readers together have read"""
         self.begun = 0
         """local steps that were done before this process began"""
-        self.stride = 1.0
-        """by how much a local step advances the run's step, unless the data set the pace"""
         self.shares: list[Share] = []
         """all data with a length that `decent.shard` has divided"""
         self.divisions: list[Division] = []
@@ -180,8 +178,6 @@ class Reader:
         """whether batches are read between steps"""
         self.continues = False
         """whether the next pass continues at `position`"""
-        self.only_trains = False
-        """whether all passes are for training, whatever the mode of the model"""
         self.is_training_pass = False
         """whether the latest pass that has begun may be one of training"""
         self._readers = readers
@@ -225,7 +221,7 @@ class Reader:
         """
         number = self.number
         self.number += 1
-        evaluating = self._readers.evaluating and not self.only_trains
+        evaluating = self._readers.evaluating
         is_evaluation = evaluating and not (self.position and self.position.evaluating)
         self.is_training_pass = self._readers.training and not is_evaluation
         if is_evaluation:

@@ -1,135 +1,116 @@
-"""Lets a script that knows nothing of decent take part in a run, if it uses a known trainer.
-
-The trainers' methods are replaced when the script imports them. `decent.integrations.attached` does
-the rest. A script that trains in another way is stopped at the first step of its optimizer.
-"""
+"""Lets a script take part in a run although it has no `Gossip` (see `runtime.attached`)."""
 
 from __future__ import annotations
 
-import re
+import atexit
+import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from functools import partial, wraps
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from importlib import import_module
 from pathlib import Path
-from pkgutil import resolve_name
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
-import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from decent.errors import ConfigError
+from decent.errors import ConfigError, DecentError, describe_exception
+from decent.files.run_folder import RunFolder
 from decent.inputs.script import LINES_TO_ADD
+from decent.runtime.attached import hooks, main_process
+from decent.runtime.attached.script import Script
 from decent.runtime.shared.imports import after_import
+from decent.runtime.shared.processes import FAILED
 from decent.runtime.shared.project import find_modules
-from decent.runtime.world import here
+from decent.runtime.world import World
 
-LIGHTNING = [("Trainer.__init__", "lightning:create"), ("Trainer.fit", "lightning:fit")]
-METHODS = {
-    "transformers.trainer": [("Trainer.train", "transformers:train")],
-    "accelerate.accelerator": [("Accelerator.__init__", "accelerate:create")],
-    "lightning.pytorch.trainer.trainer": LIGHTNING,
-    "pytorch_lightning.trainer.trainer": LIGHTNING,
+FRAMEWORKS = {
+    "transformers.trainer": "transformers",
+    "accelerate.accelerator": "accelerate",
+    "lightning.pytorch.trainer.trainer": "lightning",
+    "lightning.pytorch.tuner.tuning": "lightning",
+    "lightning.fabric.fabric": "lightning",
+    "pytorch_lightning.trainer.trainer": "lightning",
+    "pytorch_lightning.tuner.tuning": "lightning",
+    "lightning_fabric.fabric": "lightning",
+    # Keras has no public name for the base of its optimizers
+    "keras.src.backend.torch.optimizers.torch_optimizer": "keras",
 }
-"""module → its methods, each with the function of `decent.integrations.attached` that is called in
-its place. That gets the method, and then its arguments"""
-OWN_USE = re.compile(rb"\bGossip\b|decent\.shard\b|from decent import .*\bshard\b")
-NOT_ATTACHED = (
-    "the script trains, but has no decent.Gossip, and decent found nothing to attach to: a Trainer "
-    "of transformers or Lightning, or a model and its optimizer in Accelerator.prepare"
-)
-
-_running: list[str] = []
-"""the replaced methods that have been called, and have not returned"""
+"""a module of a framework → the module of `decent.integrations.attached` for it"""
 
 
-def attach_to_trainers() -> None:
-    """Replace the `METHODS` of libraries once they are imported, and watch all optimizers."""
-    after_import(METHODS, _replace_methods)
-    world = here()
-    if world.n > 1 and not world.config.apart:
-        _refuse_to_train_alone()
+def names_of_decent(world: World) -> set[str]:
+    """Return the names that the user's code uses, if it imports decent; otherwise none."""
+    files = {*find_modules(world.config).values()}
+    if world.config.script.file is not None:
+        files.add(Path(world.config.script.file))
+    names = set[str]().union(*map(names_in, files))
+    return names if any(name.partition(".")[0] == "decent" for name in names) else set()
 
 
-def _replace_methods(module: ModuleType) -> None:
-    for name, function in METHODS[module.__name__]:
-        class_name, method_name = name.split(".")
-        kind = getattr(module, class_name)
-        setattr(kind, method_name, _replacement(getattr(kind, method_name), function))
+def names_in(file: Path) -> set[str]:
+    """Return the global names, attributes and modules that the code of a file uses."""
+    left = []
+    with suppress(OSError, SyntaxError, ValueError):
+        left.append(compile(file.read_bytes(), file, "exec", dont_inherit=True))
+    names = set[str]()
+    while left:
+        code = left.pop()
+        names.update(code.co_names)
+        left += [each for each in code.co_consts if isinstance(each, CodeType)]
+    return names
 
 
-def _replacement(method: Callable[..., Any], function: str) -> Callable[..., Any]:
-    @wraps(method)
-    def replacement(*arguments: Any, **options: Any) -> Any:
-        world = here()
-        call = method
-        if world.ranks == 1 and not (world.is_training or _running or script_uses_decent()):
-            call = partial(resolve_name(f"decent.integrations.attached.{function}"), method)
-        _running.append(function)
-        try:
-            return call(*arguments, **options)
-        finally:
-            _running.pop()
-
-    return replacement
-
-
-def _refuse_to_train_alone() -> None:
-    """Raise ConfigError in the first step of an optimizer, if no Gossip exists or will."""
-    is_checked = False
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def check(*_: Any) -> None:
-        nonlocal is_checked
-        if is_checked or (_running and here().ranks == 1):
-            return
-        is_checked = True
-        if here().phases or script_uses_decent() or _library_uses_decent():
-            return
-        message = NOT_ATTACHED
-        if here().ranks > 1:
-            message = (
-                "with --gpus-per-worker, the script needs a decent.Gossip or its callback. Without "
-                "it, -n gives each GPU a worker of its own"
-            )
-        raise ConfigError(message, remedy=f"add these lines:\n{LINES_TO_ADD}")
-
-    register_optimizer_step_pre_hook(check)
+def attach(world: World) -> Script | None:
+    """Observe the script from now on, unless it has a Gossip of its own."""
+    names = names_of_decent(world)
+    if "Gossip" in names:
+        return None
+    if world.ranks > 1:
+        register_optimizer_step_pre_hook(partial(_refuse_several_processes, world))
+        return None
+    assert world.folder is not None
+    script = Script()
+    if "world" in names:
+        world.asked_for_rank.append("decent.world")
+    world.on_own_gossip.append(script.on_own_gossip)
+    hooks.observe(script)
+    after_import(FRAMEWORKS, partial(_attach_to_framework, script))
+    if not main_process.is_main() or world.span is not None:
+        hidden = RunFolder(world.folder).worker(world.me).hidden
+        script.files.begin(world.folder, hidden, main_process.is_main())
+    if world.me:
+        main_process.keep_from_servers()
+    atexit.register(script.turns.say_ended)
+    return script
 
 
-def script_uses_decent() -> bool:
-    """Return whether the script, or a module of the user's, mentions Gossip or decent.shard. It may
-    use them later, such as in a callback of its own."""
-    for path in {*_imported_files(), *find_modules(here().config).values()}:
-        with suppress(OSError):
-            if OWN_USE.search(path.read_bytes()):
-                return True
-    return False
+def _attach_to_framework(script: Script, module: ModuleType) -> None:
+    name = FRAMEWORKS[module.__name__]
+    import_module(f"decent.integrations.attached.{name}").attach(script, module)
 
 
-def _imported_files() -> Iterator[Path]:
-    """Yield the files of the script, and of the modules next to it that it has imported."""
-    folder = Path(sys.path[0]).resolve()
-    for name, variables in _variables_of_modules():
-        file = variables.get("__file__")
-        if isinstance(file, str):
-            path = Path(file)
-            is_own = path.is_relative_to(folder) and "site-packages" not in path.parts
-            if is_own or name in ("__main__", "__mp_main__"):
-                yield path
+def _refuse_several_processes(world: World, *_: Any) -> None:
+    if not world.phases:
+        raise ConfigError(
+            "with --gpus-per-worker, the script needs a decent.Gossip or its callback. Without "
+            "it, -n gives each GPU a worker of its own",
+            remedy=f"add these lines:\n{LINES_TO_ADD}",
+        )
 
 
-def _library_uses_decent() -> bool:
-    """Return whether any module has imported decent or Gossip, other than the user's own."""
-    own = {str(path) for path in _imported_files()}
-    return any(
-        {"decent", "Gossip"} & variables.keys() and variables.get("__file__") not in own
-        for _, variables in _variables_of_modules()
-    )
-
-
-def _variables_of_modules() -> Iterator[tuple[str, dict[str, Any]]]:
-    for name, module in sys.modules.copy().items():
-        if name.partition(".")[0] != "decent":
-            yield name, getattr(module, "__dict__", {})
+@contextmanager
+def trying_parts(world: World, script: Script | None) -> Iterator[None]:
+    """Let the launcher start this worker again with whole batches, if the script fails at its first
+    smaller ones. Nothing is saved then, and the peers take this worker for killed."""
+    try:
+        yield
+    except Exception as error:
+        if script is None or isinstance(error, DecentError) or not script.may_fail_for_parts:
+            raise
+        because = f"the script fails on a smaller batch ({describe_exception(error)[:100]})"
+        print(f"worker {world.me}: {because}, so it starts again with whole ones", flush=True)
+        world.report({"error": ("", because), "whole_because": because})
+        sys.stderr.flush()
+        os._exit(FAILED)

@@ -25,8 +25,7 @@ from decent.inputs.script import IN_WORKER
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
 from decent.runtime import world
-from decent.runtime.process import communicator_main, reports
-from decent.runtime.process.attaching import attach_to_trainers
+from decent.runtime.process import attaching, communicator_main, reports
 from decent.runtime.process.comparison import ModelComparison
 from decent.runtime.process.descendants import share_world
 from decent.runtime.process.environment import set_environment
@@ -162,13 +161,14 @@ def _run_rank(index: int, assignment: Assignment) -> None:
 
 def _run_as_main(here: World) -> None:
     """Run the script with the environment variables and random numbers of this worker."""
-    set_environment(here)
     seeding.seed_script(here.config, here.me)
     be_main_process()
     preparing.replace_in_libraries()
-    attach_to_trainers()
-    replace_launchers()
-    with _explained_ranks(here):
+    script = attaching.attach(here)
+    set_environment(here, is_attached=script is not None)
+    if script is not None:
+        replace_launchers()
+    with _explained_ranks(here), attaching.trying_parts(here, script):
         run_main(here.config.script)
 
 

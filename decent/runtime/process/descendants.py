@@ -17,8 +17,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from decent.runtime import world
-from decent.runtime.process import reports
-from decent.runtime.process.attaching import attach_to_trainers
+from decent.runtime.process import attaching, reports
 from decent.runtime.shared.assignment import Assignment
 from decent.runtime.shared.processes import Stop
 from decent.runtime.world import Phase, World
@@ -60,7 +59,7 @@ class _Call:
 def _begin_spawned(assignment: Assignment, connection: socket.socket, shared: Any) -> None:
     here = World(**assignment, before_gossip=partial(_take_over, shared))
     world.set_current(reports.connected(here, Channel(connection)))
-    attach_to_trainers()
+    attaching.attach(world.here())
 
 
 def _begin_forked(pipe: Connection) -> None:

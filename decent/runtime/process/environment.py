@@ -6,13 +6,17 @@ process group, in which all workers would average their gradients at every step 
 the Trainer of Transformers), or log at the first rank only (Lightning). They also use all GPUs that
 they see, or always the first. So when such a library is imported, the variables are removed, and
 each worker sees a GPU of its own if there are enough.
+
+A script without a Gossip has to do what it does alone. So it gets these variables only if it needs
+them, and not if it looks whether torchrun has started it.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from importlib.abc import MetaPathFinder
 from pathlib import Path
 from typing import Any
@@ -27,16 +31,57 @@ RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
-def set_environment(world: World) -> None:
+def set_environment(world: World, is_attached: bool = False) -> None:
     """Set the environment variables that tell a script its place."""
     folder = world.folder or Path(os.environ.get(IN_WORKER, ""))  # ranks above 0 inherit it
     os.environ[IN_WORKER] = str(folder.resolve())
     if world.ranks > 1:
         os.environ.update(_torchrun_variables(world.rank, world.ranks, range(world.ranks)))
+        return
+    here = world.here or range(world.n)
+    variables = _torchrun_variables(world.me, world.n, here)
+    if is_attached and show_own_gpu(here.index(world.me), len(here)):
+        variables["LOCAL_RANK"] = "0"
+    if world.config.runtime.ranks and is_attached:
+        _give_on_demand(variables, world.asked_for_rank)
+        sys.meta_path.insert(0, _OnImport(lambda _: variables.clear()))
     elif world.config.runtime.ranks:
-        variables = _torchrun_variables(world.me, world.n, world.here or range(world.n))
         os.environ.update(variables)
-        sys.meta_path.insert(0, _HidesRanks(variables))
+        sys.meta_path.insert(0, _OnImport(partial(_hide_ranks, variables)))
+
+
+def _give_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
+    """Let `os.environ[name]` find these variables, and `get` too if its default is a rank of 0.
+    `asked` gets the names that were used."""
+    kind: Any = type(os.environ)
+
+    class Environment(kind):  # type: ignore[misc]
+        def __getitem__(self, name: str) -> Any:
+            if name in variables and name not in self:
+                asked.append(name)
+                return variables[name]
+            return super().__getitem__(name)
+
+        def __contains__(self, name: Any) -> bool:
+            try:
+                super().__getitem__(name)
+            except KeyError:
+                return False
+            return True
+
+        def get(self, name: str, default: Any = None) -> Any:
+            is_rank = name.endswith("RANK") and name in variables and default in (0, "0")
+            return self[name] if is_rank or name in self else default
+
+        def pop(self, name: str, *default: Any) -> Any:
+            return default[0] if default and name not in self else super().pop(name)
+
+        def setdefault(self, name: str, value: str) -> Any:
+            if name not in self:
+                self[name] = value
+            return self[name]
+
+    os.environ.__class__ = Environment
 
 
 def _torchrun_variables(rank: int, size: int, here: Sequence[int]) -> dict[str, str]:
@@ -45,29 +90,34 @@ def _torchrun_variables(rank: int, size: int, here: Sequence[int]) -> dict[str, 
     return dict(zip(RANK_VARIABLES, map(str, values), strict=True))
 
 
-class _HidesRanks(MetaPathFinder):
-    """Removes `variables` when one of the `LIBRARIES` is imported; finds no modules itself."""
+class _OnImport(MetaPathFinder):
+    """Calls a function with the name of the first of the `LIBRARIES` that is imported."""
 
-    def __init__(self, variables: Mapping[str, str]) -> None:
-        self._variables = variables
+    def __init__(self, call: Callable[[str], None]) -> None:
+        self._call = call
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
-        if name not in LIBRARIES:
-            return
-        for each in self._variables:
-            os.environ.pop(each, None)
-        sys.meta_path.remove(self)
-        print(
-            f"{name} was imported: removed {', '.join(self._variables)} from the environment; "
-            "decent.world() still has them"
-        )
-        show_own_gpu(int(self._variables["LOCAL_RANK"]), int(self._variables["LOCAL_WORLD_SIZE"]))
+        if name in LIBRARIES:
+            sys.meta_path.remove(self)
+            self._call(name)
 
 
-def show_own_gpu(worker: int, workers: int) -> None:
-    """Let this process see one GPU, if this machine has one for each of its `workers`."""
+def _hide_ranks(variables: Mapping[str, str], library: str) -> None:
+    for each in variables:
+        os.environ.pop(each, None)
+    print(
+        f"{library} was imported: removed {', '.join(variables)} from the environment; "
+        "decent.world() still has them"
+    )
+    show_own_gpu(int(variables["LOCAL_RANK"]), int(variables["LOCAL_WORLD_SIZE"]))
+
+
+def show_own_gpu(worker: int, workers: int) -> bool:
+    """Let this process see one GPU, if this machine has one for each of its `workers`. Return
+    whether it has."""
     count = torch.cuda.device_count()
     if workers < 2 or count < workers or torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        return
+        return False
     seen = os.environ.get(VISIBLE) or ",".join(map(str, range(count)))
     os.environ[VISIBLE] = seen.split(",")[worker]
+    return True

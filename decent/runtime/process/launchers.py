@@ -7,27 +7,26 @@ launch`, and waits for it. decent takes the place of these launchers, so the scr
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import chdir, suppress
+from contextlib import chdir
 from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from decent.inputs.script import PYTHON, Script
-from decent.runtime.process.attaching import script_uses_decent
+from decent.runtime.process.attaching import names_in
 from decent.runtime.process.environment import RANK_VARIABLES
 from decent.runtime.process.program import run_main
 from decent.runtime.shared.imports import after_import
 from decent.runtime.world import here
 
 LAUNCHERS = (("torchrun",), ("accelerate", "launch"), ("accelerate-launch",))
-TRAINS = re.compile(rb"\bGossip\b|Trainer\(|\bAccelerator\(")
-"""what shows that a file is a script for training"""
+TRAINS = {"Gossip", "Accelerator", "backward", "optim"}
+"""names that only a script for training uses"""
 PLAIN_OPTIONS = {"check", "cwd", "env", "text", "universal_newlines", "encoding"}
 """those options of `subprocess.run` with which no other process is necessary"""
 
@@ -43,8 +42,6 @@ def replace_launchers() -> None:
 
 
 def _replace_launcher(module: ModuleType) -> None:
-    if script_uses_decent():
-        return
     if module.__name__ == "torch.distributed.run":
         vars(module)["run"] = _torchrun
     else:
@@ -144,7 +141,7 @@ def script_of(words: Sequence[str]) -> Script | None:
 def _is_training(script: Script, folder: Path) -> bool:
     """Return whether `script` is the one that trains, and not a tool such as pip."""
     own = here().config.script
-    if here().is_training or script_uses_decent():
+    if here().is_training:
         return False
     if script.command is not None:
         return True
@@ -153,9 +150,8 @@ def _is_training(script: Script, folder: Path) -> bool:
         return package in ("torch", "accelerate", own.package)
     if own.command is not None:
         return True
-    with suppress(OSError):
-        return bool(TRAINS.search((folder / str(script.file)).read_bytes()))
-    return False
+    names = names_in(folder / str(script.file))
+    return any(name in TRAINS or name.endswith("Trainer") for name in names)
 
 
 def _run_here(script: Script, variables: Mapping[str, str]) -> None:

@@ -22,3 +22,4 @@ class Assignment(TypedDict, total=False):
     here: tuple[int, ...]
     rejoins: bool
     returns: bool
+    whole_because: str

@@ -71,6 +71,8 @@ class SharedState:
     """1 if a user has asked to end the run now, at any worker; written by the communicator"""
     copy_delay = SharedInteger(8)
     """local steps that the values of a model on a GPU take to reach row 0; written by training"""
+    met_step = SharedInteger(9)
+    """see `ContinuousMeans.met`; written by the communicator"""
 
     def __init__(
         self,
@@ -92,8 +94,8 @@ class SharedState:
         size = base_start + values * np.dtype(dtype).itemsize
         self.fd = shared_memory.create(size) if fd is None else fd
         memory = shared_memory.map_own(self.fd, size)
-        self.integers = np.frombuffer(memory, np.int64, 9)
-        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=72)
+        self.integers = np.frombuffer(memory, np.int64, 10)
+        self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=80)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
         self._lead = np.frombuffer(memory, np.float64, 1, offset=1008)
         self.residual = np.frombuffer(memory, np.float64, slots, offset=1024)

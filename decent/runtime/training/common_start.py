@@ -4,7 +4,8 @@ Worker 0 publishes a description of its initial model, which the other workers c
 
 - Names and shapes must be equal, and the dtypes of learnable parameters.
 - Learnable parameters that differ are replaced by a neighbour's before anything is exchanged, and
-  so by those of worker 0 (unless `init = "own"`).
+  so by those of worker 0 (unless `init = "own"`). Those from a later checkpoint of the script's own
+  stay, and replace the others'.
 - Buffers and frozen parameters never learn, so nothing would make them equal later. Small ones,
   such as random features, are published too, and replace those that differ. If a large one differs,
   such as the frozen base of an adapter, the workers have loaded different files: that is an error.
@@ -64,6 +65,8 @@ class FirstModel(TypedDict):
     fixed: dict[str, FixedTensor]
     setup: NotRequired[Setup]
     """missing in files of earlier releases"""
+    step: NotRequired[int]
+    """see `World.first_step`"""
 
 
 class Comparison(NamedTuple):
@@ -98,7 +101,7 @@ def compare_with_first(
     if world.me == 0 and not world.rejoins:
         fixed = _describe_fixed_tensors(model, world)
         own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
-        write_stored(path, {**own, "setup": setup})
+        write_stored(path, {**own, "setup": setup, "step": world.first_step})
         return Comparison()
     if world.rejoins:
         first = read_json(path) if path.is_file() else None
@@ -109,8 +112,8 @@ def compare_with_first(
     _check_same_model(own_model, first["model"], world.me)
     rounded = {name for name, kind in own_model.items() if kind != first["model"][name]}
     _copy_fixed(model, world, first["fixed"], rounded)
-    same = first["parameters"] == own_parameters
-    adopts = is_script and world.config.init == "common" and not same and not world.rejoins
+    keeps = first["parameters"] == own_parameters or world.first_step > first.get("step", 0)
+    adopts = is_script and world.config.init == "common" and not keeps and not world.rejoins
     return Comparison(adopts, [*compare_setups(setup, first.get("setup", setup), world.me)])
 
 

@@ -99,6 +99,8 @@ class Gossip:
     """whether the end of the `with` block has merged"""
     _merged_values: SomeValues | None = None
     _reported_s = -math.inf
+    _common_numbers: seeding.States | None = None
+    """the state of the random generators that all workers had before the training"""
 
     def __init__(
         self,
@@ -152,7 +154,7 @@ class Gossip:
         self._workers = 1 if self._apart else self.topology.n
         """how many exchange with each other"""
         self._lr_power = 0.0
-        if self._workers > 1:
+        if self._workers > 1 and not self.world.is_attached:  # which has a factor of its own
             self._lr_power = scaled_rates.power_for(self._method.schedule, self._optimizers)
         self.world = phases.begin(self.world, self._phase.number, self._workers)
 
@@ -187,8 +189,11 @@ class Gossip:
         uses_process_group = not self._apart and self._workers == 1 and world.ranks == 1
         self._session = Session(world, inventory.model, uses_process_group)
         self._progress.connect(self._session, is_shared=False, knows_all=False)
-        scaled = optimizers if self._lr_power else []
-        self._rates = scaled_rates.ScaledRates(scaled, self._progress.share)
+        if world.is_attached:
+            self._rates = scaled_rates.ScaledRates(optimizers, keeps_decay=True)
+        else:
+            scaled = optimizers if self._lr_power else []
+            self._rates = scaled_rates.ScaledRates(scaled, self._progress.share)
 
         names = self._method.names
         self._status: Status = {
@@ -248,7 +253,8 @@ class Gossip:
             has_joined = is_shared and world.rejoins
             self._progress.begin(session.joined_at if has_joined else steps, steps)
             self._progress.joined_after = steps
-        if isinstance(method.schedule, Continuous) and method.schedule.scale_lr:
+        scales_rates = isinstance(method.schedule, Continuous) and method.schedule.scale_lr
+        if scales_rates and not world.is_attached:
             largest = largest_factor(self.topology.n, self._lr_power)
             told = scaled_rates.describe(self._optimizers, self._lr_power, largest)
             print(f"worker {world.me}: {told}", flush=True)
@@ -267,7 +273,8 @@ class Gossip:
         self._progress.begin(*counts)
         world.readers.begin(model, self.steps, self._progress.planned, read)
         world.readers.before_pass = self._progress.before_pass
-        seeding.seed_worker(world, steps, self._own_steps)
+        if not world.is_attached:
+            self._common_numbers = seeding.seed_worker(world, steps, self._own_steps)
         if self._workers > 1 and world.config.script.is_set:
             self._first_batch = FirstBatch(model)
         seeding.save_initial_model(world, self._inventory, self._own_steps)
@@ -482,7 +489,7 @@ class Gossip:
             )
         is_over = self._result.ended == "merged"
         merged = is_over and not (self._merged_values and self._merged_values.have_changed())
-        if is_over and not merged:
+        if is_over and not merged and not self.world.is_attached:
             self._result.add_notice(CHANGED_AFTER_MERGE)
         self._result.record(self._metrics.log(self.steps, merged, metrics), merged)
         if is_over or self._closed:
@@ -626,6 +633,8 @@ class Gossip:
         finally:
             self.world.stop.patient = False
             self._end_first_batch()
+            if self._common_numbers is not None:
+                seeding.set_cpu_states(self._common_numbers)
             self._checkpointer.close()
             self._stats = self._session.close()
             self._metrics.close()

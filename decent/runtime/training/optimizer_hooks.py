@@ -48,7 +48,7 @@ class OptimizerHooks:
     """Observes all optimizers in this process, of which Gossip was given `optimizers`.
 
     If the dynamics `has_residual`, it is added to the gradients; `lock` is held while it is read
-    from the `shared` state. `notes` are the warnings printed so far, each once.
+    from the `shared` state. `notes` are the warnings printed so far, each once, if it `warns`.
     """
 
     def __init__(
@@ -59,7 +59,9 @@ class OptimizerHooks:
         shared: SharedState,
         lock: AbstractContextManager[object],
         has_residual: bool = False,
+        warns: bool = True,
     ) -> None:
+        self._warns = warns
         self._optimizers = optimizers
         self._model_sync = model_sync
         self._shared = shared
@@ -173,7 +175,7 @@ class OptimizerHooks:
             self._warn(NO_OPTIMIZER.format(text))
 
     def _warn(self, text: str) -> None:
-        if text not in self.notes:
+        if self._warns and text not in self.notes:
             self.notes.append(text)
             print(text, flush=True)
 

@@ -14,9 +14,9 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
+from itertools import count
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -30,7 +30,7 @@ from decent.runtime.shared.imports import after_import
 from decent.runtime.world import World, here
 from decent.system.locks import PathLock
 
-POLL_S = 0.1
+POLL_S = 0.03
 LOG_S = 30.0
 """after this time the wait is logged, and again each time that it has passed"""
 REPLACED = {
@@ -44,8 +44,8 @@ REPLACED = {
 END = "end"
 """stands for a call in `prepared.json` once the script has ended"""
 
-_calls = Counter[int]()
-"""the calls of this process, by the number of trainings before them"""
+_calls = count()
+"""numbers the calls of this process"""
 _outcomes: dict[str, bool] = {}
 """whether each call of this process has succeeded, by its number"""
 
@@ -77,23 +77,9 @@ def first() -> Iterator[None]:
 
 
 @contextmanager
-def after_first() -> Iterator[None]:
-    """Do the same as `first`, but also after a training: then all workers come here again. During a
-    training, nothing waits."""
-    world = here()
-    if world.folder is None or world.is_training:
-        yield
-    else:
-        with _in_order(world.folder, world):
-            yield
-
-
-@contextmanager
 def _in_order(folder: Path, world: World) -> Iterator[None]:
     """Let the first worker run the block before the others."""
-    trainings = len(world.phases)
-    call = f"{_calls[trainings]} after {trainings}" if trainings else str(_calls[0])
-    _calls[trainings] += 1
+    call = str(next(_calls))
     workers = world.here or range(world.n)
     earlier = [each for each in workers if each < world.me or (each == world.me and world.rank)]
     _wait_for_one(folder, world, earlier, call)
@@ -106,11 +92,25 @@ def _in_order(folder: Path, world: World) -> Iterator[None]:
             _publish(folder, world.me, call, succeeded)
 
 
-def note_end() -> None:
-    """Tell workers that wait in `after_first` that this one's script has ended."""
+def say(moment: str) -> None:
+    """Tell the other workers of this machine that this one's script has reached a `moment`."""
     world = here()
     if world.folder is not None:
-        _publish(world.folder, world.me, END, False)
+        _publish(world.folder, world.me, moment, moment != END)
+
+
+def wait_for(worker: int, moment: str) -> None:
+    """Wait until another worker of this machine has said this, or has ended."""
+    world = here()
+    if world.folder is not None:
+        _wait_for_one(world.folder, world, [worker], moment)
+
+
+def has_ended(worker: int) -> bool:
+    """Return whether the script of another worker of this machine has ended."""
+    world = here()
+    assert world.folder is not None
+    return _has_succeeded(world.folder, worker, END, len(world.phases) or 1) is not None
 
 
 def _publish(folder: Path, me: int, call: str, succeeded: bool) -> None:
@@ -128,7 +128,7 @@ def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str)
         if time.perf_counter() > logged_s + LOG_S:
             logged_s = time.perf_counter()
             first = workers[outcomes.index(None)]
-            print(f"worker {world.me}: waiting for worker {first} in decent.first()", flush=True)
+            print(f"worker {world.me}: waiting for worker {first} to prepare", flush=True)
         world.report({})  # raises RuntimeFault if the launcher has ended
         time.sleep(POLL_S)
 

@@ -54,9 +54,13 @@ class RunProgress:
         """the step at which such a loop continues"""
         self.is_over = False
         """whether the deadline has come, or a user has asked to finish"""
+        self.part: m.Part | None = None
+        """what the peers are told of a script without a `Gossip`"""
+        self.data = 0
+        """the fingerprint of its data"""
         self._exact = 0.0
         self._world = world
-        self._batch = batch
+        self.batch = batch
         self._schedulers = schedulers
         self._meanwhile = meanwhile
         self._session: Session
@@ -71,7 +75,7 @@ class RunProgress:
         self._has_stepped = False  # in this process
         self._told: m.Training | None = None
         self._own = m.Progress(m.Training())
-        self._neighbours: Mapping[int, Neighbour] = {}
+        self.neighbours: Mapping[int, Neighbour] = {}
 
     @property
     def step(self) -> int:
@@ -100,7 +104,17 @@ class RunProgress:
     @property
     def batch_size(self) -> int:
         """The samples in a step; 0 if that is not known."""
-        return self._batch if self._told is None else self._told.batch
+        return self.batch if self._told is None else self._told.batch
+
+    @property
+    def is_shared_with_all(self) -> bool:
+        """True if all workers follow one progress, and are this worker's neighbours."""
+        return self._is_shared and self._knows_all
+
+    @property
+    def data_told(self) -> int:
+        """The fingerprint by which the peers tell whether they have the same data."""
+        return self._fingerprint(self.data)
 
     def share(self) -> float | None:
         """Return the share of the planned steps that is done, or None without a plan."""
@@ -135,10 +149,7 @@ class RunProgress:
             self._choose_division()
         before = self.step
         advance = 1.0 if self._division is None else self._division.on_step(self._exact)
-        stride = self._world.readers.stride
-        self._exact += advance if self._is_paced else stride
-        if stride != 1 and self.planned:  # the steps count the work of all
-            self._exact = min(self._exact, self.planned)
+        self._exact += advance if self._is_paced else 1
         self._move_schedulers(self.step - before - 1)
 
     def find_target(self) -> None:
@@ -160,14 +171,15 @@ class RunProgress:
             if left_s <= min(step_s, mean_s):
                 self.target = max(self.target, planned)
                 self.is_over = True
-        self._look_for_end()
+        self.look_for_end()
 
     def _left_s(self) -> float | None:
         """Return the time until the deadline, if there is one."""
         until = self._world.config.work.until
         return None if until is None else max(0.0, until.timestamp() - time.time())
 
-    def _look_for_end(self) -> None:
+    def look_for_end(self) -> None:
+        """Set `is_over` if the deadline has come, or a user has asked to finish."""
         self.is_over |= self._session.is_finishing or self._left_s() == 0
 
     def skip(self) -> bool:
@@ -199,9 +211,7 @@ class RunProgress:
 
     def _move_schedulers(self, by: int) -> None:
         # After the planned steps, a worker may yet inherit samples. Some schedulers would refuse.
-        last = (
-            (self.planned or 0) - 1 if self._is_paced or self._world.readers.stride != 1 else None
-        )
+        last = (self.planned or 0) - 1 if self._is_paced else None
         self._schedulers.follow(self.step, by, last)
 
     # the data
@@ -233,14 +243,14 @@ class RunProgress:
         end_s = time.perf_counter() + PATIENCE_S
         self._ask_communicator(wait_s=None)
         while time.perf_counter() < end_s and not self.is_over:
-            reports = [each.progress for each in self._neighbours.values() if not each.dead]
+            reports = [each.progress for each in self.neighbours.values() if not each.dead]
             older = [each for each in reports if each and each.since < self._own.since]
             if not older or any(each.training.reading is not None for each in older):
                 return
             self.wait_for_peers()
 
     def _peer_reports(self) -> list[m.Training]:
-        return [each.progress.training for each in self._neighbours.values() if each.progress]
+        return [each.progress.training for each in self.neighbours.values() if each.progress]
 
     def _readings_with(self, fingerprint: int) -> list[m.Reading]:
         """Return the readings of the peers whose data have this fingerprint."""
@@ -290,8 +300,7 @@ class RunProgress:
             seen = sum(min(each.read, each.share) for each in readings)
             if seen >= share.samples and not (share.read() or own.batch):
                 return {}  # no share is missing, but the script may not have read all of its own
-        own_steps = own.planned / self._world.readers.stride
-        planned = own_steps * own.batch / share.own if own.planned and own.batch else 1.0
+        planned = own.planned * own.batch / share.own if own.planned and own.batch else 1.0
         return {
             "data_seen": min(1.0, max(0, seen) / share.samples),
             "data_planned": min(1.0, planned),
@@ -311,9 +320,9 @@ class RunProgress:
         return declared_fingerprint(self._world.config, self._world.me) or found
 
     def _own_report(self) -> m.Training:
-        batch = self._batch
+        batch = self.batch
         share = self._world.readers.training_share()
-        found = 0 if share is None else share.fingerprint
+        found = self.data if share is None else share.fingerprint
         reading = None
         if self._division is not None:
             batch = batch or self._division.samples_in_step
@@ -324,13 +333,14 @@ class RunProgress:
             if share is not None:
                 reading = m.Reading(share.own, share.read() or self.own_steps * batch or share.own)
         ahead = self.step - self.own_steps
-        return m.Training(self.planned or 0, ahead, batch, self._fingerprint(found), reading)
+        data = self._fingerprint(found)
+        return m.Training(self.planned or 0, ahead, batch, data, reading, self.part)
 
-    def tell(self, at_once: bool = False) -> None:
-        """Tell the communicator what has changed. With `at_once`, it tells the peers before its
-        next heartbeat."""
+    def tell(self, at_once: bool = False, always: bool = False) -> None:
+        """Tell the communicator what has changed, or `always`. With `at_once`, it tells the peers
+        before its next heartbeat."""
         training = self._own_report()
-        if training != self._told and self._session.tell_progress(training, at_once):
+        if (always or training != self._told) and self._session.tell_progress(training, at_once):
             self._told = training
 
     def exchange(self) -> None:
@@ -345,17 +355,22 @@ class RunProgress:
         self._meanwhile()
         time.sleep(PAUSE_S)
         self._ask_communicator(wait_s=None)
-        self._look_for_end()
-        return self._neighbours
+        self.look_for_end()
+        return self.neighbours
+
+    def ask_for_peers(self, wait_s: float | None) -> Mapping[int, Neighbour]:
+        """Return what is known of the peers, after waiting so long for news."""
+        self._ask_communicator(wait_s)
+        return self.neighbours
 
     def _ask_communicator(self, wait_s: float | None) -> None:
         answer = self._session.neighbours(wait_s)
         if answer is None:
             return
-        own, self._neighbours = answer
+        own, self.neighbours = answer
         self._own = m.Progress(self._own_report(), own.steps, own.step_s, own.since)
         if self._division is not None:
-            self._division.update(self._own, self._neighbours)
+            self._division.update(self._own, self.neighbours)
 
     # checkpoints
 

@@ -4,7 +4,8 @@ Before a script starts, the random generators have the same seed at all workers,
 built without a seed is the same everywhere. (With `init = "own"` each worker has its own seed.)
 When `Gossip` is created, each worker gets new seeds, which depend on its number and on what the
 generators would have returned next. So a run can be repeated, and yet every worker shuffles, drops
-and augments in its own way.
+and augments in its own way. When the `Gossip` is closed, the common numbers continue, so that all
+workers split the data of a further training alike.
 
 A script may prevent both. If it sets different seeds before it builds the model, the model of
 worker 0 counts (see `first_model`). If its data loader returns the same batches at all workers, the
@@ -15,6 +16,7 @@ user is warned at the end of the run; for that, each worker reports a digest of 
 from __future__ import annotations
 
 import random
+from typing import Any
 
 import numpy as np
 import torch
@@ -26,16 +28,19 @@ from decent.model.model_file import save_run_model
 from decent.runtime.world import World
 from decent.schedule import stream
 
+States = tuple[Any, Any, torch.Tensor]
+
 
 def seed_script(config: Config, me: int) -> None:
     """Seed all generators before a script starts: alike at all workers, unless `init` is "own"."""
     own = [me] if config.init == "own" else []
     seed = int(stream(config.seed, "script", *own).integers(2**32))
-    _set_seeds(seed, seed, seed)
+    set_seeds(seed, seed, seed)
 
 
-def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> None:
-    """Seed all generators for this worker alone, if a script runs; print that.
+def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> States | None:
+    """Seed all generators for this worker alone, if a script runs; print that. Then return the
+    states that they would have had.
 
     `planned` is the script's number of steps, which may differ from the configuration's. `begun` is
     the number of steps done before, whose random numbers must not be repeated.
@@ -46,7 +51,7 @@ def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> Non
             "used"
         )
     if world.n == 1 or (world.folder is not None and not world.config.script.is_set):
-        return
+        return None
     if world.span is None and not world.rejoins and not world.rank:
         shared = world.config.init == "common"
         parameters = "the same parameters as all workers" if shared else "its own parameters"
@@ -64,10 +69,25 @@ def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> Non
         int(np.random.randint(2**32, dtype=np.int64)),
         int(torch.randint(2**32, (), device="cpu")),
     )
-    _set_seeds(*(int(stream(each, *names).integers(2**32)) for each in drawn))
+    common = cpu_states()
+    set_seeds(*(int(stream(each, *names).integers(2**32)) for each in drawn))
+    return common
 
 
-def _set_seeds(for_python: int, for_numpy: int, for_torch: int) -> None:
+def cpu_states() -> States:
+    """Return the states of the generators of Python, NumPy and torch on the CPU."""
+    return random.getstate(), np.random.get_state(), torch.get_rng_state()
+
+
+def set_cpu_states(states: States) -> None:
+    """Restore what `cpu_states` has returned."""
+    random.setstate(states[0])
+    np.random.set_state(states[1])
+    torch.set_rng_state(states[2])
+
+
+def set_seeds(for_python: int, for_numpy: int, for_torch: int) -> None:
+    """Seed the generators, also those of GPUs."""
     random.seed(for_python)
     np.random.seed(for_numpy)
     torch.manual_seed(for_torch)

@@ -41,6 +41,7 @@ from decent.runtime.training.model_sync import ModelSync, ParameterAccess
 from decent.runtime.training.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
 from decent.schedule import Continuous
+from decent.system.resources import cores
 from decent.topology import Topology
 from decent.transport import configured
 from decent.worker import Span
@@ -55,6 +56,8 @@ PUBLISHED_S = 3.0
 """within this time all machines know that a worker has failed"""
 MANY_STEPS = 20
 """local steps after which a worker is expected to have changed its model, and to have sent that"""
+SPARING = 0.2
+"""the effort of a communicator that takes its time from a script which should end sooner"""
 COPY_S = 5.0
 """time in which the parameters of any model reach the communicator"""
 
@@ -287,7 +290,13 @@ class PeerSession(Session):
         if uses_writes and not spec.record:  # a replay could not repeat when they are seen
             self._model_sync.watch_writes()
         self._hooks = OptimizerHooks(
-            inventory, optimizers, self._model_sync, shared, self._lock, has_residual
+            inventory,
+            optimizers,
+            self._model_sync,
+            shared,
+            self._lock,
+            has_residual,
+            warns=not world.is_attached,
         )
         self.waits_s = self._lock.waits_s
         self.wait_ms = self._lock.wait_ms
@@ -464,6 +473,44 @@ class PeerSession(Session):
             with self._model_sync.changing_model():
                 load_vector(self._model, own)
 
+    @property
+    def can_meet(self) -> bool:
+        """Whether the methods for meetings work (see `runtime.attached.meetings`)."""
+        return self._is_continuous and not self._spec.record
+
+    def flush(self, within_s: float) -> None:
+        """Begin to send the peers what they lack of the steps so far, for at most this time."""
+        self._model_sync.sync()
+        self._communicator.send(do="flush", within_s=within_s)
+
+    @property
+    def met_step(self) -> int:
+        """See `ContinuousMeans.met`."""
+        return self._shared.met_step
+
+    def take_common_model(self) -> Vector:
+        """Give the model the common parameters. Return what `give_back` needs to undo that."""
+        common = self._common_model()
+        rest = to_vector(self._model)
+        rest -= common
+        with self._model_sync.changing_model():
+            load_vector(self._model, common)
+        return rest
+
+    def give_back(self, rest: Vector) -> None:
+        """Add this worker's own changes to the model again."""
+        views = self._model_sync.layout.views(torch.from_numpy(rest))
+        with self._model_sync.changing_model():
+            for parameter, view in zip(self._model_sync.parameters.values(), views, strict=True):
+                parameter.data.add_(view.to(parameter.device))
+
+    def end_without_model(self, drops_rest: bool) -> None:
+        """Note that the model's values no longer count, because the script may have replaced them.
+        With `drops_rest`, neither do the changes that were not sent yet."""
+        self._model_sync.follow()
+        if drops_rest:
+            self._communicator.send(do="drop")
+
     def _common_model(self) -> Vector:
         """Return the common model of continuous means, or the result of the last outer step."""
         if self._is_continuous:
@@ -575,6 +622,11 @@ class PeerSession(Session):
         self._model_sync.close()
 
 
+def has_spare_cores(world: World) -> bool:
+    """Return whether this machine has a core for each communicator, next to those that train."""
+    return cores() >= (len(world.here) or world.n) * (world.config.runtime.threads + 1)
+
+
 def spec_of(
     world: World,
     topology: Topology,
@@ -600,8 +652,11 @@ def spec_of(
         steps=steps,
         codec=method.codec,
         lr_power=lr_power,
+        first_step=world.first_step,
         checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
     )
+    if world.is_attached and not has_spare_cores(world):
+        settings = replace(settings, limits=replace(settings.limits, effort=SPARING))
     return Spec(
         me=world.me,
         topology=topology,

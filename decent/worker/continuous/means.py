@@ -47,7 +47,8 @@ class ContinuousMeans:
     """The continuous means of worker `context.me`, whose `peers` are all other workers.
 
     `on_joined(steps)` is called when a worker that had no parameters has read those of a peer,
-    which has made so many steps. `lr_power` is described in `StepSize`.
+    which has made so many steps. `lr_power` is described in `StepSize`. Of workers that begin with
+    different parameters, those with the highest `generation` count.
     """
 
     def __init__(
@@ -58,12 +59,15 @@ class ContinuousMeans:
         progress: Progress,
         on_joined: Callable[[int], None],
         lr_power: float = 0.0,
+        generation: int = 0,
     ) -> None:
         self.context = context
         self.replica = Replica(context, slots, peers, lr_power)
         self.sender = Sender(self.replica, progress)
         self.recovery = Recovery(self.replica, self._on_model_read)
         self._on_joined = on_joined
+        self._progress = progress
+        self._generation = generation
         self._begins = True  # with its own parameters as the common model
         self._merges = False  # the final merge has been asked for
         self._fixed = False  # its contribution to that is, so the common model changes no more
@@ -89,7 +93,7 @@ class ContinuousMeans:
     def start(self) -> None:
         """Make the initial parameters the common model, unless another one is to be used."""
         if self._begins:
-            self.replica.begin_history(generation=0)
+            self.replica.begin_history(self._generation)
 
     def begin_download(self) -> None:
         """Read the common model from a peer, and use it as parameters. Call this before `start`."""
@@ -152,6 +156,7 @@ class ContinuousMeans:
             replica.history.root,
             replica.complete,
             replica.screen.holds,
+            self.sender.flushed,
             greeted,
         )
 
@@ -185,6 +190,7 @@ class ContinuousMeans:
             "report": replica.screen.report,
             "recent": replica.screen.recent,
             "round_s": self.sender.round_s,
+            "flushed": self.sender.flushed,
             "dropped": context.stats.left_out.get(str(context.me), 0),
         }
         for other in replica.others.values():
@@ -298,6 +304,39 @@ class ContinuousMeans:
             self._has_news = True
             self._stalled_s = None
             self.context.keep_alive()
+
+    # meetings
+
+    @property
+    def met(self) -> int:
+        """The run's step if the common model has what all workers have learned until then, as far
+        as they have flushed it; otherwise 0. A peer that is further need not flush, and one that
+        trains on no samples has nothing to send."""
+        step = self._progress.step
+        replica = self.replica
+        if self.sender.flushed != step or not replica.complete:
+            return 0
+        for other in replica.alive:
+            status = other.status
+            report = self._progress.reports.get(other.peer.id)
+            if status is None or report is None:
+                return 0
+            part = report.training.part
+            if part is None or not part.share or status.steps + report.training.ahead > step:
+                continue
+            has_sent = status.flushed >= step or status.stage >= m.Stage.SENT
+            if not has_sent or status.counts[status.src] > replica.history.counts[status.src]:
+                return 0
+        return step
+
+    def drop_rest(self) -> None:
+        """Give up the changes that this worker has not sent."""
+
+        def drop() -> None:
+            if self.replica.complete:
+                self.replica.take_common()
+
+        self.context.deferred.run("drop", drop, self.context.now_s)
 
     # the end
 

@@ -4,7 +4,8 @@ A *round* goes through the pieces of the model once, and sends one update for ea
 a local step, and is planned to take as long as a step. If steps are too short for that, or the
 model is too large, a round takes several steps.
 
-After the last step, further rounds send what is left, for a limited time.
+After the last step, further rounds send what is left, for a limited time. A *flush* does the same
+after any step.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ END_S = 1.0, 12.0
 """the least and the most time for that"""
 END_ROUND_S = 3.0
 """the longest round then, unless the model is too large for that"""
+FLUSH_ROUNDS = 4
+"""a flush ends after so many rounds that have sent as much as a round can"""
 
 
 def shortest_round_s(values: int, workers: int) -> float:
@@ -83,6 +86,15 @@ class Round:
     norm: float = 0.0  # the squared norm of the common model
 
 
+@dataclass
+class Flush:
+    """Sends what is left after the run's `step`, until `end_s` or for so many full `rounds`."""
+
+    step: int
+    end_s: float
+    rounds: float = FLUSH_ROUNDS
+
+
 class Sender:
     """Sends the updates of one worker, which has this `weight` among all."""
 
@@ -96,6 +108,9 @@ class Sender:
         """whether training is over"""
         self.done = False
         """whether the rounds after the training are over too"""
+        self.flushed = 0
+        """the run's step of the latest flush that is complete"""
+        self._flush: Flush | None = None
         self._replica = replica
         self._context = replica.context
         self._progress = progress
@@ -130,6 +145,14 @@ class Sender:
         self._round = None
         self._difference = None
 
+    def flush(self, within_s: float) -> None:
+        """Send what is left of the steps so far, for at most this time or until the next step."""
+        self._flush = Flush(self._progress.step, self._context.now_s + within_s)
+
+    @property
+    def _is_flushing(self) -> bool:
+        return self._flush is not None and self._flush.step == self._progress.step
+
     def send_rest_again(self) -> None:
         """Note that the difference has become larger, although training may be over."""
         self.done = False
@@ -142,7 +165,8 @@ class Sender:
             return -math.inf
         if self._waits or self.done or not replica.complete or replica.screen.holds:
             return math.inf
-        has_work = self._round or self.ending or self._context.clock.steps >= self.next_step
+        is_due = self._context.clock.steps >= self.next_step
+        has_work = self._round or self.ending or self._is_flushing or is_due
         return self._free_s if has_work and self._peers_keep_up() else math.inf
 
     def poll(self) -> None:
@@ -343,7 +367,12 @@ class Sender:
         if self._context.now_s < self._replica.read_s + READ_S:
             bits = min(bits, READ_FILL * 8 * rate * round_s / values)
         affordable = round_s / (SENT_VALUE_S * values * (1 + len(self._replica.alive)))
-        return min(sparse.share_for(bits), self._effort * affordable)
+        return min(sparse.share_for(bits), self._effort * self._allowed_effort * affordable)
+
+    @property
+    def _allowed_effort(self) -> float:
+        """The share of the usual processor time; all of it while no step needs the processor."""
+        return 1.0 if self.ending or self._is_flushing else self._context.limits.effort
 
     # rounds
 
@@ -352,7 +381,7 @@ class Sender:
         replica = self._replica
         if self._began_s is None:
             self._began_s = context.now_s
-        least_s = shortest_round_s(replica.slots.values, replica.workers)
+        least_s = shortest_round_s(replica.slots.values, replica.workers) / self._allowed_effort
         step_s = context.clock.step_s or least_s
         # The time of a step is wrong for a while after a worker has jumped to the others' step.
         steps = self._planned_steps = min(math.ceil(least_s / step_s), 2 * self._planned_steps)
@@ -367,14 +396,26 @@ class Sender:
         length = max(1, context.clock.steps - self._round_step)
         self._round_step = context.clock.steps
         self.next_step = context.clock.steps + steps
-        return Round(context.clock.steps, self.round_s, context.now_s, length)
+        seconds = self.round_s
+        if self._is_flushing and not self.ending:  # no longer than the processor needs for it
+            seconds = min(seconds, max(least_s, SENT_VALUE_S * replica.slots.values))
+        return Round(context.clock.steps, seconds, context.now_s, length)
+
+    def _count_flush_round(self, flush: Flush, round: Round, is_all_sent: bool) -> None:
+        flush.rounds -= round.share / sparse.share_for(MOST_BITS)
+        is_late = max(self._context.now_s, self._free_s) >= flush.end_s
+        if is_all_sent or is_late or flush.rounds <= 0:
+            self.flushed = flush.step
+            self._flush = None
 
     def _end_round(self, round: Round) -> None:
         context = self._context
         stats = context.stats
         self._round = None
+        is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.weight
+        if self._flush is not None and self._is_flushing and round.steps == context.clock.steps:
+            self._count_flush_round(self._flush, round, is_all_sent)
         if self._end_s is not None:
-            is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.weight
             self.done = is_all_sent or max(context.now_s, self._free_s) >= self._end_s
             self._free_s = max(self._free_s, context.now_s + round.seconds / 8)
         # On a busy processor, sparser rounds that come in time are worth more than late ones.

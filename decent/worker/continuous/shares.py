@@ -10,6 +10,9 @@ model's movement is
 A slow worker has its share with fewer steps, so its updates are multiplied by p_i · s/s_i, where
 s = Σ p_j·s_j is the pace of the common model (as in FedNova: Wang et al., arXiv 2007.07481). At
 equal speeds that is p_i, and the shares are the weights.
+
+If the workers divide each step of one script, all have the same pace, and p_i is the worker's share
+of a step's samples.
 """
 
 from __future__ import annotations
@@ -49,6 +52,13 @@ class Share(NamedTuple):
 def share_of(members: Sequence[Member]) -> Share:
     """Return the part of the first of the `members`."""
     reports = [each.progress or m.Progress(m.Training()) for each in members]
+    parts = [each.training.part for each in reports]
+    fingerprints = {each.training.data for each in reports} - {0}
+    if parts[0] is not None and not parts[0].is_whole and len(fingerprints) < 2:
+        total = sum(each.share for each in parts if each is not None)
+        share = parts[0].share / max(1.0, total)  # while parts change, reports may add up to more
+        return Share(share, share, 1.0, 1.0)
+
     shortest_s = min((each.step_s for each in reports if each.step_s), default=0.0)
     paces = [_relative_speed(shortest_s, each.step_s) for each in reports]
     batches = [each.training.batch for each in reports]
@@ -57,13 +67,15 @@ def share_of(members: Sequence[Member]) -> Share:
     rates = [pace * batch for pace, batch in zip(paces, batches, strict=True)]
     rates = [rate / max(rates) for rate in rates]
 
-    fingerprints = {each.training.data for each in reports} - {0}
     exponent = PRIVATE if len(fingerprints) > 1 else SAME
-    parts = [each.weight * rate**exponent for each, rate in zip(members, rates, strict=True)]
-    total = sum(parts)
+    counted = [
+        each.weight * rate**exponent if part is None or part.share else 0.0
+        for each, rate, part in zip(members, rates, parts, strict=True)
+    ]
+    total = sum(counted)
     if not total:
         return Share(0.0, 0.0, rates[0], 1.0)
-    shares = [part / total for part in parts]
+    shares = [each / total for each in counted]
     factor = shares[0]
     if min(paces) < 1:
         pace = sum(share * own for share, own in zip(shares, paces, strict=True))

@@ -26,6 +26,9 @@ MAX_LAYERS = 16
 MAX_LEASES = 250
 """maximum number of leases in a message"""
 
+MAX_CLAIMS = 8
+"""maximum number of claims in a message"""
+
 LONGEST_S = 3600.0
 """maximum duration in a message"""
 
@@ -65,16 +68,39 @@ class Reading(msgspec.Struct, frozen=True, array_like=True):
     first: Count = 0
 
 
+class Claim(NamedTuple):
+    """From this `step` on, a worker's part of each step is in proportion to this `weight`."""
+
+    step: Count
+    weight: OwnWeight
+
+
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """How a worker shares the steps of a script that has no `Gossip` (see `runtime.attached`).
+
+    It trains on this `share` of a step's samples, and on none while it catches up. Its `speed` is
+    in whole steps per second, and 0 until it is known. `rate` is its script's learning rate. If it
+    `is_whole`, steps cannot be divided, and each worker has other samples.
+    """
+
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
+    claims: Annotated[tuple[Claim, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
+    speed: OwnWeight = 0.0
+    rate: OwnWeight = 0.0
+    is_whole: bool = False
+
+
 class Training(msgspec.Struct, frozen=True, array_like=True):
     """What a worker's training process knows; 0 stands for unknown. The run's step is `ahead` of
     its own steps. A step has `batch` samples, and `data` is their data set's fingerprint. `reading`
-    is None before its first step."""
+    is None before its first step, and `part` in a script that has its own `Gossip`."""
 
     planned: Count = 0
     ahead: Annotated[int, msgspec.Meta(gt=-(2**53), lt=2**53)] = 0
     batch: Count = 0
     data: Count = 0
     reading: Reading | None = None
+    part: Part | None = None
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
@@ -408,7 +434,8 @@ class Status(ContinuousMessage, frozen=True):
     """The sender's state. It has `counts` updates of each worker, and cannot send the first
     `forgotten` of them again. Its common model is not `complete` while it reads a peer's. `dropped`
     counts its changes that were left out, and `receipt` is about the addressee's latest update.
-    `recent` is the size of its largest recent change."""
+    `recent` is the size of its largest recent change. After the run's step `flushed` it has sent
+    all that it will send before its next step."""
 
     sent_s: Seconds
     root: Count
@@ -424,6 +451,7 @@ class Status(ContinuousMessage, frozen=True):
     round_s: Duration
     dropped: Count
     receipt: Receipt | None
+    flushed: Count = 0
 
 
 class Missing(ContinuousMessage, frozen=True):

@@ -1,0 +1,77 @@
+"""Attach to Keras with torch as its backend. Its optimizers are not those of torch."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from types import ModuleType
+from typing import Any
+
+from torch.optim import Optimizer
+
+from decent.runtime.attached.hooks import around
+from decent.runtime.attached.script import Script
+
+
+def attach(script: Script, module: ModuleType) -> None:
+    """Let each `TorchOptimizer` of this module make its steps through an optimizer of torch."""
+    kind = module.TorchOptimizer
+    around(kind, "apply", partial(_apply, script))
+    rate = kind.learning_rate
+    kind.learning_rate = rate.getter(lambda optimizer: _scaled(rate.fget(optimizer), optimizer))
+
+
+def _apply(
+    script: Script, original: Callable[..., None], optimizer: Any, grads: Any, variables: Any = None
+) -> None:
+    if not script.is_observed or not variables:
+        return original(optimizer, grads, variables)
+    if "decent_steps" not in vars(optimizer):
+        _observe_models(script)
+        if not optimizer.built:
+            optimizer.build(variables)
+        kind = type(type(optimizer).__name__, (_Steps,), {})  # the name says if it is like Adam
+        vars(optimizer)["decent_steps"] = kind(optimizer, variables)
+    steps = optimizer.decent_steps
+    steps.apply = partial(original, optimizer, grads, variables)
+    steps.step()
+
+
+@cache
+def _observe_models(script: Script) -> None:
+    """Tell `script` when a model is tested or saved. Keras has been imported completely by now."""
+
+    def look(saves: bool, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        script.on_look(None, saves)
+        return original(*arguments, **options)
+
+    for name in ("evaluate", "save", "save_weights"):
+        around(sys.modules["keras"].Model, name, partial(look, name != "evaluate"))
+
+
+def _scaled(rate: Any, optimizer: Any) -> Any:
+    steps = vars(optimizer).get("decent_steps")
+    factor = 1.0 if steps is None else steps.param_groups[0]["lr"]
+    return rate if factor == 1 else rate * factor
+
+
+class _Steps(Optimizer):
+    """Stands for an `optimizer` of Keras. Its learning rate is a factor for that one's."""
+
+    apply: Callable[[], None]
+
+    def __init__(self, optimizer: Any, variables: Sequence[Any]) -> None:
+        settings = {"lr": 1.0, "alpha": getattr(optimizer, "beta_2", 0.9)}
+        super().__init__([each.value for each in variables], settings)
+        self._variables = optimizer.variables
+
+    def step(self, closure: Any = None) -> None:
+        self.apply()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"variables": [each.value.detach() for each in self._variables]}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        for variable, value in zip(self._variables, state_dict["variables"], strict=True):
+            variable.assign(value)

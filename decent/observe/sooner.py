@@ -1,0 +1,31 @@
+"""Say how much sooner a script without a Gossip ends than it would alone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from decent.files.records import Sooner, Status, WorkerResult
+from decent.runtime.shared.waiting import format_duration
+
+WORTH = 1.05
+"""A lower speed, divided by that alone, is no gain."""
+
+
+def first_of(records: Iterable[Status | WorkerResult]) -> Sooner | None:
+    """Return the times of the first of these workers that has measured them."""
+    return next((each["sooner"] for each in records if each.get("sooner")), None)
+
+
+def describe(sooner: Sooner | None, workers_here: int) -> str:
+    """Return a sentence about the times of a machine that has so many workers; empty for None."""
+    if sooner is None or not sooner["took_s"]:
+        return ""
+    alone = "this machine alone" if workers_here == 1 else "one worker alone"
+    speed = sooner["alone_s"] / sooner["took_s"]
+    if speed < WORTH:
+        return (
+            f"dividing the steps does not help: {speed:.2f} times the speed of {alone}. A part of "
+            "a step takes about as long as all of it, so try a larger batch"
+        )
+    saved = format_duration(sooner["alone_s"] - sooner["took_s"])
+    return f"{speed:.2f} times as fast as {alone}, {saved} saved"

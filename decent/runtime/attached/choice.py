@@ -1,0 +1,92 @@
+"""Choose how the workers share the steps of a script, from what its first step has shown."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from enum import Enum
+from typing import NamedTuple
+
+from decent.runtime.attached.loaders import Source
+
+LEAST_FOR_NORM = 8
+"""samples for batch norm; with fewer, its statistics are too noisy"""
+FINE = 4
+"""With so many accumulated batches for each worker, these are divided in any case."""
+SMALLER = "give each of the {workers} workers a smaller batch, such as 1/{workers} of it"
+FEWER_STEPS = "train for fewer steps: each one now has {workers} times the samples"
+
+
+class Way(Enum):
+    """What is divided."""
+
+    ACCUMULATION = "the batches that each step accumulates"
+    BATCH = "the samples of each batch"
+    NOTHING = "nothing"
+
+
+class Choice(NamedTuple):
+    """A worker takes at `least` so many of a step's `items`. If nothing is divided, that is
+    `because` of something, and there is a `remedy`."""
+
+    way: Way
+    items: int = 1
+    least: int = 1
+    because: str = ""
+    remedy: str = FEWER_STEPS
+
+    def describe(self, workers: int) -> str:
+        """Return what the first lines of a run say."""
+        if self.way is not Way.NOTHING:
+            return f"every worker makes every step, and they divide {self.way.value} ({self.items})"
+        return (
+            f"the steps are not divided, because {self.because}. Each worker takes whole batches "
+            "of other samples, so the run takes as long as alone. To end sooner, "
+            + self.remedy.format(workers=workers)
+        )
+
+
+def whole(because: str, remedy: str = FEWER_STEPS) -> Choice:
+    """Return the choice to divide nothing."""
+    return Choice(Way.NOTHING, because=because, remedy=remedy)
+
+
+def choose(
+    sources: Sequence[Source],
+    accumulated: int,
+    compared: Collection[int],
+    has_batch_norm: bool,
+    workers: int,
+    prefers_batch: bool = False,
+) -> Choice:
+    """Return the choice for a step with batches of these `sources`.
+
+    A framework can leave out some of the step's `accumulated` batches; with `prefers_batch`, only
+    those of a single loader, and only if batches are too small. `compared` is the result of
+    `losses.compared_counts`.
+    """
+    by_batch = _choose_for_batch(sources, compared, has_batch_norm)
+    has_groups = any(each.has_groups for each in sources)
+    if accumulated < 2 or has_groups or (prefers_batch and len(sources) != 1):
+        return by_batch
+    pieces = by_batch.items // by_batch.least
+    is_finer = accumulated >= min(pieces, FINE * workers)
+    if by_batch.way is Way.NOTHING or (is_finer and (pieces < workers or not prefers_batch)):
+        return Choice(Way.ACCUMULATION, accumulated)
+    return by_batch
+
+
+def _choose_for_batch(
+    sources: Sequence[Source], compared: Collection[int], has_batch_norm: bool
+) -> Choice:
+    if not sources:
+        return whole("the script's batches do not come from a DataLoader", SMALLER)
+    size = min(each.size for each in sources)
+    if size < 2:
+        return whole("a step has only one sample", f"{FEWER_STEPS}, or use a larger batch")
+    if any(each.has_groups for each in sources):
+        return whole("a batch has groups of equal samples")
+    if size in compared or 2 * size in compared:
+        return whole("the loss compares the samples of a batch with each other")
+    if has_batch_norm and size < 2 * LEAST_FOR_NORM:
+        return whole(f"a part of {size} samples is too small for batch norm")
+    return Choice(Way.BATCH, size, LEAST_FOR_NORM if has_batch_norm else 1)

@@ -1,0 +1,315 @@
+"""Keep two workers of one machine from writing the same file.
+
+A plain script does not ask whether it is the main process. So the other workers write to a *hidden*
+folder of their own, inside the run's, and find their files there when they read them again. The
+main process does that too while it repeats the steps before a checkpoint.
+
+This covers Python's functions for files, `torch.save` and safetensors. Caches, temporary files and
+files that are named after the process stay where they are.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import re
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import wraps
+from pathlib import Path
+from tempfile import gettempdir
+from typing import Any
+
+import safetensors.torch
+import torch
+
+SYSTEM = ("/dev", "/proc", "/sys", sys.prefix, sys.base_prefix)
+SHARED = re.compile(r"cache[^/\\]*[/\\]|torchinductor|\.(lock|arrow|pyc)$", re.IGNORECASE)
+"""paths that libraries share between processes by themselves"""
+TENSORBOARD = "events.out.tfevents"
+"""begins the names of logs that have the id of the process, but should exist only once"""
+WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
+PRIVATE_FILE, PRIVATE_FOLDER = 0o600, 0o700
+"""the modes with which the module tempfile creates them"""
+
+_stat = os.lstat
+_mkdir = os.mkdir
+
+
+def _exists(path: str) -> bool:
+    try:
+        _stat(path)
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def _is_below(path: str, folders: Any) -> bool:
+    return any(path == each or path.startswith(each + os.sep) for each in folders)
+
+
+class OwnFiles:
+    """Redirects the files of this process once `begin` was called.
+
+    `wait` is called before the script writes, or learns that a file of its project is missing.
+    """
+
+    def __init__(self, wait: Callable[[], None]) -> None:
+        self._wait = wait
+        self._root = ""
+        self._is_main = True
+        self._is_on = False
+        self._work = os.getcwd()
+        self._left_alone: list[str] = []
+        self._temporary: set[str] = set()
+        self._removed: set[str] = set()
+
+    def begin(self, run: Path, hidden: Path, is_main: bool) -> None:
+        """Use the folder `hidden`: from now on, or in the main process only when it is told to."""
+        self._root = str(hidden.absolute())
+        self._is_main = is_main
+        self._left_alone = [*SYSTEM, str(run.absolute()), str(run.resolve())]
+        self._left_alone = [each for each in self._left_alone if not _is_below(self._work, [each])]
+        self._left_alone.append(self._root)
+        gettempdir()  # which tries to write there, once
+        self._replace_functions()
+        self._is_on = not is_main
+
+    def hide_writes(self, is_replaying: bool) -> None:
+        """Note whether the script repeats steps, whose files exist already."""
+        if self._root and self._is_main:
+            self._is_on = is_replaying
+
+    def end(self, me: int | None) -> None:
+        """Remove the hidden files. If the script knows its number `me`, those with that in their
+        name move to where it has asked, unless something is there."""
+        if not self._root:
+            return
+        self._is_on = False
+        root = Path(self._root)
+        self._root = ""
+        for file in [*root.rglob("*")] if me is not None and not self._is_main else ():
+            parts = file.relative_to(root).parts
+            real = Path(f"{parts[0]}:\\", *parts[1:]) if os.name == "nt" else Path("/", *parts)
+            has_number = re.search(rf"(?<![\dv.=]){me}(?!\d)", real.name) and real.parent.exists()
+            has_folder = re.search(rf"(rank|worker)\D?{me}(?!\d)", str(real.parent))
+            if (has_number or has_folder) and file.is_file() and not real.exists():
+                real.parent.mkdir(parents=True, exist_ok=True)
+                shutil.move(file, real)
+        shutil.rmtree(root, ignore_errors=True)
+
+    # where a path leads
+
+    def _absolute(self, path: Any) -> str | None:
+        """Return the absolute form of a path that is redirected; None for any other."""
+        if not self._is_on or not isinstance(path, str | os.PathLike):
+            return None
+        real = os.path.abspath(os.fsdecode(path))
+        if _is_below(real, self._left_alone) or _is_below(real, self._temporary):
+            return None
+        if _is_below(real, [self._work]):
+            name = real[len(self._work) :]
+        else:
+            name = real.removeprefix(os.path.expanduser("~"))
+        is_setting = name != real and name.startswith(f"{os.sep}.")  # such as ~/.config
+        return None if is_setting or SHARED.search(name) else real
+
+    def _hidden(self, real: str) -> str:
+        return os.path.join(self._root, real.replace(":", "", os.name == "nt").lstrip(os.sep))
+
+    def for_reading(self, path: Any) -> Any:
+        """Return where the script finds `path`."""
+        real = self._absolute(path)
+        if real is None:
+            return path
+        hidden = self._hidden(real)
+        if _is_below(real, self._removed):
+            return hidden
+        if _exists(hidden):
+            is_shared_folder = os.path.isdir(hidden) and _exists(real)
+            return path if is_shared_folder else hidden
+        if not _exists(real) and (_is_below(real, [self._work]) or not os.path.isabs(path)):
+            self._wait()
+        return path
+
+    def for_writing(self, path: Any, is_temporary: bool = False, keeps: bool = False) -> Any:
+        """Return where the script writes `path`. With `keeps`, that has its content so far."""
+        real = self._absolute(path)
+        if real is None:
+            return path
+        folder, name = os.path.split(real)
+        has_pid = re.search(rf"(?<!\d){os.getpid()}(?!\d)", name) and TENSORBOARD not in name
+        if (is_temporary or has_pid) and _exists(folder):
+            self._temporary.add(real)
+            return path
+        self._wait()
+        hidden = self._hidden(real)
+        os.makedirs(os.path.dirname(hidden), exist_ok=True)
+        if keeps and not _exists(hidden) and not _is_below(real, self._removed):
+            with self._off(), suppress(OSError):
+                (shutil.copytree if os.path.isdir(real) else shutil.copy)(real, hidden)
+        return hidden
+
+    @contextmanager
+    def _off(self) -> Iterator[None]:
+        self._is_on = False
+        try:
+            yield
+        finally:
+            self._is_on = True
+
+    # the replaced functions
+
+    def _replace_functions(self) -> None:
+        self._replace(builtins, "open", self._open, "file")
+        io.open = builtins.open
+        self._replace(os, "open", self._open_descriptor)
+        for name in ("stat", "lstat", "access", "readlink", "chdir", "listxattr", "getxattr"):
+            self._replace(os, name, self._read)
+        for name in ("chmod", "utime", "setxattr"):
+            self._replace(os, name, self._change)
+        for name in ("remove", "unlink", "rmdir"):
+            self._replace(os, name, self._remove)
+        for name in ("rename", "replace"):
+            self._replace(os, name, self._rename, "src")
+        for name in ("link", "symlink"):
+            self._replace(os, name, self._write_second, "src")
+        self._replace(os, "mkdir", self._make_folder)
+        self._replace(os, "listdir", self._list)
+        self._replace(os, "scandir", self._scan)
+        self._replace(shutil, "rmtree", self._remove)
+        self._replace(torch, "save", self._write_second, "obj")
+        self._replace(torch.jit, "save", self._write_second, "m")
+        self._replace(safetensors.torch, "serialize_file", self._write_second, "tensor_dict")
+        self._replace(safetensors.torch, "safe_open", self._read, "filename")
+        self._replace(safetensors, "safe_open", self._read, "filename")
+
+    def _replace(
+        self, owner: Any, name: str, replacement: Callable[..., Any], first: str = "path"
+    ) -> None:
+        """Replace a function whose first argument has the name `first`."""
+        original = getattr(owner, name, None)
+        if original is None:  # on this system
+            return
+
+        @wraps(original, updated=())
+        def replaced(*arguments: Any, **options: Any) -> Any:
+            if first in options:
+                arguments = (options.pop(first), *arguments)
+            is_relative = any(v is not None for k, v in options.items() if k.endswith("dir_fd"))
+            if not self._is_on or not arguments or is_relative:
+                return original(*arguments, **options)
+            return replacement(original, *arguments, **options)
+
+        setattr(owner, name, replaced)
+        for able in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+            if original in able:
+                able.add(replaced)
+
+    def _open(self, original: Any, file: Any, mode: str = "r", *more: Any, **options: Any) -> Any:
+        if options.get("opener") is None:  # which would call os.open
+            if {*"wax+"}.isdisjoint(mode):
+                file = self.for_reading(file)
+            else:
+                file = self.for_writing(file, keeps="r" in mode)
+        return original(file, mode, *more, **options)
+
+    def _open_descriptor(
+        self, original: Any, path: Any, flags: int, mode: int = 0o777, **options: Any
+    ) -> Any:
+        if flags & WRITING and not os.path.isdir(path):
+            is_temporary = bool(flags & os.O_EXCL) and mode == PRIVATE_FILE
+            path = self.for_writing(path, is_temporary, keeps=not flags & os.O_CREAT)
+        else:
+            path = self.for_reading(path)
+        return original(path, flags, mode, **options)
+
+    def _read(self, original: Any, path: Any, *more: Any, **options: Any) -> Any:
+        return original(self.for_reading(path), *more, **options)
+
+    def _write_second(self, original: Any, first: Any, *more: Any, **options: Any) -> Any:
+        if more:
+            more = (self.for_writing(more[0]), *more[1:])
+        for name in options.keys() & {"f", "dst", "filename"}:
+            options[name] = self.for_writing(options[name])
+        return original(first, *more, **options)
+
+    def _change(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
+        real = self._absolute(path)
+        if real is None:
+            original(path, *more, **options)
+        elif _exists(self._hidden(real)):
+            original(self._hidden(real), *more, **options)
+        elif not _exists(real):
+            raise FileNotFoundError(2, os.strerror(2), path)
+
+    def _make_folder(self, original: Any, path: Any, mode: int = 0o777, **options: Any) -> None:
+        original(self.for_writing(path, is_temporary=mode == PRIVATE_FOLDER), mode, **options)
+
+    def _remove(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
+        real = self._absolute(path)
+        if real is None:
+            self._temporary.discard(os.fspath(path))
+            original(path, *more, **options)
+            return
+        if _exists(self._hidden(real)):
+            original(self._hidden(real), *more, **options)
+        self._removed.add(real)
+
+    def _rename(self, original: Any, src: Any, dst: Any, **options: Any) -> None:
+        real = self._absolute(src)
+        source = src if real is None else self.for_writing(src, keeps=True)
+        target = self.for_writing(dst)
+        if source is src and target is dst:
+            original(src, dst, **options)
+            return
+        with self._off():
+            shutil.move(source, target)  # which also works between file systems
+        if real is not None:
+            self._removed.add(real)
+
+    def _list(self, original: Any, path: Any) -> list[Any]:
+        if self._absolute(path) is None:
+            return [*original(path)]
+        with os.scandir(path) as entries:
+            return [each.name for each in entries]
+
+    def _scan(self, original: Any, path: Any) -> Any:
+        real = self._absolute(path)
+        if real is None or not (self._removed or _exists(self._hidden(real))):
+            return original(path if real is None else self.for_reading(path))
+        found = {}
+        with original(self.for_reading(path)) as entries:
+            for each in entries:
+                if os.path.join(real, each.name) not in self._removed:
+                    found[each.name] = each
+        with suppress(OSError), original(self._hidden(real)) as entries:
+            for each in entries:
+                if not (each.name in found and each.is_dir()):
+                    found[each.name] = each
+        return _Entries(iter(found.values()))
+
+
+class _Entries:
+    """What `os.scandir` returns."""
+
+    def __init__(self, entries: Iterator[Any]) -> None:
+        self._entries = entries
+
+    def __iter__(self) -> _Entries:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+    def __enter__(self) -> _Entries:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def close(self) -> None:
+        pass

@@ -1,0 +1,162 @@
+"""Replace the few methods of torch through which a `Script` sees what it needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
+from typing import Any
+
+import torch
+from torch import Tensor, distributed, nn
+from torch.amp import GradScaler
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, DistributedSampler
+
+from decent.runtime.attached.main_process import is_main
+from decent.runtime.attached.script import Script
+
+
+def around(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
+    """Replace a function of `owner`. The `replacement` gets it, and then its arguments."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def function(*arguments: Any, **options: Any) -> Any:
+        return replacement(original, *arguments, **options)
+
+    setattr(owner, name, function)
+
+
+@contextmanager
+def replaced(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
+    """Do the same with a method of one object, during the block."""
+    own = vars(owner).get(name)
+    around(owner, name, replacement)
+    try:
+        yield
+    finally:
+        delattr(owner, name)
+        if own is not None:
+            setattr(owner, name, own)
+
+
+def replace_for_others(script: Script, kind: type, name: str, value: Any) -> None:
+    """Let a method or property return `value`, unless this worker is the main process."""
+    if is_main():
+        return
+    original = getattr(kind, name)
+    is_property = isinstance(original, property)
+    function = original.fget if is_property else original
+
+    @wraps(function)
+    def answer(*arguments: Any, **options: Any) -> Any:
+        return function(*arguments, **options) if script.has_own_gossip else value
+
+    setattr(kind, name, property(answer) if is_property else answer)
+
+
+def observe(script: Script) -> None:
+    """Tell `script` what happens with optimizers, losses, loaders and models from now on."""
+    _observe_optimizers(script)
+    _observe_losses(script)
+    _observe_models(script)
+    around(DataLoader, "__iter__", lambda _, loader: script.on_pass(loader))
+    if distributed.is_available():
+        around(distributed, "init_process_group", partial(_group_of_one, script))
+        around(DistributedSampler, "__init__", partial(_sampler_of_all, script))
+
+
+def _observe_optimizers(script: Script) -> None:
+    observed = set[type]()
+
+    def create(original: Any, optimizer: Any, *arguments: Any, **options: Any) -> None:
+        original(optimizer, *arguments, **options)
+        script.on_new_optimizer(optimizer)
+        kind = type(optimizer)
+        if kind not in observed:
+            observed.add(kind)
+            around(kind, "step", step)
+            if hasattr(kind, "eval"):  # a schedule-free optimizer changes the model there
+                around(kind, "eval", evaluate)
+
+    def step(original: Any, optimizer: Any, *arguments: Any, **options: Any) -> Any:
+        closure = arguments[0] if arguments else options.get("closure")
+        call = partial(original, optimizer, *arguments, **options)
+        return script.on_step(optimizer, call, closure)
+
+    def evaluate(original: Any, optimizer: Any) -> Any:
+        script.on_look(None, saves=True)
+        return original(optimizer)
+
+    def scaled_step(original: Any, scaler: Any, optimizer: Any, *more: Any, **options: Any) -> Any:
+        before = script.steps_made
+        result = original(scaler, optimizer, *more, **options)
+        if script.steps_made == before:  # after an overflow, at this worker only
+            script.after_step(optimizer)
+        return result
+
+    around(Optimizer, "__init__", create)
+    around(GradScaler, "step", scaled_step)
+
+
+def _observe_losses(script: Script) -> None:
+    def backward(
+        original: Any, loss: Tensor, gradient: Any = None, *more: Any, **options: Any
+    ) -> Any:
+        factor = script.on_backward(loss) if gradient is None else 1.0
+        if factor != 1:
+            gradient = torch.full_like(loss, factor)
+        return original(loss, gradient, *more, **options)
+
+    def scale(original: Any, scaler: Any, outputs: Any) -> Any:
+        script.on_scale(outputs)
+        return original(scaler, outputs)
+
+    around(Tensor, "backward", backward)
+    around(GradScaler, "scale", scale)
+
+
+def _observe_models(script: Script) -> None:
+    def train(original: Any, module: nn.Module, mode: bool = True) -> Any:
+        if not mode:
+            script.on_look(module, saves=False)
+        return original(module, mode)
+
+    def save(original: Any, obj: Any, *arguments: Any, **options: Any) -> Any:
+        if isinstance(obj, nn.Module):
+            script.on_look(obj, saves=True)
+        return original(obj, *arguments, **options)
+
+    around(nn.Module, "train", train)
+    around(nn.Module, "state_dict", save)
+    around(nn.Module, "load_state_dict", save)
+    around(torch, "save", save)
+
+
+# A script that was written for torchrun does the job of one process.
+
+
+def _group_of_one(
+    script: Script, original: Any, backend: Any = None, *arguments: Any, **options: Any
+) -> Any:
+    if not script.is_observed:
+        return original(backend, *arguments, **options)
+    store = distributed.HashStore()  # type: ignore[attr-defined]
+    return original(backend, store=store, rank=0, world_size=1)
+
+
+def _sampler_of_all(
+    script: Script,
+    original: Any,
+    sampler: Any,
+    dataset: Any,
+    num_replicas: int | None = None,
+    rank: int | None = None,
+    *arguments: Any,
+    **options: Any,
+) -> None:
+    if script.is_observed:
+        num_replicas = 1
+        rank = 0
+    original(sampler, dataset, num_replicas, rank, *arguments, **options)

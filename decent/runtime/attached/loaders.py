@@ -1,0 +1,442 @@
+"""Find out which of a script's loaders it trains on, and give it only its part of their batches.
+
+A pass over a loader *trains* once an optimizer has stepped after one of its batches. Until then its
+batches are whole. A later pass trains from its start, if the model is in a mode in which an earlier
+one began that trained. All other passes stay whole.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sized
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from itertools import chain, groupby, islice
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from decent.runtime.attached.parts import WHOLE, Bounds
+from decent.runtime.attached.random_numbers import Stream
+
+REMEMBERED = 16
+"""loaders that have trained"""
+DELAY = 8
+"""If a stream's batches are whole, each worker reads so many further ahead than the one before."""
+
+
+class Steps(Protocol):
+    """What the loaders need to know of the training; `training.Training` describes it."""
+
+    step: int
+
+    @property
+    def least(self) -> int: ...
+    @property
+    def mode(self) -> object: ...
+    @property
+    def is_over(self) -> bool: ...
+    @property
+    def place(self) -> tuple[int, int]: ...
+    def bounds_of_batch(self, step: int) -> Bounds: ...
+    def on_batch(self) -> None: ...
+
+
+@dataclass(eq=False)
+class Source:
+    """A loader, or the loaders that a script makes alike for each epoch."""
+
+    dataset: Any
+    size: int = 0
+    """the most samples in a batch"""
+    has_groups: bool = False
+    """whether its first batch has each of its samples several times"""
+    modes: set[object] = field(default_factory=set)
+    """of the model, at the start of passes that have trained"""
+    per_step: int = 0
+    """batches; 0 until that is known"""
+    first_step: int = 0
+    """the batches before its first step"""
+    prefetched: int = 0
+    """the batches that its own processes load in advance"""
+
+    @property
+    def ahead(self) -> int:
+        """The batches that the script takes before it uses them."""
+        return max(0, self.first_step - self.per_step) if self.per_step else 0
+
+
+class Loaders:
+    """Watches all passes over loaders. `iterate` is torch's `DataLoader.__iter__`.
+
+    `on_pass_end(may_wait)` is called when the script has used all of a pass that trains, or has
+    left it.
+    """
+
+    def __init__(self, iterate: Callable[[Any], Any], on_pass_end: Callable[[bool], None]) -> None:
+        self.iterate = iterate
+        self.on_pass_end = on_pass_end
+        self.steps: Steps | None = None
+        """None while no training has begun"""
+        self.numbers: Callable[[int, int], Stream] | None = None
+        """see `RandomNumbers.for_sampler`; None while the global generators agree"""
+        self.training: list[Source] = []
+        """those on which the latest step with a new batch has trained"""
+        self.first_batch_s: float | None = None
+        """when the pass that began last had loaded its first batch"""
+        self._passes: list[Pass] = []  # that are open, or have ended since the latest step
+        self._sources: dict[tuple[object, ...], Source] = {}
+        self._doubtful: list[Pass] = []  # which the next step has to confirm
+        self._relays = WeakKeyDictionary[Any, _Relay]()
+
+    def begin_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
+        """Return what the script iterates over."""
+        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        key = id(loader.dataset), type(sampler), getattr(loader.batch_sampler, "batch_size", None)
+        source = self._sources.get(key) or Source(loader.dataset)
+        relay = self._relays.setdefault(loader, _Relay())
+        self._passes = [each for each in self._passes if each.is_open or each.is_pending]
+        began = Pass(self, loader, key, source, relay, len(self._passes))
+        self._passes.append(began)
+        return _Batches(began)
+
+    def is_watched(self, loader: DataLoader[Any]) -> bool:
+        """Return whether a pass that begins now has to go through `begin_pass`."""
+        return torch.is_grad_enabled() or (loader.persistent_workers and loader in self._relays)
+
+    @property
+    def is_in_pass(self) -> bool:
+        """True while the script trains on a pass."""
+        return any(each.trains and (each.is_open or each.is_pending) for each in self._passes)
+
+    @property
+    def has_begun_pass(self) -> bool:
+        """True if the script has a batch, and has made no step in any pass that is open."""
+        opened = [each for each in self._passes if each.is_open]
+        return any(each.unused for each in opened) and not any(each.steps for each in opened)
+
+    def trains_on(self, loader: Any) -> bool:
+        """Return whether the latest pass over `loader` trains."""
+        return next((each.trains for each in self._passes[::-1] if each.loader is loader), False)
+
+    def forget(self) -> None:
+        """Prepare for another training."""
+        self._sources.clear()
+        self.training = []
+        for each in self._passes:
+            each.trains = False
+            each.began_at = 0
+
+    def on_step(self) -> bool:
+        """Note that an optimizer has stepped. Return whether that has completed a pass."""
+        used = [each for each in self._passes if each.unused and (each.is_open or each.trains)]
+        for each in self._doubtful:  # such as an endless pass for tests, next to that for training
+            if each.is_open and each not in used:
+                each.trains = False
+                each.source.modes.clear()
+        doubted = [each.key for each in self._doubtful]
+        self._doubtful = [each for each in used if len(used) > 1 and not each.trains]
+        if not used and self._passes and self._passes[-1].is_abandoned:  # next(iter(loader))
+            self._doubtful = self._passes[-1:]
+            used = [each for each in self._doubtful if each.key in doubted]
+        for each in used:
+            each.confirm()
+            self._sources[each.key] = self._sources.pop(each.key, each.source)
+        while len(self._sources) > REMEMBERED:
+            del self._sources[next(iter(self._sources))]
+        self.training = [each.source for each in used] or self.training
+        has_ended = any(each.is_pending for each in self._passes)
+        self._passes = [each for each in self._passes if each.is_open]
+        for each in self._passes:
+            each.unused = 0
+        return has_ended
+
+    @property
+    def has_skipped_parts(self) -> bool:
+        """True if the script has made no step with parts of batches, and then one with a whole."""
+        return any(each.was_refused and each.trains for each in self._passes)
+
+
+class Pass:
+    """One iteration over a `loader`, which began while `number` others were open."""
+
+    def __init__(
+        self,
+        loaders: Loaders,
+        loader: Any,
+        key: tuple[object, ...],
+        source: Source,
+        relay: _Relay,
+        number: int,
+    ) -> None:
+        steps = loaders.steps
+        self.key = key
+        self.source = source
+        self.began_at = steps.step if steps else 0
+        self._mode = steps.mode if steps else None
+        self.trains = self._mode in source.modes and torch.is_grad_enabled()
+        self.unused = 0
+        """batches since the latest step"""
+        self.is_open = True
+        self.is_pending = False
+        """whether it has ended, and the script has yet to use its last batch"""
+        self.is_abandoned = False
+        """whether the script has left it after its first batch"""
+        self.was_refused = False
+        """whether no step has followed the first parts that it gave"""
+        self._loaders = loaders
+        self.loader = loader
+        self._relay = relay
+        self._number = number
+        self._numbers: Stream | None = None
+        self._is_stream = isinstance(loader.dataset, IterableDataset)
+        self._name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+        self._sampler = getattr(loader, self._name)
+        self._chosen: Iterator[Any] | None = None  # the sampler's batches
+        self._loading: deque[Any] = deque()  # those that the script has not got yet
+        self._latest: Any = None
+        self._is_reordered = False
+        self._given = 0
+        self.steps = 0
+        self._loads_again = False
+        source.prefetched = loader.num_workers * (loader.prefetch_factor or 0)
+        self.inner = self._begin_loading()
+
+    def _begin_loading(self) -> Any:
+        """Return torch's iterator, which asks this pass for the samples of each batch."""
+        loader = self.loader
+        self._relay.indices = self._indices
+        self._relay.sampler = self._sampler
+        name = self._name
+        stand_in: Any = self._relay
+        if self._is_stream:
+            name = "collate_fn"
+            stand_in = self._relay.collating(loader)
+        own = vars(loader)[name]
+        vars(loader)[name] = stand_in
+        try:
+            with self._common_numbers() if self._is_stream else nullcontext():
+                return self._loaders.iterate(loader)
+        finally:
+            vars(loader)[name] = own
+
+    def _common_numbers(self) -> AbstractContextManager[None]:
+        if self._numbers is None and self._loaders.numbers is not None:
+            self._numbers = self._loaders.numbers(self.began_at, self._number)
+        return nullcontext() if self._numbers is None else self._numbers.drawn_from()
+
+    def confirm(self) -> None:
+        """Note that a step has followed a batch of this pass."""
+        source = self.source
+        steps = self._loaders.steps
+        if self.steps and self.is_open:
+            source.per_step = max(source.per_step, self.unused)
+        source.first_step = source.first_step or self.unused
+        self.steps += 1
+        if not self.trains and steps is not None:
+            self.trains = True
+            self._loads_again = bool(self._loading)
+            source.modes.add(steps.mode if self._mode is None else self._mode)
+
+    # the next batch
+
+    def next(self) -> Any:
+        """Return the next batch. Raises StopIteration after the last one."""
+        steps = self._loaders.steps
+        source = self.source
+        if self.trains and self.unused > max(source.first_step, source.per_step):
+            self.trains = False
+            self.was_refused = self.steps == 1
+        self.trains &= torch.is_grad_enabled()
+        try:
+            if not self.is_open or (self.trains and self._given and steps and steps.is_over):
+                raise StopIteration
+            batch = self._next_of_stream() if self._is_stream else self._next_of_samples()
+        except StopIteration:
+            self.close(is_complete=True)
+            raise
+        if not self._given:
+            self._loaders.first_batch_s = time.perf_counter()
+        self._given += 1
+        self.unused += torch.is_grad_enabled()
+        if self.trains and steps is not None:
+            steps.on_batch()
+        return batch
+
+    def _bounds(self, number: int) -> Bounds:
+        """Return this worker's part of the batch with this number."""
+        steps = self._loaders.steps
+        if steps is None or not self.trains:
+            return WHOLE
+        per_step = self.source.per_step or self.source.first_step
+        return steps.bounds_of_batch(max(steps.step, self.began_at + number // per_step))
+
+    def _next_of_samples(self) -> Any:
+        if self._loads_again and self._bounds(self._given).share < 1:
+            self.inner = None  # which ends its processes
+            self.inner = self._begin_loading()
+        self._loads_again = False
+        batch = next(self.inner)
+        self._loading.popleft()
+        return batch
+
+    def _indices(self) -> Iterator[Any]:
+        """Yield this worker's samples for each batch that the script has not got yet."""
+        for number, batch in enumerate(chain([*self._loading], self._choose()), self._given):
+            steps = self._loaders.steps
+            if steps is not None and _size_of(batch) > 1:
+                own = self._bounds(number).of(len(batch), steps.least)
+                yield batch if own == slice(0, len(batch)) else batch[own]
+            else:
+                yield batch
+
+    def _choose(self) -> Iterator[Any]:
+        """Yield the sampler's further batches, which are the same at all workers."""
+        end = object()
+        while True:
+            with self._common_numbers():
+                self._chosen = iter(self._sampler) if self._chosen is None else self._chosen
+                if (place := self._place_to_take()) is not None:
+                    is_endless = not isinstance(self._sampler, Sized)
+                    self._chosen = _other_batches(self._chosen, self._latest, is_endless, *place)
+                batch = next(self._chosen, end)
+            if batch is end:
+                return
+            if not self.source.size:
+                self.source.has_groups = _size_of(batch) > 1 and _repeats_all(batch)
+            self.source.size = max(self.source.size, _size_of(batch))
+            self._latest = batch
+            self._loading.append(batch)
+            yield batch
+
+    def _place_to_take(self) -> tuple[int, int] | None:
+        """Return `Steps.place` when it is time to take other batches than the other workers."""
+        steps = self._loaders.steps
+        if steps is None or not self.trains or self._is_reordered or steps.place[1] == 1:
+            return None
+        self._is_reordered = True
+        return steps.place
+
+    def _next_of_stream(self) -> Any:
+        steps = self._loaders.steps
+        if (place := self._place_to_take()) is not None:
+            self.inner = _delayed(self.inner, DELAY * place[0])
+        self.source.size = self.loader.batch_size or 1
+        self._relay.set_part(self._bounds(self._given), steps.least if steps else 1)
+        with self._common_numbers():
+            return next(self.inner)
+
+    def close(self, is_complete: bool) -> None:
+        """Note that the script has read this pass to its end, or has left it."""
+        if not self.is_open:
+            return
+        self.is_open = False
+        self.inner = None
+        if self._relay.indices == self._indices:
+            self._relay.indices = None
+        self.is_abandoned = not is_complete and 0 < self.unused <= 2 and self._given <= 2
+        is_used_up = not self.unused and not (is_complete and self.source.ahead)
+        self.is_pending = self.trains and not is_used_up
+        if self.trains and is_used_up:
+            self._loaders.on_pass_end(is_complete)
+
+
+class _Batches:
+    """What the script gets in the place of torch's iterator. It tells when the script drops it."""
+
+    def __init__(self, watched: Pass) -> None:
+        self._pass = watched
+
+    def __iter__(self) -> _Batches:
+        return self
+
+    def __next__(self) -> Any:
+        return self._pass.next()
+
+    def __len__(self) -> int:
+        return len(self._pass.inner)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pass.inner, name)
+
+    def __del__(self) -> None:
+        self._pass.close(is_complete=False)
+
+
+class _Relay:
+    """Stands in for the sampler of one loader. Processes that load may outlive a pass, and keep it.
+
+    A stream has no sampler. There the part is cut out before the samples are collated.
+    """
+
+    def __init__(self) -> None:
+        self.indices: Callable[[], Iterator[Any]] | None = None
+        self.sampler: Any = None
+        self._part: torch.Tensor | None = None
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.sampler) if self.indices is None else self.indices()
+
+    def __len__(self) -> int:
+        return len(self.sampler)
+
+    def collating(self, loader: Any) -> Callable[[Any], Any]:
+        """Return the function that collates this worker's part of a stream's batch."""
+        if self._part is None:
+            self._part = torch.zeros(4, dtype=torch.float64, device="cpu")
+            if loader.num_workers:
+                self._part.share_memory_()  # type: ignore[no-untyped-call]
+        self.set_part(WHOLE, 1)
+        if loader.batch_sampler is None:
+            return loader.collate_fn  # type: ignore[no-any-return]
+        return _CollatePart(loader.collate_fn, self._part)
+
+    def set_part(self, bounds: Bounds, least: int) -> None:
+        """Let the batches that are collated from now on have this part of their samples."""
+        assert self._part is not None
+        self._part.numpy()[:] = *bounds, least
+
+
+@dataclass
+class _CollatePart:
+    collate: Callable[[Any], Any]
+    part: torch.Tensor
+
+    def __call__(self, samples: list[Any]) -> Any:
+        low, high, rounding, least = self.part.tolist()
+        return self.collate(samples[Bounds(low, high, rounding).of(len(samples), int(least))])
+
+
+def _size_of(batch: Any) -> int:
+    """Return the samples in what a sampler has yielded; 1 if they cannot be told apart."""
+    is_array = getattr(batch, "ndim", 0) == 1
+    return len(batch) if isinstance(batch, list | range) or is_array else 1
+
+
+def _repeats_all(batch: Any) -> bool:
+    return all(len([*run]) > 1 for _, run in groupby(map(repr, batch)))
+
+
+def _other_batches(
+    batches: Iterator[Any], latest: Any, is_endless: bool, me: int, workers: int
+) -> Iterator[Any]:
+    """Yield the rest of a pass in another order for each worker. Equal batches stay together, also
+    with the `latest` one, and the last batch, which may be short, stays last."""
+    runs = ([*run] for _, run in groupby(chain([latest], batches), repr))
+    yield from next(runs)[1:]
+    if is_endless:
+        yield from chain.from_iterable(islice(runs, me, None, workers))
+        return
+    rest = [*runs]
+    start = me * max(0, len(rest) - 1) // workers
+    yield from chain.from_iterable([*rest[start:-1], *rest[:start], *rest[-1:]])
+
+
+def _delayed(batches: Iterator[Any], count: int) -> Iterator[Any]:
+    """Yield the first `count` batches last."""
+    first = [*islice(batches, count)]
+    yield from batches
+    yield from first

@@ -1,0 +1,121 @@
+"""Let what a script does once happen once.
+
+The first worker of each machine is its *main process*. It prepares the data before the others look
+for them, and they can wait for it later. Only worker 0 uploads, and logs to a tracker's server.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from types import ModuleType
+from typing import Any
+
+from decent.files.run_folder import RunFolder
+from decent.runtime.shared.imports import after_import
+from decent.runtime.training import preparing
+from decent.runtime.world import here
+
+PREPARED = "prepared"
+ARRIVED = "first step"
+"""names of the two moments in `prepared.json`"""
+POLL_S = 0.01
+TRACKERS_OFF = {"WANDB_MODE": "disabled", "COMET_START_ONLINE": "0", "CLEARML_OFFLINE_MODE": "1"}
+"""environment variables that keep trackers from their servers"""
+UPLOADS = ("create_commit", "upload_folder", "upload_large_folder", "create_tag", "create_branch")
+"""methods of Hugging Face's HfApi"""
+
+
+def first_here() -> int:
+    """Return the number of the first worker of this machine."""
+    return min(here().here, default=0)
+
+
+def is_main() -> bool:
+    """Return whether this worker is the main process of its machine."""
+    return here().me == first_here()
+
+
+class Turns:
+    """Lets the workers of one machine wait for each other, through files in the run folder."""
+
+    def __init__(self) -> None:
+        self._said = set[str]()
+        self._is_prepared = False
+        self._calls = Counter[str]()
+
+    def _say(self, moment: str) -> None:
+        if moment not in self._said:
+            self._said.add(moment)
+            preparing.say(moment)
+
+    def say_prepared(self) -> None:
+        """Tell the others that the script has its data, because it reads them now."""
+        self._say(PREPARED)
+
+    def say_ended(self) -> None:
+        """Tell the others that the script has ended."""
+        self._say(preparing.END)
+
+    def wait_until_prepared(self) -> None:
+        """Wait until the main process has its data."""
+        if not self._is_prepared and not is_main():
+            self._is_prepared = True
+            preparing.wait_for(first_here(), PREPARED)
+
+    def wait_for_all(self) -> None:
+        """Wait until all workers of this machine have reached their first step."""
+        world = here()
+        if ARRIVED not in self._said:
+            self.say_prepared()
+            self._say(ARRIVED)
+            for worker in (
+                () if world.rejoins or world.config.apart else world.here or range(world.n)
+            ):
+                preparing.wait_for(worker, ARRIVED)
+
+    def wait_for_main(self, name: str, is_worth_it: Callable[[int], bool]) -> None:
+        """Wait until the main process has made as many calls with this `name`, or has ended, or
+        until `is_worth_it` says no of it."""
+        world = here()
+        if world.folder is None or len(world.here or range(world.n)) == 1:
+            return
+        self._calls[name] += 1
+        first = first_here()
+        path = RunFolder(world.folder).worker(first).barrier
+        if is_main():
+            path.write_text(json.dumps(self._calls), "utf-8")
+            return
+        while not preparing.has_ended(first):
+            with suppress(OSError, ValueError):
+                if json.loads(path.read_text("utf-8")).get(name, 0) >= self._calls[name]:
+                    return
+            if not is_worth_it(first):
+                return
+            world.report({})  # raises RuntimeFault if the launcher has ended
+            time.sleep(POLL_S)
+
+
+def keep_from_servers() -> None:
+    """Turn off the trackers and uploads of this worker."""
+    os.environ.update(TRACKERS_OFF)
+    after_import(["huggingface_hub.hf_api"], _turn_off_uploads)
+
+
+def _turn_off_uploads(module: ModuleType) -> None:
+    def create_repo(api: Any, repo_id: str, **_: Any) -> Any:
+        return module.RepoUrl(f"{api.endpoint}/{repo_id}", api.endpoint)
+
+    def do_nothing(*_: Any, **__: Any) -> None:
+        pass
+
+    for name, replacement in (
+        dict.fromkeys(UPLOADS, do_nothing) | {"create_repo": create_repo}
+    ).items():
+        if hasattr(module.HfApi, name):
+            setattr(module.HfApi, name, replacement)
+            setattr(module, name, getattr(module.api, name))

@@ -1,0 +1,162 @@
+"""Give all workers the same model where their script looks at it, such as to test or save it.
+
+A worker's own model is nearly the common one. At a *meeting*, each worker sends what the others
+lack, waits for theirs, and takes the common model. It gets its unsent changes back before its next
+step. So nobody has to know which step is the last one: its meeting is the merge.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decent.model.modules import unfrozen
+from decent.runtime.attached.model import Model
+from decent.runtime.training.session import PeerSession, Vector
+from decent.worker.continuous.sender import end_s
+
+CREDIT_S = 2.0
+CREDIT_SHARE = 0.03
+"""Meetings may take this time, and this share of the training's time."""
+PASS_SHARE = 0.25
+"""of that may be used after passes, where the script need not look at its model"""
+RARE_STEPS = 10
+"""A script that saves at most once in so many steps gets its meeting also without credit."""
+ANSWER_S = 1.0
+"""A peer that has reached the step may take so much longer than its flush."""
+POLL_S = 0.002
+WATCHED = 8
+"""parameters that show whether the script has written to the model"""
+
+
+class Meetings:
+    """The meetings of one worker, whose `optimizers` train `model`.
+
+    `meanwhile` is called while it waits, and returns whether a peer has yet to reach its step.
+    """
+
+    def __init__(
+        self,
+        session: PeerSession,
+        model: Model,
+        optimizers: Sequence[Optimizer],
+        meanwhile: Callable[[], bool],
+    ) -> None:
+        self._session = session
+        self._learnable = model.learnable
+        self._optimizers = optimizers
+        self._meanwhile = meanwhile
+        self._began_s = time.perf_counter()
+        self._spent_s = 0.0
+        self._step = 0
+        self._saved_at = -RARE_STEPS
+        self._is_flushed = False  # after this step
+        self._has_waited = False
+        self._rest: Vector | None = None  # while the model is the common one
+        self._anchors: list[tuple[dict[str, Any], Tensor]] = []
+        self._values = self._sample()
+
+    @property
+    def has_common_model(self) -> bool:
+        """True from a meeting until the next step."""
+        return self._rest is not None
+
+    def _sample(self) -> list[Tensor]:
+        """Return some values of the model. They stay on its device, so nothing waits for a GPU."""
+        watched = self._learnable[:: max(1, len(self._learnable) // WATCHED)]
+        flat = [each.detach().reshape(-1) for each in watched]
+        return [each[:: len(each) // 16 | 1].clone() for each in flat]
+
+    def _is_as_trained(self) -> bool:
+        """Return whether the script has left the parameters as the latest step has. It may have put
+        others in their place, such as a running average."""
+        pairs = zip(self._sample(), self._values, strict=True)
+        return all(
+            (now.dtype, now.device) == (then.dtype, then.device) and torch.equal(now, then)
+            for now, then in pairs
+        )
+
+    def before_step(self) -> None:
+        """Give this worker its own changes back."""
+        if self._rest is not None:
+            self._session.give_back(self._rest)
+        for state, anchor in self._anchors:
+            state["z"] = anchor
+        self._rest = None
+        self._anchors = []
+
+    def after_step(self, step: int) -> None:
+        """Note that the model is that of this step."""
+        self._step = step
+        self._is_flushed = False
+        self._has_waited = False
+        self._values = self._sample()
+
+    @property
+    def _flush_s(self) -> float:
+        return end_s(time.perf_counter() - self._began_s)
+
+    def flush(self) -> None:
+        """Begin to send what the peers need for a meeting, without waiting."""
+        if not self._is_flushed and self._is_as_trained():
+            self._is_flushed = True
+            self._session.flush(self._flush_s)
+            self._values = self._sample()
+
+    def meet(self, saves: bool, is_likely: bool) -> None:
+        """Take the common model if there is time for that. The script `saves` it next, or it
+        `is_likely` to test it, or it has only ended a pass."""
+        start_s = time.perf_counter()
+        is_rare = saves and not self._step - RARE_STEPS < self._saved_at < self._step
+        if saves:
+            self._saved_at = self._step
+        credit_s = CREDIT_S + CREDIT_SHARE * (start_s - self._began_s)
+        has_credit = self._spent_s < (credit_s if is_likely else PASS_SHARE * credit_s)
+        if self.has_common_model or not (has_credit or is_rare) or not self._is_as_trained():
+            return
+        self.flush()
+        for_peers_s = self._wait()
+        with unfrozen(self._learnable):
+            self._rest = self._session.take_common_model()
+        self._anchors = pin_anchors(self._optimizers)
+        self._spent_s += time.perf_counter() - start_s - for_peers_s
+
+    def _wait(self) -> float:
+        """Wait for the peers' changes. Return for how long some had not reached this step."""
+        start_s = reached_s = time.perf_counter()
+        while not self._has_waited and self._session.met_step != self._step:
+            now_s = time.perf_counter()
+            if self._meanwhile():
+                reached_s = now_s
+            if now_s > reached_s + self._flush_s + ANSWER_S:
+                break
+            time.sleep(POLL_S)
+        self._has_waited = True
+        return reached_s - start_s
+
+    def end(self) -> None:
+        """Prepare a merge that takes nothing from the model any more, which is the script's own."""
+        if not self.has_common_model:
+            self.flush()
+        if self._is_flushed:
+            self._wait()
+        self._session.end_without_model(drops_rest=self._is_flushed)
+
+
+def pin_anchors(optimizers: Sequence[Optimizer]) -> list[tuple[dict[str, Any], Tensor]]:
+    """Keep schedule-free optimizers from changing the model for a test. Return their former states.
+
+    They move each parameter away from a second sequence `z`, which differs between workers.
+    """
+    former = []
+    for optimizer in optimizers:
+        for parameter, state in optimizer.state.items() if hasattr(optimizer, "eval") else ():
+            if isinstance(state.get("z"), Tensor):
+                former.append((state, state["z"]))
+                state["z"] = parameter.detach().to(state["z"], copy=True)
+    return former

@@ -1,0 +1,141 @@
+"""Find the model that some optimizers train, and describe it in a form that stays as it is.
+
+A script may freeze, wrap or take apart its model at any time. So `Gossip` gets an *outline*: copies
+of the modules, with the script's own parameters and buffers.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any
+from weakref import WeakSet
+
+from torch import Tensor, jit, nn
+from torch.nn.parallel import DataParallel, DistributedDataParallel
+from torch.optim import Optimizer
+
+WRAPPERS = {"OptimizedModule": "_orig_mod", "_FabricModule": "module"}
+"""classes of torch.compile and of Fabric → the attribute with the model that they wrap"""
+_outlines = WeakSet[nn.Module]()
+
+
+def parameters_of(optimizers: Iterable[Optimizer]) -> list[Tensor]:
+    """Return what these optimizers update, each tensor once."""
+    groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+    return [*{id(each): each for group in groups for each in group["params"]}.values()]
+
+
+class Model:
+    """The modules that have the `learnable` tensors. The `known` ones are preferred."""
+
+    def __init__(self, learnable: Sequence[Tensor], known: Sequence[nn.Module] = ()) -> None:
+        self.learnable = [*learnable]
+        self._ids = {id(each) for each in learnable}
+        self.modules, loose = _cover(learnable, known)
+        if loose:
+            found, loose = _cover(loose, _outermost_modules(self._ids))
+            self.modules += found
+        self._main = {
+            id(each)
+            for module in self.modules
+            for each in module.modules()
+            if 2 * len(self._learnable_in(each)) >= len(self._learnable_in(module))
+        }
+        copies: dict[int, Any] = {}
+        outlines = [self._outline_of(each, copies) for each in self.modules]
+        if loose:
+            outlines.append(_module_with(loose))
+        self.outline = outlines[0] if len(outlines) == 1 else nn.ModuleList(outlines)
+        if not isinstance(self.outline, jit.ScriptModule):
+            _outlines.add(self.outline)
+
+    def _learnable_in(self, module: nn.Module) -> set[int]:
+        return self._ids & {id(each) for each in module.parameters()}
+
+    def is_main_part(self, module: nn.Module) -> bool:
+        """Return whether `module` is one of the script's models, or most of one."""
+        return id(module) in self._main
+
+    @property
+    def mode(self) -> tuple[bool, ...]:
+        """Which of the modules are in training mode."""
+        return tuple(each.training for each in self.modules)
+
+    @property
+    def has_batch_norm(self) -> bool:
+        """True if a layer normalises over the samples of a batch."""
+        layers = (each for module in self.modules for each in module.modules())
+        return any(each.training and "BatchNorm" in type(each).__name__ for each in layers)
+
+    def _outline_of(self, module: nn.Module, copies: dict[int, Any]) -> nn.Module:
+        """Return a copy of `module` that shares its tensors. `copies` has those made so far."""
+        if isinstance(module, jit.ScriptModule):
+            return module
+        if id(module) not in copies:
+            copy = object.__new__(type(module))
+            copies[id(module)] = copy
+            vars(copy).update(vars(module))
+            vars(copy)["_parameters"] = {
+                name: self._stand_in(each, copies) for name, each in module._parameters.items()
+            }
+            vars(copy)["_modules"] = {
+                name: None if each is None else self._outline_of(each, copies)
+                for name, each in module._modules.items()
+            }
+        outline: nn.Module = copies[id(module)]
+        return outline
+
+    def _stand_in(self, parameter: Any, copies: dict[int, Any]) -> Any:
+        """Return a parameter that no optimizer trains as a frozen one with the same memory."""
+        if type(parameter) is not nn.Parameter or id(parameter) in self._ids:
+            return parameter
+        frozen = nn.Parameter(parameter.detach(), requires_grad=False)
+        return copies.setdefault(id(parameter), frozen)
+
+
+def _cover(
+    tensors: Sequence[Tensor], modules: Iterable[nn.Module]
+) -> tuple[list[nn.Module], list[Tensor]]:
+    """Return modules that have these tensors, in their order, and the tensors that none has."""
+    contents = [(each, {*map(id, each.parameters())}) for each in map(_unwrapped, modules)]
+    contents.sort(key=lambda each: (-len(each[1]), type(each[0]).__name__))
+    chosen = []
+    covered = set[int]()
+    for tensor in tensors:
+        for module, ids in () if id(tensor) in covered else contents:
+            if id(tensor) in ids:
+                chosen.append(module)
+                covered |= ids
+                break
+    return chosen, [each for each in tensors if id(each) not in covered]
+
+
+def _unwrapped(module: nn.Module) -> nn.Module:
+    if isinstance(module, DataParallel | DistributedDataParallel):
+        return _unwrapped(module.module)
+    name = WRAPPERS.get(type(module).__name__)
+    return module if name is None else _unwrapped(getattr(module, name))
+
+
+def _outermost_modules(ids: Collection[int]) -> Iterator[nn.Module]:
+    """Yield the modules of this process that are part of no other, and have one of these tensors.
+
+    A tensor does not know its module, so all objects are searched.
+    """
+    gc.collect()
+    modules = [
+        each
+        for each in gc.get_objects()
+        if issubclass(type(each), nn.Module) and "_modules" in vars(each)
+    ]
+    inner = {id(child) for each in modules for child in each.children()} | {*map(id, _outlines)}
+    for each in modules:
+        if id(each) not in inner and any(id(tensor) in ids for tensor in each.parameters()):
+            yield each
+
+
+def _module_with(tensors: Sequence[Tensor]) -> nn.Module:
+    module = nn.Module()
+    vars(module)["_parameters"] = {f"tensor{k}": each for k, each in enumerate(tensors)}
+    return module

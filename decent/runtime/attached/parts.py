@@ -1,0 +1,194 @@
+"""Decide which part of a step's samples each worker takes. No worker coordinates that.
+
+Each worker *claims* a weight, from a step on that nobody has reached yet, and tells the others. All
+compute the same parts from the claims. A slower worker claims less, so that all stay at the same
+step. One that is far behind claims nothing until it has caught up.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import NamedTuple
+
+from decent.worker.wire.messages import MAX_CLAIMS, Claim, Part
+
+GOLDEN = (math.sqrt(5) - 1) / 2
+"""Its multiples fill the interval from 0 to 1 evenly, so parts are rounded up as often as due."""
+SLACK_S = 0.75
+SLACK_STEPS = 2
+"""Workers are in step within this time, or so many steps. Reports are not much newer."""
+BEHIND_S = 5.0
+BEHIND_STEPS = 8
+"""A worker is far behind if it lacks both this time and so many steps."""
+CATCH_UP_S = 10.0
+"""A worker that lags claims less, so that it makes up for the lag in about this time."""
+
+
+class Bounds(NamedTuple):
+    """A part of a step's samples, between 0 and 1. `rounding` is the same at all workers."""
+
+    low: float = 0.0
+    high: float = 1.0
+    rounding: float = 0.5
+
+    @property
+    def share(self) -> float:
+        return self.high - self.low
+
+    def of(self, count: int, least: int = 1) -> slice:
+        """Return this part of so many items. It has `least` of them, also if others have those."""
+        start, stop = (math.floor(each * count + self.rounding) for each in (self.low, self.high))
+        stop = min(count, max(stop, start + least))
+        return slice(max(0, min(start, stop - least)), stop)
+
+
+WHOLE = Bounds()
+NOTHING = Bounds(0.0, 0.0)
+
+
+class Peer(NamedTuple):
+    """A living worker with the same data, which has made so many steps of `step_s` each."""
+
+    step: int
+    step_s: float
+    part: Part
+    has_ended: bool = False
+
+    @property
+    def trains(self) -> bool:
+        return not self.has_ended and weight_at(self.part.claims, self.step) > 0
+
+
+def weight_at(claims: Sequence[Claim], step: int) -> float:
+    """Return the weight that these claims give a worker for the step after so many others."""
+    due = [each for each in claims if each.step <= step]
+    return (due or claims[:1] or [Claim(0, 0.0)])[-1].weight
+
+
+def shares_of(weights: Mapping[int, float], least: float) -> dict[int, float]:
+    """Return shares in proportion to the positive `weights`, but none below `least`."""
+    free = {worker: weight for worker, weight in weights.items() if weight > 0}
+    least = min(least, 1 / max(1, len(free)))
+    shares: dict[int, float] = {}
+    while free:
+        unit = (1 - least * len(shares)) / sum(free.values())
+        small = [worker for worker, weight in free.items() if weight * unit < least]
+        if not small:
+            return shares | {worker: weight * unit for worker, weight in free.items()}
+        for worker in small:
+            shares[worker] = least
+            del free[worker]
+    return shares
+
+
+class Parts:
+    """The parts of all workers as worker `me` sees them. It begins with these `claims`.
+
+    The caller keeps the attributes up to date.
+    """
+
+    def __init__(self, me: int, claims: Sequence[Claim]) -> None:
+        self.me = me
+        self.claims = tuple(claims)
+        self.peers: dict[int, Peer] = {}
+        self.step = 0
+        """the steps that this worker has made"""
+        self.step_s = 0.0
+        """how long they take; 0 until that is known"""
+        self.least = 0.0
+        """the smallest share that a worker can take"""
+        self.ahead = 0
+        """the steps for which a loader may have chosen the samples already"""
+
+    def bounds(self, step: int) -> Bounds:
+        """Return this worker's part of the step that comes after so many others."""
+        weights = {self.me: weight_at(self.claims, step)}
+        for worker, peer in self.peers.items():
+            is_over = peer.has_ended and peer.step <= step
+            if not (is_over or self._is_far(self.step - peer.step, self.step_s)):
+                weights[worker] = weight_at(peer.part.claims, step)
+        shares = shares_of(weights, self.least)
+        if self.me not in shares:
+            return NOTHING
+        low = sum(share for worker, share in shares.items() if worker < self.me)
+        rounding = 0.001 + 0.998 * (step * GOLDEN % 1)  # sums of shares are not exact
+        return Bounds(low, min(1.0, low + shares[self.me]), rounding)
+
+    # where the others are
+
+    @property
+    def lead(self) -> Peer | None:
+        """The peer that has made the most steps."""
+        return max(self.peers.values(), key=lambda each: each.step, default=None)
+
+    @property
+    def lag(self) -> int:
+        """The steps that this worker lacks, beyond those by which reports may be off."""
+        lead = self.lead
+        return 0 if lead is None else max(0, lead.step - self.step - self._slack(lead.step_s))
+
+    def _slack(self, step_s: float) -> int:
+        return max(SLACK_STEPS, math.ceil(SLACK_S / (step_s or self.step_s or SLACK_S)))
+
+    def _is_far(self, steps: int, step_s: float) -> bool:
+        return steps > BEHIND_STEPS and steps * step_s > BEHIND_S
+
+    def laggards(self, by: int | None = None) -> list[int]:
+        """Return the training peers that lack more than so many steps, but are not far behind.
+        By default that is as many as workers in step may differ by."""
+        by = self._slack(self.step_s) if by is None else by
+        lags = {worker: self.step - peer.step for worker, peer in self.peers.items() if peer.trains}
+        return [
+            each for each, lag in lags.items() if lag > by and not self._is_far(lag, self.step_s)
+        ]
+
+    @property
+    def is_early(self) -> bool:
+        """True if this worker has no part yet, and has overtaken those that train."""
+        others = [each.step for each in self.peers.values() if each.trains]
+        return not weight_at(self.claims, self.step) and self.step > max(others, default=math.inf)
+
+    @property
+    def is_too_late(self) -> bool:
+        """True if the others have ended, and would wait long for this worker."""
+        lead = self.lead
+        if lead is None or not lead.has_ended or any(each.trains for each in self.peers.values()):
+            return False
+        return (lead.step - self.step) * self.step_s > BEHIND_S
+
+    # this worker's claims
+
+    def withdraw_or_return(self, speed: float) -> None:
+        """Claim nothing if this worker is far behind, and a part again once it has caught up."""
+        lead = self.lead
+        is_needed = not any(each.trains for each in self.peers.values())
+        if self.claims[-1].weight:
+            step_s = (lead and lead.step_s) or self.step_s
+            if lead is not None and self._is_far(lead.step - self.step, step_s):
+                self.claim(0.0, self.step)
+        elif not self.lag:
+            self.claim(self._fair_weight(speed), self.step if is_needed else None)
+
+    def adapt(self, speed: float, tolerance: float) -> None:
+        """Claim the weight that suits this `speed`, unless the present one is within `tolerance`
+        of it."""
+        latest = self.claims[-1]
+        if not latest.weight or latest.step > self.step:
+            return
+        weight = self._fair_weight(speed) / (1 + self.lag * self.step_s / CATCH_UP_S)
+        if abs(math.log(weight / latest.weight)) > tolerance:
+            self.claim(weight)
+
+    def _fair_weight(self, speed: float) -> float:
+        others = [each.part.speed for each in self.peers.values() if each.trains]
+        return speed / fmean([speed, *others]) if speed and all(others) else 1.0
+
+    def claim(self, weight: float, step: int | None = None) -> None:
+        """Claim this weight from `step` on. By default, all workers hear of it in time."""
+        if step is None:
+            lead = self.lead or Peer(self.step, self.step_s, Part())
+            step = max(self.step, lead.step) + self._slack(lead.step_s) + self.ahead
+        earlier = [each for each in self.claims if each.step < step]
+        self.claims = (*earlier[1 - MAX_CLAIMS :], Claim(step, weight))

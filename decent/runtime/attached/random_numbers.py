@@ -1,0 +1,70 @@
+"""Give the workers of a script the same random numbers for its data, and others for its steps.
+
+They agree on the order of the samples, and on a split that the script draws between two passes over
+its data. Dropout and noise differ. Every seed follows from the script's own, and from the step; so
+it does not matter if only the main process draws numbers for a test.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+
+from decent.runtime.training.seeding import cpu_states, set_cpu_states, set_seeds
+from decent.schedule import stream
+
+
+class Stream:
+    """The numbers of Python, NumPy and torch on the CPU that follow from one `seed`."""
+
+    def __init__(self, seed: int) -> None:
+        self._states = (
+            random.Random(seed).getstate(),
+            np.random.RandomState(seed).get_state(),
+            torch.Generator().manual_seed(seed).get_state(),
+        )
+
+    @contextmanager
+    def drawn_from(self) -> Iterator[None]:
+        """Let the global generators continue this stream, during the block."""
+        outside = cpu_states()
+        set_cpu_states(self._states)
+        try:
+            yield
+        finally:
+            self._states = cpu_states()
+            set_cpu_states(outside)
+
+
+class RandomNumbers:
+    """Seeds the global generators of worker `me`, from a `seed` that all workers have."""
+
+    def __init__(self, me: int, seed: int) -> None:
+        self._me = me
+        self._seed = seed
+        self._are_own = False
+
+    def _seed_for(self, *names: str | int) -> int:
+        return int(stream(self._seed, *names).integers(2**32))
+
+    def for_sampler(self, step: int, number: int) -> Stream:
+        """Return the numbers for a pass that begins at `step`, while `number` others are open."""
+        return Stream(self._seed_for("sampler", step, number))
+
+    def use_own(self, step: int) -> None:
+        """Let the script draw other numbers than at other workers, from this step on."""
+        if not self._are_own:
+            self._are_own = True
+            seed = self._seed_for("worker", self._me, step)
+            set_seeds(seed, seed, seed)
+
+    def use_common(self, step: int) -> None:
+        """Let it draw the same numbers at all workers."""
+        if self._are_own:
+            self._are_own = False
+            seed = self._seed_for("all", step)
+            set_seeds(seed, seed, seed)

@@ -1,0 +1,354 @@
+"""Observe what a script does with torch, and begin a `Training` at the first step of an optimizer.
+
+Nothing here depends on a framework. `decent.integrations.attached` adds what those know.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from multiprocessing import util
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from decent.errors import DecentError
+from decent.runtime.attached import losses
+from decent.runtime.attached.choice import Way
+from decent.runtime.attached.files import OwnFiles
+from decent.runtime.attached.loaders import Loaders
+from decent.runtime.attached.main_process import Turns
+from decent.runtime.attached.model import Model, parameters_of
+from decent.runtime.attached.random_numbers import RandomNumbers
+from decent.runtime.attached.training import Framework, Training
+from decent.runtime.world import here
+
+PERSISTENT = 20
+"""steps after which a further optimizer counts as part of the training"""
+FIRST_PARTS = 4
+"""If a script fails within so many divided steps, it is taken not to bear smaller batches."""
+
+
+class Script:
+    """The script of this process. `hooks` calls the methods `on_…`."""
+
+    def __init__(self) -> None:
+        self.is_observed = True
+        """false once the script has created a Gossip, and while a framework makes trial steps"""
+        self.has_own_gossip = False
+        self.steps_made = 0
+        """by any optimizer of the training"""
+        self.framework = Framework()
+        self.training: Training | None = None
+        self.loaders = Loaders(DataLoader.__iter__, self._on_pass_end)
+        self.turns = Turns()
+        self.files = OwnFiles(self.turns.wait_until_prepared)
+        self.loss: Tensor | None = None
+        """of the present step"""
+        self._pid = os.getpid()
+        self._learnable = WeakKeyDictionary[Optimizer, set[int]]()  # when they were created
+        self._further = WeakKeyDictionary[Optimizer, int]()  # steps of those outside the training
+        self._past = WeakSet[Optimizer]()  # those that have been part of a training
+        self._stepped: list[Optimizer] = []  # since a step was counted
+        self._kinds: list[tuple[torch.dtype, torch.device]] = []
+        self._frozen: list[Tensor] = []
+        self._counts: dict[Optimizer, int] = {}  # of their parameters
+        self._factor_of_sum = 1.0  # for the latest loss
+        self._stepping = False  # whether an optimizer of the training makes a step now
+        self._hurries = False  # in that step
+        self._compared: set[int] = set()
+        self._is_scaled = False  # whether `loss` was taken before a GradScaler multiplied it
+        self._depth = 0  # of calls into decent, which are not the script's
+        self._thread: threading.Thread | None = None  # that trains
+
+    # optimizers
+
+    def on_new_optimizer(self, optimizer: Optimizer) -> None:
+        """Note what an optimizer trains. The script may freeze some of that for a step."""
+        learnable = {id(each) for each in parameters_of([optimizer]) if each.requires_grad}
+        self._learnable[optimizer] = learnable
+
+    def on_step(self, optimizer: Optimizer, step: Callable[[], Any], closure: Any) -> Any:
+        """Make a `step` of the optimizer, unless this worker hurries."""
+        if not self._before_step(optimizer):
+            return step()
+        try:
+            if not self._hurries:
+                result = step()
+            else:
+                with torch.enable_grad():
+                    result = closure() if callable(closure) else None
+        finally:
+            self._stepping = False
+        self.after_step(optimizer)
+        return result
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_step(self, optimizer: Optimizer) -> bool:
+        """Return whether this step belongs to the training; begin one if it is time."""
+        if not self.is_observed or self._stepping or optimizer not in self._learnable:
+            return False
+        with self._inside():
+            if self._begins_training(optimizer):
+                self._begin(optimizer)
+            training = self.training
+            if training is None or optimizer not in training.optimizers:
+                return False
+            training.before_step()
+            self._hurries = training.hurries
+        self._stepping = True
+        return True
+
+    def _begins_training(self, optimizer: Optimizer) -> bool:
+        training = self.training
+        if training is None or (training.is_merged and not training.is_over):
+            return any(each.requires_grad for each in parameters_of([optimizer]))
+        if optimizer in training.optimizers:
+            count = sum(len(group["params"]) for group in optimizer.param_groups)
+            has_grown = count != self._counts[optimizer]
+            has_thawed = any(each.requires_grad for each in self._frozen)
+            return not training.is_over and (has_grown or has_thawed)
+        if not all(isinstance(each, nn.Parameter) for each in parameters_of([optimizer])):
+            return False  # it optimises inputs, such as for a test
+        self._further[optimizer] = self._further.get(optimizer, 0) + 1
+        return self.loaders.has_begun_pass or self._further[optimizer] > PERSISTENT
+
+    def _begin(self, stepping: Optimizer) -> None:
+        """Begin a training with all optimizers that the script uses now."""
+        world = here()
+        is_first = self.training is None
+        is_in_pass = self.running is not None and not self.loaders.has_begun_pass
+        goes_on = stepping in self._past or (is_in_pass and self.loaders.is_in_pass)
+        if self.training is not None:
+            self.training.leave_behind(self._kinds)
+        self.training = None
+        self.loaders.steps = None
+        self.loaders.forget()
+        self._stepped = []
+        self._counts = {}
+        gc.collect()
+        optimizers = [each for each in self._learnable if goes_on or each not in self._past]
+        self._past.update(optimizers)
+        ever = set[int]().union(*self._learnable.values())
+        tensors = parameters_of(optimizers)
+        learnable = [each for each in tensors if each.requires_grad or id(each) in ever]
+        ids = {*map(id, learnable)}
+        optimizers = [each for each in optimizers if ids & {*map(id, parameters_of([each]))}]
+        for each in optimizers:
+            self._learnable[each] |= ids & {*map(id, parameters_of([each]))}
+            self._counts[each] = sum(len(group["params"]) for group in each.param_groups)
+        self._frozen = [each for each in parameters_of(optimizers) if id(each) not in ids]
+        self._kinds = [(each.dtype, each.device) for each in learnable]
+
+        self.turns.wait_for_all()
+        numbers = RandomNumbers(world.me, self._common_seed())
+        model = Model(learnable, self.framework.models)
+        first_step = self.framework.first_step
+        if first_step is None:
+            first_step = _restored_steps(optimizers) if is_first else 0
+        self._thread = threading.current_thread()
+        self.training = Training(
+            world, model, optimizers, self.loaders, self.framework, numbers, first_step
+        )
+        self.training.compared = self._compared
+        self._compared = set()
+        self.loaders.steps = self.training
+        self.loaders.numbers = numbers.for_sampler
+        self.files.hide_writes(self.training.is_replaying)
+        atexit.register(self.on_exit)  # which so runs before `Gossip.close`
+        util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
+
+    def _common_seed(self) -> int:
+        """Return a seed that all workers have. A script may add its rank to its own."""
+        if here().asked_for_rank:
+            return here().config.seed
+        return int(torch.randint(2**32, (), device="cpu", generator=_copy_of_generator()))
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Count a step for the first optimizer of the training, or one that steps again before."""
+        training = self.running
+        if training is None or optimizer not in training.optimizers:
+            return
+        self.steps_made += 1
+        with self._inside():
+            if self._stepped and optimizer not in self._stepped:
+                self._stepped.append(optimizer)
+                training.on_other_step()
+                return
+            self._stepped = [optimizer]
+            loss = self.loss
+            self.loss = None
+            training.after_step(loss)
+            self.files.hide_writes(training.is_replaying)
+
+    # losses
+
+    def on_scale(self, loss: Any) -> None:
+        """Note a loss before a GradScaler multiplies it."""
+        if isinstance(loss, Tensor):
+            self._note_loss(loss)
+            self._is_scaled = True
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def on_backward(self, loss: Tensor) -> float:
+        """Return the factor for the gradients of this loss."""
+        training = self.running
+        if not self.is_observed or loss.numel() != 1:
+            return 1.0
+        if not self._is_scaled:
+            self._note_loss(loss)
+        self._is_scaled = False
+        if training is None or training.choice is None:
+            compared = self._compared if training is None else training.compared
+            compared |= losses.compared_counts(loss)
+            return 1.0
+        return training.gradient_factor * self._factor_of_sum
+
+    def _note_loss(self, loss: Tensor) -> None:
+        training = self.running
+        self._factor_of_sum = 1.0
+        factor = 1.0
+        if training is not None:
+            if training.way is Way.BATCH and losses.is_sum(loss):
+                self._factor_of_sum = 1 / (training.share or 1.0)
+            factor = training.gradient_factor * self._factor_of_sum
+        value = loss.detach().reshape(()) * factor
+        self.loss = value if self.loss is None else self.loss + value.to(self.loss.device)
+
+    # loaders and models
+
+    def on_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
+        """Return the iterator for a pass over `loader`."""
+        is_own = self.is_observed and os.getpid() == self._pid
+        if is_own:
+            self.turns.say_prepared()
+            if here().asked_for_rank and self.loaders.numbers is None:
+                self.loaders.numbers = RandomNumbers(0, self._common_seed()).for_sampler
+        if is_own and self.loaders.is_watched(loader):
+            return self.loaders.begin_pass(loader)
+        batches: Iterator[Any] = self.loaders.iterate(loader)
+        return batches
+
+    def _on_pass_end(self, may_wait: bool) -> None:
+        if self.training is not None and self._is_script_of_training:
+            # A script that drops its iterator cannot be given an error. Its next step raises it.
+            with self._inside(), nullcontext() if may_wait else suppress(DecentError):
+                self.training.on_pass_end(may_wait)
+
+    def on_look(self, module: nn.Module | None, saves: bool) -> None:
+        """Note that the script tests or `saves` a module, or all that it trains."""
+        training = self.training
+        if training is None or not self._is_script_of_training:
+            return
+        if module is None or training.model.is_main_part(module):
+            with self._inside():
+                training.look(saves)
+
+    @property
+    def _is_script_of_training(self) -> bool:
+        is_own = os.getpid() == self._pid and threading.current_thread() is self._thread
+        return is_own and self.is_observed and not (self._depth or self._stepping)
+
+    @contextmanager
+    def _inside(self) -> Iterator[None]:
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+
+    # for frameworks
+
+    def expect(self, framework: Framework) -> None:
+        """Take what a framework knows about the training that it begins."""
+        self.merge()
+        self.framework = framework
+        if self.training is not None:
+            self.training.is_over = False
+
+    @property
+    def running(self) -> Training | None:
+        """The training, from its first step until the script has ended it."""
+        training = self.training
+        is_past = training is None or (training.is_merged and not training.is_over)
+        return None if is_past or not self.is_observed else training
+
+    def merge(self) -> None:
+        """End the training, and give the script the merged model."""
+        if self.training is not None:
+            with self._inside():
+                self.training.merge()
+            self.files.hide_writes(False)
+
+    def wait_for_main(self, name: str) -> None:
+        """Wait until the main process has made as many calls with this `name`."""
+        training = self.training
+        if training is None or training.is_merged:
+            self.turns.wait_for_main(name, lambda worker: True)
+        else:
+            with self._inside():
+                training.flush()
+                self.turns.wait_for_main(name, training.is_in_step_with)
+
+    @contextmanager
+    def unobserved(self) -> Iterator[None]:
+        """Let the script make steps that are no training, such as to find a learning rate."""
+        before = self.is_observed
+        self.is_observed = False
+        try:
+            yield
+        finally:
+            self.is_observed = before
+
+    # the end
+
+    def on_own_gossip(self) -> None:
+        """Leave the script alone from now on."""
+        if not self.has_own_gossip:
+            self.has_own_gossip = True
+            self.merge()
+            self.is_observed = False
+            self.loaders.steps = None
+            self.turns.say_prepared()
+            self.files.end(here().me)
+
+    @property
+    def may_fail_for_parts(self) -> bool:
+        """True during the first steps with smaller batches than the script has asked for."""
+        training = self.training
+        if training is None or training.is_merged or len(here().phases) > 1:
+            return False
+        return training.share < 1 and training.divided_steps < FIRST_PARTS
+
+    def on_exit(self) -> None:
+        """Merge because the script has ended, unless it has failed."""
+        error = sys.exception()
+        has_failed = bool(error.code) if isinstance(error, SystemExit) else error is not None
+        if self.training is None or has_failed or here().stop.asked or os.getpid() != self._pid:
+            return
+        self.turns.say_ended()
+        with self._inside():
+            self.training.leave_behind(self._kinds)
+        self.files.end(here().me if here().asked_for_rank else None)
+
+
+def _copy_of_generator() -> torch.Generator:
+    return torch.Generator().set_state(torch.get_rng_state())
+
+
+def _restored_steps(optimizers: list[Optimizer]) -> int | None:
+    """Return the steps of a checkpoint that the script has loaded into its optimizers: 0 if there
+    is none, and None if they do not count their steps."""
+    states = [state for each in optimizers for state in each.state.values() if state]
+    counts = [int(state["step"]) for state in states if "step" in state]
+    return max(counts) if counts else (None if states else 0)

@@ -1,0 +1,82 @@
+"""Give Adam on a part of the batch the step size that it has on the whole.
+
+Adam divides a gradient by the root of its mean square v. With a share p of the samples,
+
+    v = g² + σ²/p
+
+where g is the true gradient, and σ² is the noise of a whole batch. So its steps are too short by
+
+    f = √((g² + σ²/p) / (g² + σ²)) = 1 / √(1 − ν·(1 − p))
+
+where ν is the share of noise in v. Noise differs from step to step, so 1 − ν is the correlation of
+a gradient with the one before, or with the one before that if training oscillates. The learning
+rate is multiplied by f. SGD needs no factor: the mean of the workers' steps is the whole step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decent.runtime.attached.model import parameters_of
+
+TENSORS = 16
+VALUES = 64
+"""So many gradients are watched, and so many values of each."""
+EVERY = 8
+"""steps between two looks at the result, after as many. A look makes training wait for a GPU"""
+
+
+class StepSize:
+    """Measures `factor` for these `optimizers`, which are Adam or like it."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self.factor = 1.0
+        learnable = [each for each in parameters_of(optimizers) if each.requires_grad]
+        self._watched = learnable[:: math.ceil(len(learnable) / TENSORS) or 1]
+        group = optimizers[0].param_groups[0]
+        self._memory = float(group["betas"][1] if "betas" in group else group.get("alpha", 0.99))
+        self._earlier: list[Tensor] = []  # the two latest gradients
+        self._sums: Tensor | float = 0.0  # of the squares, and the products with those two
+        self._steps = 0
+        self._weights = 0.0
+        self._inverse_shares = 0.0
+        self._noise = 0.0
+
+    def on_step(self, share: float) -> None:
+        """Take the gradients of a step with this share of the samples."""
+        self._steps += 1
+        self._weights = self._memory * self._weights + 1
+        self._inverse_shares = self._memory * self._inverse_shares + 1 / share
+        now = self._gradients()
+        if self._earlier:
+            last, before = self._earlier[-1], self._earlier[0]
+            terms = torch.stack([(now**2 + last**2) / 2, now * last, now * before])
+            self._sums = self._memory * self._sums + terms
+        self._earlier = [*self._earlier[-1:], now]
+        if isinstance(self._sums, Tensor) and (self._steps < EVERY or not self._steps % EVERY):
+            sums = self._sums.cpu()
+            seen = sums[:, sums[0] > 0]
+            if seen.numel():
+                correlation = float((seen[1:] / seen[0]).clamp(-1, 1).mean(1).max())
+                self._noise = 1 - max(0.0, correlation)
+        usual_share = self._weights / self._inverse_shares
+        self.factor = 1 / math.sqrt(1 - self._noise * (1 - usual_share))
+
+    def _gradients(self) -> Tensor:
+        device = self._watched[0].device
+        values = []
+        for parameter in self._watched:
+            gradient = parameter.grad
+            stride = parameter.numel() // VALUES | 1
+            if gradient is None or gradient.is_sparse:
+                values.append(torch.zeros(-(-parameter.numel() // stride), device=device))
+            else:
+                values.append(
+                    gradient.detach().reshape(-1)[::stride].real.to(device, torch.float32)
+                )
+        return torch.cat(values).nan_to_num(0.0, 0.0, 0.0)

@@ -1,0 +1,98 @@
+"""Measure how fast a worker trains, and how long it would have taken alone."""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median
+
+from decent.files.records import Sooner
+
+RECENT = 64
+"""steps that are remembered"""
+PAUSE = 3.0
+"""A step that takes so many times as long as usual has included other work, such as a test."""
+PERIOD_S = 1.0
+PERIOD_STEPS = 2
+"""The speed is measured over at least this time, and so many steps."""
+SETTLED_S = 4.0
+"""After this time, a period is as long."""
+FIRST_TRIAL = 32
+TRIAL_AFTER_S = 8.0
+"""A worker times a whole step after so many steps and this time, and then ever more rarely."""
+
+
+class Timing:
+    """Times the steps of one worker. The first one, which was whole, has taken `first_s`."""
+
+    def __init__(self, first_s: float, now_s: float) -> None:
+        self.step_s = 0.0
+        """the usual time of a step, without waiting; 0 until that is known"""
+        self.speed = 0.0
+        """in whole steps per second; 0 until that is known"""
+        self._began_s = now_s
+        self._whole_s = first_s
+        self._is_whole_known = False  # a first step takes longer than later ones
+        self._recent: deque[float] = deque(maxlen=RECENT)
+        self._period: list[tuple[float, float]] = []  # the share and the time of each step
+        self._steps = 0
+        self._spent_s = 0.0  # on these steps, and on waiting for other workers
+        self._trial_at = FIRST_TRIAL
+
+    def elapsed_s(self, now_s: float) -> float:
+        """Return the time since the first step."""
+        return now_s - self._began_s
+
+    def on_step(self, share: float, took_s: float, now_s: float) -> bool:
+        """Note a step with this share of the samples. Return whether `speed` was measured anew."""
+        self._recent.append(took_s)
+        self.step_s = median(self._recent)
+        self._steps += 1
+        self._spent_s += self.step_s if took_s > PAUSE * self.step_s else took_s
+        if share:
+            self._period.append((share, took_s))
+        period_s = SETTLED_S if self.is_settled(now_s) else PERIOD_S
+        if len(self._period) < PERIOD_STEPS or sum(s for _, s in self._period) < period_s:
+            return False
+        longest_s = PAUSE * median(s for _, s in self._period)
+        shares, times_s = zip(*(each for each in self._period if each[1] <= longest_s), strict=True)
+        self.speed = sum(shares) / sum(times_s)
+        self._period = []
+        return True
+
+    def is_settled(self, now_s: float) -> bool:
+        """Return whether the speeds are measured over long periods by now."""
+        return self.elapsed_s(now_s) > 2 * SETTLED_S
+
+    def on_wait(self, waited_s: float) -> None:
+        """Note time that this worker would not have spent alone."""
+        self._spent_s += waited_s
+
+    # against one worker alone
+
+    def wants_trial(self, now_s: float) -> bool:
+        """Return whether it is time to make a whole step, and to call `on_trial`."""
+        if self._steps < self._trial_at or self.elapsed_s(now_s) < TRIAL_AFTER_S:
+            return False
+        self._trial_at = 4 * self._steps
+        return True
+
+    def on_trial(self, took_s: float, without_core_s: float) -> None:
+        """Note the time of a whole step. For some of it, other processes have had the core."""
+        alone_s = max(took_s / 4, took_s - without_core_s)
+        self._whole_s = min(self._whole_s, alone_s) if self._is_whole_known else alone_s
+        self._is_whole_known = True
+        self._steps += 1
+        self._spent_s += took_s
+
+    @property
+    def alone_s(self) -> float:
+        """The time of a whole step. It is never more than in proportion to the samples."""
+        return min(self._whole_s, 1 / self.speed) if self.speed else self._whole_s
+
+    def sooner(self, now_s: float) -> Sooner | None:
+        """Return how long the training has taken, and would have alone; None if that is unknown."""
+        if not self.speed:
+            return None
+        took_s = self.elapsed_s(now_s)
+        alone_s = took_s + self._steps * self.alone_s - self._spent_s
+        return {"took_s": round(took_s, 2), "alone_s": round(alone_s, 2)}

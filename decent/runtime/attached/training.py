@@ -1,0 +1,543 @@
+"""One training of a script that has no `Gossip`: its steps, this worker's part, and the merge.
+
+A worker cannot skip steps of the script's loop. So if it resumes from a checkpoint, or is far
+behind, it *hurries*: the script gets the smallest batches, and its optimizers do nothing.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence, Sized
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from decent.learning.fingerprint import fingerprint
+from decent.model.modules import unfrozen
+from decent.runtime.attached import choice
+from decent.runtime.attached.choice import Choice, Way
+from decent.runtime.attached.gossip import KEPT, AttachedGossip
+from decent.runtime.attached.loaders import Loaders
+from decent.runtime.attached.meetings import Meetings, pin_anchors
+from decent.runtime.attached.model import Model
+from decent.runtime.attached.parts import NOTHING, WHOLE, Bounds, Parts, Peer
+from decent.runtime.attached.random_numbers import RandomNumbers
+from decent.runtime.attached.step_size import StepSize
+from decent.runtime.attached.timing import Timing
+from decent.runtime.world import World
+from decent.system.resources import time_without_core_s
+from decent.worker.wire.messages import Claim, Part
+
+TELL_S = 0.1
+"""between two reports to the peers"""
+POLL_S = 0.02
+WAIT_SHARE = 0.5
+"""A worker waits for slower ones for at most this share of the time that a step has saved."""
+ROUGH, FINE = 0.25, 0.08
+"""by how much a worker's weight may be off, at first and once the speeds are well known"""
+SAVED_BEFORE = (
+    "the script has saved each worker's own model, because workers meet for that only with the "
+    "default averaging. The merged model is in the run folder"
+)
+ENDED_IN_REPLAY = (
+    "the script has ended while it repeated the steps before its checkpoint, perhaps by early "
+    "stopping. It has not trained, and its files are as they were"
+)
+
+
+@dataclass
+class Framework:
+    """What a framework knows about the training that begins next."""
+
+    name: str = "the script's optimizer"
+    models: list[nn.Module] = field(default_factory=list)
+    planned: int | None = None
+    first_step: int | None = None
+    """that of a checkpoint which it has loaded"""
+    accumulated: int = 1
+    """the batches of a step, if it can leave some out (see `Training.own_batches`)"""
+    prefers_batch: bool = False
+    """whether the script can notice that"""
+    can_skip: bool = False
+    """whether it can leave all of them out, and can stop the training"""
+    kept: dict[str, Any] = field(default_factory=dict)
+    """objects for decent's checkpoints"""
+
+
+@dataclass
+class Stored:
+    """What a checkpoint has about a `Training`."""
+
+    rates: list[float] = field(default_factory=list)
+    whole_because: str = ""
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+
+class Training:
+    """Trains `model` with the other workers, from the script's step `first_step` on.
+
+    It is created in the first step of its `optimizers`, and returns when all workers can begin.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        model: Model,
+        optimizers: Sequence[Optimizer],
+        loaders: Loaders,
+        framework: Framework,
+        numbers: RandomNumbers,
+        first_step: int | None,
+    ) -> None:
+        self.model = model
+        self.optimizers = [*optimizers]
+        self.framework = framework
+        self.choice: Choice | None = None
+        """None until the first step has shown what can be divided"""
+        self.is_merged = False
+        self.is_over = False
+        """whether it was merged before the script's last step; later steps do nothing"""
+        self.divided_steps = 0
+        self.compared: set[int] = set()
+        """see `losses.compared_counts`"""
+        self.gradient_factor = 1.0
+        """makes up for accumulated batches that were left out"""
+        self._world = world
+        self._loaders = loaders
+        self._numbers = numbers
+        self._stored = Stored()
+        self._is_saved = False  # since the latest step
+        self._trial: int | None = None  # the step that this worker makes whole, to time it
+        self._without_core_s = 0.0  # before that step
+        self._told_s = -math.inf
+        self._begin(first_step)
+
+    def _begin(self, first_step: int | None) -> None:
+        world = self._world
+        arrived_s = time.perf_counter()
+        first_s = arrived_s - (self._loaders.first_batch_s or arrived_s)
+        claims = [Claim(0, 0.0 if world.rejoins and not world.phases else 1.0)]
+        with _own_settings(self.optimizers), unfrozen(self.model.learnable):
+            self.gossip = gossip = AttachedGossip(
+                self.model.outline,
+                self.optimizers,
+                world,
+                self.framework.planned,
+                first_step or 0,
+                Part(claims[0].weight, tuple(claims)),
+            )
+        gossip.keep_if_stored(**{KEPT: self._stored}, **self.framework.kept)
+        self.step = gossip.checkpoint_step if first_step is None else first_step
+        """the steps that the script has made"""
+        self._first_step = self.step
+        self._resumes_at = gossip.checkpoint_step
+        self._skips_to = self._resumes_at
+        self._parts = Parts(world.me, claims)
+        self._parts.step = self.step
+        if gossip.peer_session is not None and not gossip.knows_all:  # the parts are fixed
+            others = {*range(world.n)} - {world.me}
+            self._parts.claims = (Claim(0, 1.0),)
+            self._parts.peers = dict.fromkeys(others, Peer(2**52, 0.0, Part(1.0, (Claim(0, 1.0),))))
+        elif gossip.knows_all:
+            self._parts.peers = dict(gossip.peers(wait_s=None))
+        self._step_size = StepSize(self.optimizers) if gossip.scales_rates else None
+        self._meetings = None
+        session = gossip.peer_session
+        if session is not None and session.can_meet:
+            self._meetings = Meetings(session, self.model, self.optimizers, self._while_meeting)
+        self._stepped_s = time.perf_counter() - first_s
+        self._timing = Timing(first_s, self._stepped_s)
+        self._numbers.use_own(self.step)
+
+    # this worker's part
+
+    @property
+    def is_replaying(self) -> bool:
+        """True while the script repeats the steps before decent's checkpoint."""
+        return self.step < self._resumes_at
+
+    @property
+    def hurries(self) -> bool:
+        """True if this worker does not train in the present step."""
+        return not self._bounds(self.step).share
+
+    @property
+    def way(self) -> Way | None:
+        """What is divided; None until that is chosen."""
+        return None if self.choice is None else self.choice.way
+
+    def _bounds(self, step: int) -> Bounds:
+        if step < self._skips_to or self.is_over:
+            return NOTHING
+        bounds = self._parts.bounds(step)
+        is_whole = self.way in (None, Way.NOTHING) or step == self._trial
+        return WHOLE if is_whole and bounds.share else bounds
+
+    @property
+    def share(self) -> float:
+        """This worker's share of the samples of the present batch."""
+        return self._bounds(self.step).share if self.way is Way.BATCH else 1.0
+
+    def own_batches(self, count: int) -> range:
+        """Return which of the `count` batches that the present step accumulates are this worker's.
+
+        The framework leaves out the others. Gradients of these are scaled as if it had not.
+        """
+        own = range(count)
+        if self.hurries:
+            own = own[-1:] if not self.framework.can_skip else own[:0]
+        elif self.way is Way.ACCUMULATION:
+            own = own[self._bounds(self.step).of(count)]
+        self.gradient_factor = count / max(1, len(own))
+        return own
+
+    # what the loaders ask (see `loaders.Steps`)
+
+    @property
+    def least(self) -> int:
+        return self.choice.least if self.choice else 1
+
+    @property
+    def mode(self) -> object:
+        return self.model.mode
+
+    @property
+    def place(self) -> tuple[int, int]:
+        """This worker's number among so many that take whole batches of other samples."""
+        return (self._world.me, self._world.n) if self.way is Way.NOTHING else (0, 1)
+
+    def bounds_of_batch(self, step: int) -> Bounds:
+        return self._bounds(step) if self.way is Way.BATCH else WHOLE
+
+    def on_batch(self) -> None:
+        self._numbers.use_own(self.step)
+
+    def on_pass_end(self, may_wait: bool) -> None:
+        if not self._loaders.is_in_pass:
+            self._numbers.use_common(self.step)
+            self.flush()
+            if may_wait:
+                self.look(saves=False, is_likely=False)
+
+    # the steps
+
+    def before_step(self) -> None:
+        """Prepare the model for a step of an optimizer."""
+        if self._meetings is not None and not self.is_merged:
+            self._meetings.before_step()
+
+    def after_step(self, loss: Any) -> None:
+        """Count a step of the script."""
+        if self.is_merged:
+            self._loaders.on_step()
+            return
+        now_s = time.perf_counter()
+        share = self._bounds(self.step).share
+        self._time_step(share, now_s - self._stepped_s)
+        self.step += 1
+        self._parts.step = self.step
+        self.divided_steps += self.way is Way.BATCH and share < 1
+        self.gradient_factor = 1.0
+        self._is_saved = False
+        has_pass_ended = self._loaders.on_step()
+        self._choose()
+        if self.step == self._resumes_at:
+            self._restore_rates()
+        if share:
+            self._stored.rates = [float(group["lr"]) for group in _groups(self.optimizers)]
+            self.gossip.count(self.step, loss, self._lr_factor(share))
+        else:
+            self.gossip.idle(max(self.step, self._resumes_at, self._lead_step()))
+        if self._meetings is not None:
+            self._meetings.after_step(self.step)
+        self._stepped_s = time.perf_counter()
+        self._follow_peers()
+        if self.gossip.is_stopped or self._is_too_late():
+            self._end_early()
+        elif has_pass_ended:
+            self.on_pass_end(may_wait=True)
+
+    def on_other_step(self) -> None:
+        """Note a step of a further optimizer, which belongs to the step that was counted last."""
+        if self._meetings is not None and not self.is_merged:
+            self._meetings.after_step(self.step)
+
+    def _time_step(self, share: float, took_s: float) -> None:
+        timing = self._timing
+        now_s = time.perf_counter()
+        is_divided = self.way in (Way.BATCH, Way.ACCUMULATION)
+        if self.step == self._first_step:
+            self._timing = Timing(took_s, now_s)
+        elif self.step == self._trial and share:
+            timing.on_trial(took_s, time_without_core_s() - self._without_core_s)
+        elif self.is_replaying:
+            self._timing = Timing(timing.alone_s, now_s)
+        elif timing.on_step(share, took_s, now_s) and is_divided:
+            self.gossip.show(timing.sooner(now_s))
+            if self.gossip.knows_all and len(self._parts.peers):
+                self._parts.adapt(timing.speed, FINE if timing.is_settled(now_s) else ROUGH)
+        self._parts.step_s = self._timing.step_s
+        is_first_here = self._world.me == min(self._world.here, default=0)
+        if is_divided and is_first_here and share < 1 and timing.wants_trial(now_s):
+            self._trial = self.step + self._parts.ahead + 2
+        if self.step + 1 == self._trial:
+            self._without_core_s = time_without_core_s()
+
+    def _restore_rates(self) -> None:
+        """Take the learning rates of the checkpoint. A scheduler may have followed its tests."""
+        for group, rate in zip(_groups(self.optimizers), self._stored.rates, strict=False):
+            if isinstance(group["lr"], float):
+                group["lr"] = rate
+
+    def _choose(self) -> None:
+        """Choose what is divided after the first step, or give that up."""
+        sources = self._loaders.training
+        if sources:
+            per_step = max(1, sources[0].per_step or sources[0].first_step)
+            self._parts.ahead = 1 + (sources[0].prefetched + sources[0].ahead) // per_step
+        may_show_loader = not sources and self.step < self._first_step + 3
+        if self.choice is None and not (may_show_loader and self.framework.accumulated < 2):
+            if sources and isinstance(sources[0].dataset, Sized):
+                self.gossip.set_data(fingerprint(sources[0].dataset))
+            self._set_choice(self._first_choice())
+        elif self.way is Way.BATCH and self._loaders.has_skipped_parts:
+            self._set_choice(choice.whole("the script skips smaller batches"))
+        elif self.way in (Way.BATCH, Way.ACCUMULATION):
+            if any(each.part.is_whole for each in self._parts.peers.values()):
+                self._set_choice(choice.whole("another worker cannot divide them"))
+            elif not self._parts.peers and self.gossip.others_with_other_data():
+                self._set_choice(choice.whole("the workers have different data", choice.SMALLER))
+
+    def _first_choice(self) -> Choice:
+        world = self._world
+        if self._stored.whole_because:
+            return choice.whole(self._stored.whole_because)
+        if world.whole_because or world.config.work.batches == "whole":
+            return choice.whole(world.whole_because or 'work.batches is "whole"')
+        if world.config.apart and world.n > 1:
+            return choice.whole("the workers are kept apart")
+        return choice.choose(
+            self._loaders.training,
+            self.framework.accumulated,
+            self.compared,
+            self.model.has_batch_norm,
+            world.n,
+            self.framework.prefers_batch,
+        )
+
+    def _set_choice(self, chosen: Choice) -> None:
+        world = self._world
+        text = chosen.describe(world.n) if world.n > 1 else "it is the only worker"
+        if self.choice is None:
+            text = f"attached to {self.framework.name}; {text}"
+        print(f"worker {world.me}: {text}", flush=True)
+        self.choice = chosen
+        self._parts.least = chosen.least / chosen.items
+        if chosen.way is Way.NOTHING and world.n > 1:
+            self._stored.whole_because = chosen.because
+            if world.config.work.batches == "auto" and not world.config.apart:
+                self.gossip.note(whole_because=chosen.because)
+        if self._loaders.training or chosen.way is not Way.NOTHING:
+            self.gossip.ignore_first_batch()
+        self._told_s = -math.inf
+
+    # the other workers
+
+    def _lead_step(self) -> int:
+        lead = self._parts.lead
+        return lead.step if lead is not None and self.gossip.knows_all else 0
+
+    def _lr_factor(self, share: float) -> float:
+        """Return the factor for the next learning rate, after a step with this share."""
+        if self._step_size is None:
+            return self._lr_ratio()
+        if self.way is Way.NOTHING:  # as under torchrun, the batch is that of all workers
+            share /= 1 + sum(each.trains for each in self._parts.peers.values())
+        self._step_size.on_step(share)
+        return self._step_size.factor * self._lr_ratio()
+
+    def _lr_ratio(self) -> float:
+        """Return what gives a worker that trains behind the others their learning rate."""
+        lead = self._parts.lead
+        own = self._stored.rates[0]
+        if self.way is Way.NOTHING and lead is not None and self._lead_step() and self._parts.lag:
+            return min(1.0, lead.part.rate / own) if own else 1.0
+        return 1.0
+
+    def _exchange_news(self, at_once: bool = False) -> None:
+        """Tell the peers this worker's part, and take theirs."""
+        now_s = time.perf_counter()
+        if not self.gossip.peer_session or not (at_once or now_s > self._told_s + TELL_S):
+            return
+        self._told_s = now_s
+        parts = self._parts
+        if self.gossip.knows_all:
+            parts.peers = dict(self.gossip.peers(None if at_once else 0.01 * parts.step_s))
+            if not self.is_replaying and self.choice is not None:
+                self._update_claim()
+        share = parts.bounds(self.step).share if self.step >= self._skips_to else 0.0
+        rate = next(iter(self._stored.rates), 0.0)
+        is_whole = self.way is Way.NOTHING
+        samples = sum(each.size * max(1, each.per_step) for each in self._loaders.training)
+        own = Part(share, parts.claims, self._timing.speed, max(0.0, rate), is_whole)
+        self.gossip.tell(own, samples if is_whole else math.ceil(share * samples))
+
+    def _update_claim(self) -> None:
+        parts = self._parts
+        if self.way is not Way.NOTHING:
+            parts.withdraw_or_return(self._timing.speed)
+        elif not parts.claims[-1].weight:  # with whole batches, hurrying is no faster
+            parts.claim(1.0, self.step)
+            if self.framework.can_skip:
+                self._skips_to = max(self._skips_to, self._lead_step())
+
+    def _follow_peers(self) -> None:
+        """Hear from the peers, and wait or hurry to stay at their step."""
+        self._exchange_news()
+        has_deadline = self._world.config.work.until is not None
+        if self.framework.can_skip and (self.way is Way.NOTHING or has_deadline):
+            self._skips_to = max(self._skips_to, self.gossip.target)
+        if self.way in (None, Way.NOTHING) or self.is_replaying or not self.gossip.knows_all:
+            return
+        saved_s = self._timing.alone_s - self._timing.step_s
+        until_s = time.perf_counter() + WAIT_SHARE * saved_s
+        with self._waiting():
+            while not self.gossip.is_stopped and self._has_to_wait(time.perf_counter() < until_s):
+                time.sleep(min(POLL_S, max(0.001, self._timing.step_s / 4)))
+                self.gossip.attend()
+                self._exchange_news()
+
+    def _has_to_wait(self, has_time: bool) -> bool:
+        """Return whether this worker is too far ahead. It always waits for the first worker of its
+        machine if that is not slower: that one also does the work of the main process."""
+        parts = self._parts
+        laggards = parts.laggards()
+        first = min(self._world.here, default=0)
+        waits_for_main = first in laggards and parts.peers[first].step_s < self._timing.alone_s
+        return parts.is_early or waits_for_main or (has_time and bool(laggards))
+
+    def is_in_step_with(self, worker: int) -> bool:
+        """Return whether another worker trains at about the same step; for a loop that waits."""
+        self.gossip.attend()
+        self._exchange_news()
+        peer = self._parts.peers.get(worker)
+        if not self.gossip.knows_all:
+            return True
+        is_near = peer is not None and (peer.step >= self.step or worker in self._parts.laggards(0))
+        return is_near and peer is not None and peer.trains
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Count the block as time that the script would not have spent alone."""
+        start_s = time.perf_counter()
+        yield
+        waited_s = time.perf_counter() - start_s
+        self._timing.on_wait(waited_s)
+        self._stepped_s += waited_s
+
+    def _while_meeting(self) -> bool:
+        self._exchange_news()
+        self.gossip.attend()
+        return bool(self._parts.laggards(0)) and not self.gossip.is_stopped
+
+    # meetings, and the end
+
+    @property
+    def _may_meet(self) -> bool:
+        return not (self.is_merged or self.hurries or self._world.stop.asked)
+
+    def flush(self) -> None:
+        """Send the peers what they need for a meeting at this step."""
+        if self._meetings is not None and self._may_meet:
+            with self._waiting():
+                self._exchange_news(at_once=not self._is_brief)
+                self._meetings.flush()
+
+    @property
+    def _is_brief(self) -> bool:
+        return time.perf_counter() < self._told_s + POLL_S
+
+    def look(self, saves: bool, is_likely: bool = True) -> None:
+        """Give the model the common parameters, because the script may test it, or `saves` it."""
+        self._is_saved |= saves
+        if self._meetings is not None and self._may_meet:
+            with self._waiting():
+                self._exchange_news(at_once=not self._is_brief)
+                self._meetings.meet(saves, is_likely)
+
+    def _is_too_late(self) -> bool:
+        return self.gossip.knows_all and self._parts.is_too_late
+
+    def _end_early(self) -> None:
+        """Merge although the script has not made its last step. Raises SystemExit, for exit code 0,
+        if its loop cannot be shortened."""
+        self.is_over = True
+        print(f"worker {self._world.me}: the run ends at step {self.gossip.steps}", flush=True)
+        self.gossip.idle(max(self.step, self._lead_step()))
+        self.merge()
+        if not (self._loaders.training or self.framework.can_skip):
+            print(f"worker {self._world.me}: the rest of the script is skipped", flush=True)
+            raise SystemExit(0)
+
+    def merge(self) -> None:
+        """Give the script the merged model, because its training has ended."""
+        if not self.is_merged:
+            if self._meetings is not None and self._meetings.has_common_model:
+                self._meetings.end()  # so the script keeps what it has tested and saved
+            self._merge()
+            pin_anchors(self.optimizers)
+            print(f"worker {self._world.me}: the script has the merged model from here on")
+
+    def leave_behind(self, kinds: Sequence[tuple[torch.dtype, torch.device]]) -> None:
+        """Merge, because the script has gone on to other things. The model stays as the script has
+        left it; its parameters had these types and devices."""
+        if self.is_merged:
+            return
+        if self.is_replaying:
+            self.gossip.warn(ENDED_IN_REPLAY)
+        learnable = self.model.learnable
+        own = [each.data for each in learnable]
+        if self._meetings is not None:
+            self._exchange_news(at_once=True)
+            self._meetings.end()
+        elif self._is_saved and self.gossip.peer_session is not None:
+            self.gossip.warn(SAVED_BEFORE)
+        for parameter, (dtype, device) in zip(learnable, kinds, strict=True):
+            parameter.data = parameter.data.to(device, dtype, copy=True)
+        self._merge()
+        for parameter, values in zip(learnable, own, strict=True):
+            parameter.data = values
+
+    def _merge(self) -> None:
+        self.is_merged = True
+        self._numbers.use_common(self.step)
+        if self.way in (Way.BATCH, Way.ACCUMULATION) and self._world.n > 1:
+            self.gossip.show(self._timing.sooner(self._stepped_s))
+        self.gossip.merge()
+        self.gossip.close()
+
+
+def _groups(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
+    return [group for optimizer in optimizers for group in optimizer.param_groups]
+
+
+@contextmanager
+def _own_settings(optimizers: Sequence[Optimizer]) -> Iterator[None]:
+    """Keep the settings of the optimizers, such as their rates, while a checkpoint is restored. The
+    script's schedulers begin at its first step."""
+    before = [dict(group) for group in _groups(optimizers)]
+    yield
+    for group, settings in zip(_groups(optimizers), before, strict=True):
+        for name in settings.keys() & {"lr", "momentum", "betas"}:
+            if not isinstance(settings[name], Tensor):
+                group[name] = settings[name]

@@ -1,0 +1,107 @@
+"""Run a script without decent and with it. What it does alone is the right answer."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import chdir, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import torch
+from real.runs import Project, Run, read_lines
+from safetensors.torch import load_file
+
+TOY = Path(__file__).with_name("toy.py")
+
+
+class Work:
+    """The folder in which a script runs, and the notes of its processes (see `toy.note`)."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder / "work"
+        self._notes = folder / "notes"
+        self.folder.mkdir(parents=True)
+        self._notes.mkdir()
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        with chdir(self.folder), patch.dict(os.environ, NOTES=str(self._notes)):
+            yield
+
+    @property
+    def files(self) -> set[Path]:
+        return {each.relative_to(self.folder) for each in self.folder.rglob("*")}
+
+    def noted(self, name: str, worker: int | None = None) -> list[Any]:
+        files = sorted(self._notes.iterdir(), key=lambda each: each.stat().st_mtime)
+        notes = [each for file in files for each in read_lines(file)]
+        return [each[name] for each in notes if name in each and worker in (None, each["worker"])]
+
+    def read(self, worker: int | None = None) -> Counter[int]:
+        return Counter(sample for batch in self.noted("read", worker) for sample in batch)
+
+
+class Comparison:
+    """A `script` in a `project`, with a folder for its run alone and one for that with workers."""
+
+    def __init__(self, project: Project, script: str) -> None:
+        self.project = project
+        self.alone = Work(project.folder / "alone")
+        self.together = Work(project.folder / "together")
+        self._script = script
+        shutil.copy(TOY, project.folder)
+
+    def run_alone(self) -> None:
+        with self.alone.entered():
+            command = [sys.executable, self.project.write(self._script)]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+
+    def run_together(self, workers: int, *settings: str, **options: Any) -> Run:
+        with self.together.entered():
+            return self.project.launch(self._script, workers, *settings, **options)
+
+    def stop_and_resume(self, workers: int, between: Callable[[], object] = lambda: None) -> None:
+        """Run a script that interrupts its run, and resume that."""
+        with pytest.raises(KeyboardInterrupt):
+            self.run_together(workers)
+        between()
+        with self.together.entered():
+            self.project.resume().check_merged(range(workers))
+
+    def check_same_job(self, workers: int, *settings: str, **options: Any) -> Run:
+        """Run both, and check all that holds whether or not the steps are divided."""
+        self.run_alone()
+        run = self.run_together(workers, *settings, **options)
+        run.check_merged(range(workers))
+        self.check_same_result()
+        for worker in range(workers):
+            assert self.together.noted("same", worker) == self.alone.noted("same")
+        assert Counter(self.together.noted("once")) == Counter(self.alone.noted("once"))
+        return run
+
+    def check_same_result(self) -> None:
+        assert self.together.files == self.alone.files
+        [alone] = self.alone.noted("loss")
+        assert max(self.together.noted("loss")) < 2 * alone + 0.02
+
+    def check_divided(self, workers: int) -> None:
+        """Check that the workers have read what the script reads alone, each its part."""
+        due = self.alone.read().total()
+        assert 0.97 * due <= self.together.read().total() <= (1 + 0.1 * workers) * due
+        if len({*self.alone.read().values()}) == 1:  # whole epochs
+            assert (self.alone.read() - self.together.read()).total() <= 0.03 * due
+        for worker in range(workers):
+            assert self.together.read(worker).total() < 0.8 * due
+        assert len({self.together.noted("noise", each)[-1] for each in range(workers)}) == workers
+
+    def check_saved_is_merged(self) -> None:
+        saved = load_file(self.together.folder / "model.safetensors")
+        torch.testing.assert_close(saved, self.project.run.merged)

@@ -1,0 +1,113 @@
+"""Generated scripts with frameworks do with several workers what they do alone.
+
+`EXAMPLES=12 pytest tests/attached/test_frameworks.py` tries so many for each framework.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+import pytest
+from real.runs import Project
+
+from attached.compare import Comparison
+from attached.scripts import Habits, draw
+from attached.test_loops import KILLED, changed, press_ctrl_c_at
+
+pytestmark = pytest.mark.real
+SEEDS = range(int(os.environ.get("EXAMPLES", 3)))
+TRAINERS = "accelerate", "transformers", "lightning"
+
+
+@pytest.mark.parametrize(
+    ("framework", "seed"), [("fabric", 0), *((each, seed) for each in TRAINERS for seed in SEEDS)]
+)
+def test_a_generated_script(project: Project, framework: str, seed: int) -> None:
+    both = Comparison(project, draw(framework, seed).script())
+    run = both.check_same_job(2)
+    both.check_divided(2)
+    both.check_saved_is_merged()
+    assert run.summary["notices"] == []
+
+
+@pytest.mark.parametrize("framework", ["transformers", "lightning"])
+def test_a_stopped_trainer_resumes(project: Project, framework: str) -> None:
+    both = Comparison(project, press_ctrl_c_at(20) + Habits(framework, accumulated=1).script())
+    both.run_alone()
+    both.stop_and_resume(2)
+    assert both.together.read().total() < 1.2 * both.alone.read().total()
+    assert both.together.noted("same", 0)[-10:] == both.alone.noted("same")[-10:]
+    both.check_same_result()
+    both.check_saved_is_merged()
+
+
+def test_a_trainer_ends_with_its_best_checkpoint(project: Project) -> None:
+    script = changed(
+        Habits("transformers", scheduler="none").script(),
+        *("save_steps=16", 'save_strategy="epoch", load_best_model_at_end=True'),
+        *("toy.rows(8, 1)", '[row | {"labels": -row["labels"]} for row in toy.rows(8, 1)]'),
+        *("[Notes()]", "[Notes(), __import__('transformers').EarlyStoppingCallback(1)]"),
+        *("lr=0.1", "lr=0.01"),
+        *("toy.note_loss", "toy.note(same=trainer.state.best_model_checkpoint)\ntoy.note_loss"),
+    )
+    both = Comparison(project, script)
+    both.check_same_job(2)
+    assert both.alone.noted("same")[-1] == "out/checkpoint-15"
+    assert len({*both.together.noted("loss")}) == 1
+
+
+def test_a_trainers_checkpoint_is_enough_at_one_worker(project: Project) -> None:
+    """That is not worker 0, and a single process has written it."""
+    resume = 'trainer.train("../../stored" if toy.ME else None)'
+    script = Habits("transformers", optimizer="Adam(model.parameters(), 0.03)").script()
+    both = Comparison(project, changed(script, "trainer.train()", resume))
+    both.run_alone()
+    shutil.copytree(both.alone.folder / "out/checkpoint-32", project.folder / "stored")
+    both.run_together(2).check_merged([0, 1])
+    assert both.together.read().total() < 0.5 * both.alone.read().total()
+    assert max(both.together.noted("loss")) < 2 * both.alone.noted("loss")[0]
+
+
+@pytest.mark.parametrize("framework", ["transformers", "lightning"])
+def test_trainers_in_pairs_save_the_merged_model(project: Project, framework: str) -> None:
+    both = Comparison(project, Habits(framework).script())
+    both.run_together(2, "averaging=pairs").check_merged([0, 1])
+    assert both.together.read(0).keys() | both.together.read(1).keys() == {*range(120)}
+    both.check_saved_is_merged()
+
+
+def test_a_trainer_goes_on_without_a_killed_worker(project: Project) -> None:
+    both = Comparison(project, KILLED + Habits("transformers", size=1, accumulated=8).script())
+    both.run_alone()
+    both.run_together(2, may_die=[1]).check_merged([0], failed=[1])
+    both.check_same_result()
+
+
+KERAS = """
+import os
+os.environ["KERAS_BACKEND"] = "torch"
+import keras, numpy, toy, torch
+
+class Notes(keras.layers.Layer):
+    def call(self, values, training=False):
+        if training and values.device.type == "cpu":
+            toy.note(read=values[:, 0].long().tolist(), noise=torch.rand(()).item())
+        return values[:, 1:]
+
+keras.utils.set_random_seed(0)
+x = numpy.float32([[row["i"], *row["x"]] for row in toy.rows()])
+y = x[:, 1:].sum(1, keepdims=True)
+model = keras.Sequential([keras.Input((5,)), Notes(), keras.layers.Dense(1)])
+model.compile(keras.optimizers.Adam(0.05), "mse")
+saves = keras.callbacks.ModelCheckpoint("epoch-{epoch}.keras")
+model.fit(x, y, batch_size=8, epochs=8, verbose=0, callbacks=[saves])
+toy.note(same=int(model.optimizer.iterations), loss=model.evaluate(x, y, verbose=0))
+"""
+
+
+def test_keras_with_an_optimizer_of_its_own(project: Project) -> None:
+    both = Comparison(project, KERAS)
+    both.check_same_job(2)
+    both.check_divided(2)
+    assert len({*both.together.noted("loss")}) == 1

@@ -1,0 +1,189 @@
+"""Scripts with a loop of their own do with several workers what they do alone."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+from real.runs import Project
+
+from attached.compare import Comparison
+from attached.scripts import Habits, draw
+
+pytestmark = pytest.mark.real
+SEEDS = range(int(os.environ.get("EXAMPLES", 4)))
+PLAIN = Habits().script()
+AT_BATCH = """
+import os, signal, time, toy
+original, count = toy.Sums.forward, [0]
+def forward(self, i, x, labels):
+    count[0] += self.training
+    mark = os.environ["NOTES"] + "/../marked"
+    if toy.ME == 1 and count[0] == {number} and not os.path.exists(mark):
+        os.system("touch " + mark)
+        {action}
+    return original(self, i, x, labels)
+toy.Sums.forward = forward
+toy.Sums.pause_s = 0.01
+"""
+KILLED = AT_BATCH.format(number=10, action="os._exit(1)")
+
+
+def press_ctrl_c_at(number: int) -> str:
+    """Return lines with which worker 1 interrupts the run, which this process has launched."""
+    action = f"os.kill({os.getpid()}, signal.SIGINT); time.sleep(0.3)"
+    return AT_BATCH.format(number=number, action=action)
+
+
+def changed(script: str, *pairs: str) -> str:
+    for old, new in zip(pairs[::2], pairs[1::2], strict=True):
+        assert old in script
+        script = script.replace(old, new)
+    return script
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("framework", ["plain", "torchrun"])
+def test_a_generated_script(project: Project, framework: str, seed: int) -> None:
+    workers = 4 if seed % 4 == 2 else 2
+    both = Comparison(project, draw(framework, seed).script())
+    run = both.check_same_job(workers)
+    both.check_divided(workers)
+    both.check_saved_is_merged()
+    assert run.summary["notices"] == []
+
+
+LOSS = 'model(**batch)["loss"] / 1'
+DIVIDED = {
+    "a comment about decent": "# import decent; decent.Gossip(model, optimizer)\n" + PLAIN,
+    "processes that load": Habits(sampler="processes").script(),
+    "a stream": Habits(sampler="stream").script(),
+    "a loss that is a sum": changed(
+        Habits(optimizer="SGD(model.parameters(), lr=0.003)").script(),
+        *(
+            LOSS,
+            f'0 * {LOSS} + ((model.net(batch["x"]) - batch["labels"]) ** 2).sum()',
+        ),
+    ),
+    "two optimizers": changed(
+        PLAIN,
+        *("Adam(model.parameters()", "Adam([model.net.weight]"),
+        *("step = 0", "step = 0\nsecond = torch.optim.SGD([model.net.bias], 0.1)"),
+        *("optimizer.zero_grad()", "second.step(); model.zero_grad()"),
+    ),
+    "steps that overflow": changed(
+        PLAIN,
+        *("step = 0", "step = 0\nscaler = torch.amp.GradScaler('cpu')"),
+        *(f"({LOSS})", f"(scaler.scale({LOSS} * (math.inf if step == 7 + toy.ME else 1)))"),
+        *("optimizer.step()", "scaler.step(optimizer); scaler.update()"),
+    ),
+    "a schedule-free optimizer": changed(
+        Habits(scheduler="none").script(),
+        *("torch.optim.Adam", "__import__('schedulefree').AdamWScheduleFree"),
+        *("    model.train()", "    model.train(); optimizer.train()"),
+        *("    model.eval()", "    optimizer.eval(); model.eval()"),
+    ),
+    "a download": changed(
+        PLAIN,
+        "model = toy.Sums()",
+        "if not os.path.exists('data'):\n    toy.note(once='downloaded')\n    os.mkdir('data')\n"
+        "model = toy.Sums()",
+    ),
+    "a model that is changed at the end": f"{PLAIN}\nmodel.half().requires_grad_(False)\ndel model.net",
+}
+
+
+@pytest.mark.parametrize("habit", DIVIDED)
+def test_other_habits(project: Project, habit: str) -> None:
+    both = Comparison(project, DIVIDED[habit])
+    run = both.check_same_job(2)
+    both.check_divided(2)
+    both.check_saved_is_merged()
+    assert run.summary["notices"] == []
+
+
+CONTRAST = "(lambda z: 1e-6 * (z @ z.T).mean())(model.net(batch['x']))"
+WHOLE = {
+    "only one sample": Habits(size=1, accumulated=8).script(),
+    "compares the samples": changed(PLAIN, LOSS, f"{LOSS} + {CONTRAST}"),
+    "batch norm": changed(PLAIN, "toy.Sums()", "toy.Sums()\nmodel.norm = torch.nn.BatchNorm1d(1)"),
+    "fails on a smaller batch": changed(PLAIN, LOSS, f"{LOSS} + 0 * batch['x'].view(8, 4).sum()"),
+    "work.batches": PLAIN,
+}
+
+
+@pytest.mark.parametrize("reason", WHOLE)
+def test_steps_that_cannot_be_divided(project: Project, reason: str) -> None:
+    both = Comparison(project, WHOLE[reason])
+    both.run_alone()
+    run = both.run_together(2, *["work.batches=whole"] * (reason == "work.batches"))
+    run.check_merged([0, 1])
+    assert run.summary["restarts"] == []
+    both.check_same_result()
+    both.check_saved_is_merged()
+    [said] = [line for line in run.log(0).splitlines() if "not divided" in line]
+    assert reason in said
+    assert "as long as alone. To end sooner" in said
+    first, second = (both.together.noted("read", each)[-10:-1] for each in (0, 1))
+    assert [*map(len, first)] == [*map(len, both.alone.noted("read")[-10:-1])]
+    assert all(ours != theirs for ours, theirs in zip(first, second, strict=True))
+
+
+def test_batches_without_a_loader_differ(project: Project) -> None:
+    drawn = "loader = [None] * 15\nrows = toy.rows()\nstep = 0"
+    batch = "batch = toy.data.default_collate([rows[k] for k in torch.randint(120, [8])])"
+    script = changed(PLAIN, "step = 0", drawn, "(loader, 1):", f"(loader, 1):\n        {batch}")
+    both = Comparison(project, script)
+    assert "do not come from a DataLoader" in both.check_same_job(2).log(0)
+    assert both.together.noted("read", 0)[-1] != both.together.noted("read", 1)[-1]
+    both.check_saved_is_merged()
+
+
+def test_a_second_split_and_model_are_the_same_at_all_workers(project: Project) -> None:
+    split = "\ntoy.note(split=torch.randperm(9).tolist())\n"
+    second = changed(
+        PLAIN, "torch.manual_seed(0)", "", '"out/', '"second/', "toy.note_loss(plain)", ""
+    )
+    both = Comparison(project, PLAIN + split + second)
+    both.check_same_job(2)
+    assert both.together.noted("split", 0) == both.together.noted("split", 1)
+    assert both.together.read().total() < 1.2 * both.alone.read().total()
+    both.check_saved_is_merged()
+
+
+def test_a_script_may_train_before_it_imports_its_use_of_decent(project: Project) -> None:
+    later = "import decent\ndef join(*given):\n    with decent.Gossip(*given) as own: own.step()"
+    (project.folder / "later.py").write_text(later)
+    script = f"{PLAIN}\n__import__('later').join(model, optimizer)"
+    Comparison(project, script).run_together(2).check_merged([0, 1])
+
+
+def test_a_slow_worker_gets_a_smaller_part(project: Project) -> None:
+    pause = "import toy\ntoy.Sums.pause_s = 0.02 * (1 + 3 * toy.ME)\n"
+    both = Comparison(project, pause + changed(PLAIN, "range(3)", "range(5)", "or 3 *", "or 5 *"))
+    run = both.run_together(2)
+    run.check_merged([0, 1])
+    fast, slow = (sum(map(len, both.together.noted("read", each)[-30:])) for each in (0, 1))
+    assert fast > 2 * slow
+    assert both.together.noted("same", 0) == both.together.noted("same", 1)
+    assert run.summary["sooner"]["took_s"] > 0
+    both.check_saved_is_merged()
+
+
+def test_the_others_take_the_part_of_a_killed_worker(project: Project) -> None:
+    both = Comparison(project, KILLED + PLAIN)
+    both.run_alone()
+    both.run_together(3, may_die=[1]).check_merged([0, 2], failed=[1])
+    both.check_same_result()
+    assert sum(len(both.together.noted("read", each)[-1]) for each in (0, 2)) == 8
+
+
+def test_a_restarted_worker_catches_up(project: Project) -> None:
+    long = changed(PLAIN, "range(3)", "range(14)", "or 3 *", "or 14 *")
+    both = Comparison(project, KILLED + long)
+    run = both.run_together(2, "runtime.restarts=1")
+    run.check_merged([0, 1])
+    assert len(run.summary["restarts"]) == 1
+    assert both.together.noted("same", 1)[-100:] == both.together.noted("same", 0)[-100:]
+    assert max(both.together.noted("loss")) < 0.01
+    both.check_saved_is_merged()

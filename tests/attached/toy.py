@@ -1,0 +1,70 @@
+"""A regression for scripts that know nothing of decent, with notes of what each process does."""
+
+import json
+import os
+import time
+
+import torch
+from torch.utils import data
+
+SAMPLES = 120
+ME = int(os.environ.get("RANK", 0))
+
+
+def note(**values):
+    with open(f"{os.environ['NOTES']}/{os.getpid()}.jsonl", "a") as file:
+        print(json.dumps({"worker": ME, **values}), file=file)
+
+
+def rows(count=SAMPLES, seed=0):
+    x = torch.randn(count, 4, generator=torch.Generator().manual_seed(seed))
+    return [{"i": i, "x": x[i], "labels": x[i].sum(0, keepdim=True)} for i in range(count)]
+
+
+class Stream(data.IterableDataset):
+    def __iter__(self):
+        return iter(rows())
+
+    def __len__(self):
+        return SAMPLES
+
+
+def loader(sampler, size):
+    given = rows()
+    options = {
+        "in order": {},
+        "shuffled": {"shuffle": True},
+        "weighted": {"sampler": data.WeightedRandomSampler([1.0] * SAMPLES, SAMPLES, False)},
+        "subset": {"sampler": data.SubsetRandomSampler(range(13, SAMPLES))},
+        "processes": {"shuffle": True, "num_workers": 1, "persistent_workers": True},
+    }
+    if sampler == "stream":
+        return data.DataLoader(Stream(), size)
+    return data.DataLoader(given, size, **options[sampler])
+
+
+def scheduler(kind, optimizer, steps):
+    """Return a scheduler that advances after each step, or after each epoch if it is "halving"."""
+    if kind == "halving":
+        return torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+    return torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1 if kind == "linear" else 1, steps)
+
+
+class Sums(torch.nn.Module):
+    pause_s = 0.002
+    """for each sample"""
+
+    def __init__(self):
+        super().__init__()
+        self.net = torch.nn.Linear(4, 1)
+
+    def forward(self, i, x, labels):
+        if self.training:
+            note(read=i.tolist(), noise=torch.rand(()).item())
+            time.sleep(self.pause_s * len(i))
+        return {"loss": torch.nn.functional.mse_loss(self.net(x), labels)}
+
+
+def note_loss(model):
+    with torch.no_grad():
+        note(loss=model.eval()(**data.default_collate(rows(64, 9)))["loss"].item())
