@@ -89,7 +89,7 @@ DIVIDED = {
         "if not os.path.exists('data'):\n    toy.note(once='downloaded')\n    os.mkdir('data')\n"
         "model = toy.Sums()",
     ),
-    "a model that is changed at the end": f"{PLAIN}\nmodel.half().requires_grad_(False)\ndel model.net",
+    "a model taken apart": f"{PLAIN}\nmodel.half().requires_grad_(False)\ndel model.net",
 }
 
 
@@ -156,6 +156,32 @@ def test_a_script_may_train_before_it_imports_its_use_of_decent(project: Project
     (project.folder / "later.py").write_text(later)
     script = f"{PLAIN}\n__import__('later').join(model, optimizer)"
     Comparison(project, script).run_together(2).check_merged([0, 1])
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_a_child_process_may_train(project: Project, method: str) -> None:
+    script = (
+        f"import multiprocessing\ndef train():\n    exec({PLAIN!r}, {{}})\n"
+        f"if __name__ == '__main__':\n    child = multiprocessing.get_context({method!r})"
+        ".Process(target=train)\n    child.start()\n    child.join()"
+    )
+    both = Comparison(project, script)
+    both.run_alone()
+    both.run_together(2).check_merged([0, 1])
+    both.check_same_result()
+    assert both.together.read().total() < 1.2 * both.alone.read().total()
+
+
+@pytest.mark.parametrize("request_", ["finish", "leave"])
+def test_a_user_may_end_a_worker_early(project: Project, request_: str) -> None:
+    action = f"open('{project.run.folder}/workers/1/{request_}', 'w').close()"
+    long = changed(PLAIN, "range(3)", "range(9)", "or 3 *", "or 9 *")
+    both = Comparison(project, AT_BATCH.format(number=20, action=action) + long)
+    run = both.run_together(2)
+    run.check_merged([0, 1] if request_ == "finish" else [0])
+    assert "Traceback" not in run.log(0) + run.log(1)
+    assert len(both.together.noted("read", 1)) < 9 * 15
+    both.check_saved_is_merged()
 
 
 def test_a_slow_worker_gets_a_smaller_part(project: Project) -> None:

@@ -73,7 +73,7 @@ def _checkpoint_here(checkpoint: Any, folder: str) -> Any:
 def _save_model(script: Script, original: Callable[..., Any], *given: Any, **options: Any) -> Any:
     """Let the script of each worker find the files that the main process writes."""
     result = original(*given, **options)
-    if script.is_observed and not any(options.values()):  # an option marks a checkpoint
+    if script.is_observed and True not in options.values():  # a flag marks a checkpoint
         script.wait_for_main("save_model")
     return result
 

@@ -29,6 +29,7 @@ import torch
 SYSTEM = ("/dev", "/proc", "/sys", sys.prefix, sys.base_prefix)
 SHARED = re.compile(r"cache[^/\\]*[/\\]|torchinductor|\.(lock|arrow|pyc)$", re.IGNORECASE)
 """paths that libraries share between processes by themselves"""
+CACHE_VARIABLE = re.compile(r"^(HF|TORCH)_HOME$|_CACHE(_HOME|_DIR)?$")
 TENSORBOARD = "events.out.tfevents"
 """begins the names of logs that have the id of the process, but should exist only once"""
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
@@ -71,9 +72,9 @@ class OwnFiles:
         """Use the folder `hidden`: from now on, or in the main process only when it is told to."""
         self._root = str(hidden.absolute())
         self._is_main = is_main
-        self._left_alone = [*SYSTEM, str(run.absolute()), str(run.resolve())]
-        self._left_alone = [each for each in self._left_alone if not _is_below(self._work, [each])]
-        self._left_alone.append(self._root)
+        caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.search(name)]
+        caches = [os.path.abspath(each) for each in caches if each]
+        self._left_alone = [*SYSTEM, *caches, str(run.absolute()), str(run.resolve())]
         gettempdir()  # which tries to write there, once
         self._replace_functions()
         self._is_on = not is_main
@@ -108,12 +109,14 @@ class OwnFiles:
         if not self._is_on or not isinstance(path, str | os.PathLike):
             return None
         real = os.path.abspath(os.fsdecode(path))
-        if _is_below(real, self._left_alone) or _is_below(real, self._temporary):
-            return None
-        if _is_below(real, [self._work]):
+        left_alone = self._left_alone
+        if _is_below(real, [self._work]):  # which may be inside the run's folder
+            left_alone = [each for each in left_alone if _is_below(each, [self._work])]
             name = real[len(self._work) :]
         else:
             name = real.removeprefix(os.path.expanduser("~"))
+        if _is_below(real, left_alone) or _is_below(real, self._temporary):
+            return None
         is_setting = name != real and name.startswith(f"{os.sep}.")  # such as ~/.config
         return None if is_setting or SHARED.search(name) else real
 

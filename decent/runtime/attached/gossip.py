@@ -45,6 +45,14 @@ class AttachedGossip(Gossip):
         self._progress.part = self._first_part
         self.continue_at(self.world.first_step)
 
+    def _end_script(self) -> None:
+        """Do nothing: a `Training` ends early by itself."""
+
+    @property
+    def has_ended(self) -> bool:
+        """True if this worker has merged or left, or has failed."""
+        return self._closed
+
     @property
     def peer_session(self) -> PeerSession | None:
         """None if this worker has no peers."""

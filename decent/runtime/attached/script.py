@@ -95,7 +95,7 @@ class Script:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(self, optimizer: Optimizer) -> bool:
         """Return whether this step belongs to the training; begin one if it is time."""
-        if not self.is_observed or self._stepping or optimizer not in self._learnable:
+        if not self._observes_process or self._stepping or optimizer not in self._learnable:
             return False
         with self._inside():
             if self._begins_training(optimizer):
@@ -155,6 +155,7 @@ class Script:
         first_step = self.framework.first_step
         if first_step is None:
             first_step = _restored_steps(optimizers) if is_first else 0
+        self._pid = os.getpid()
         self._thread = threading.current_thread()
         self.training = Training(
             world, model, optimizers, self.loaders, self.framework, numbers, first_step
@@ -229,7 +230,7 @@ class Script:
 
     def on_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Return the iterator for a pass over `loader`."""
-        is_own = self.is_observed and os.getpid() == self._pid
+        is_own = self._observes_process
         if is_own:
             self.turns.say_prepared()
             if here().asked_for_rank and self.loaders.numbers is None:
@@ -253,6 +254,11 @@ class Script:
         if module is None or training.model.is_main_part(module):
             with self._inside():
                 training.look(saves)
+
+    @property
+    def _observes_process(self) -> bool:
+        """False in a process that was forked during a training. One that was before may train."""
+        return self.is_observed and (self.running is None or os.getpid() == self._pid)
 
     @property
     def _is_script_of_training(self) -> bool:

@@ -454,7 +454,7 @@ class Training:
 
     @property
     def _may_meet(self) -> bool:
-        return not (self.is_merged or self.hurries or self._world.stop.asked)
+        return not (self.gossip.has_ended or self.hurries or self._world.stop.asked)
 
     def flush(self) -> None:
         """Send the peers what they need for a meeting at this step."""
@@ -501,7 +501,7 @@ class Training:
     def leave_behind(self, kinds: Sequence[tuple[torch.dtype, torch.device]]) -> None:
         """Merge, because the script has gone on to other things. The model stays as the script has
         left it; its parameters had these types and devices."""
-        if self.is_merged:
+        if self.is_merged or self.gossip.has_ended:
             return
         if self.is_replaying:
             self.gossip.warn(ENDED_IN_REPLAY)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import sys
 from collections.abc import Iterator
@@ -82,7 +81,6 @@ def attach(world: World) -> Script | None:
         script.files.begin(world.folder, hidden, main_process.is_main())
     if world.me:
         main_process.keep_from_servers()
-    atexit.register(script.turns.say_ended)
     return script
 
 

@@ -7,6 +7,7 @@ its status to the supervisor over a pipe.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import multiprocessing
 import os
@@ -168,6 +169,7 @@ def _run_as_main(here: World) -> None:
     set_environment(here, is_attached=script is not None)
     if script is not None:
         replace_launchers()
+        atexit.register(script.turns.say_ended)
     with _explained_ranks(here), attaching.trying_parts(here, script):
         run_main(here.config.script)
 
