@@ -77,7 +77,8 @@ def earlier_fingerprint(packet: m.Packet, version: int, fields: Sequence[str]) -
     which its message had only these `fields`."""
     assert packet.payload is not None
     message = packet.message
-    body = {"kind": message.kind} | {name: getattr(message, name) for name in fields}
+    values = {name: getattr(message, name) for name in fields}
+    body = {"kind": message.kind} | {k: v for k, v in values.items() if v is not msgspec.UNSET}
     return _header_checksum(version, "", _encoder.encode(body), m.checksum(packet.payload), None)
 
 
