@@ -66,7 +66,7 @@ class _Steps(Optimizer):
         super().__init__([each.value for each in variables], settings)
         self._variables = optimizer.variables
 
-    def step(self, closure: Any = None) -> None:
+    def step(self, closure: Any = None) -> Any:
         self.apply()
 
     def state_dict(self) -> dict[str, Any]:
