@@ -89,6 +89,9 @@ class Comparison:
 
     def check_same_result(self) -> None:
         assert self.together.files == self.alone.files
+        self.check_loss()
+
+    def check_loss(self) -> None:
         [alone] = self.alone.noted("loss")
         assert max(self.together.noted("loss")) < 2 * alone + 0.02
 

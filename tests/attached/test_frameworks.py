@@ -38,7 +38,7 @@ def test_a_stopped_trainer_resumes(project: Project, framework: str) -> None:
     both.stop_and_resume(2)
     assert both.together.read().total() < 1.2 * both.alone.read().total()
     assert both.together.noted("same", 0)[-10:] == both.alone.noted("same")[-10:]
-    both.check_same_result()
+    both.check_loss()  # Lightning begins another folder of logs, as after any new start
     both.check_saved_is_merged()
 
 

@@ -251,6 +251,9 @@ class OwnFiles:
 
     def _make_folder(self, original: Any, path: Any, mode: int = 0o777, **options: Any) -> None:
         original(self.for_writing(path, is_temporary=mode == PRIVATE_FOLDER), mode, **options)
+        if self._is_main:  # which may write there after the steps that it repeats
+            with suppress(OSError):
+                original(path, mode, **options)
 
     def _remove(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
         real = self._absolute(path)
