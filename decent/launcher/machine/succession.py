@@ -119,8 +119,8 @@ def keeps_others_waiting(
     own: Member, planned: int, present: Sequence[Member], trained_s: float
 ) -> bool:
     """Return whether another machine has made the `planned` steps, and `own`, which has trained for
-    `trained_s`, would need long for the rest. The machine that has invited is always waited for,
-    and its steps are the plan if there is none."""
+    `trained_s`, would need long for the rest. The machine that has invited is always waited for.
+    If no steps are planned, those that it has made count as the plan."""
     if own.state != "training" or not own.steps_per_s:
         return False
     inviters = [each for each in (own, *present) if 0 in each.workers]

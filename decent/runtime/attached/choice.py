@@ -17,7 +17,7 @@ FEWER_STEPS = "train for fewer steps: each one now has {workers} times the sampl
 
 
 class Way(Enum):
-    """What is divided."""
+    """The ways in which workers can divide a step."""
 
     ACCUMULATION = "the batches that each step accumulates"
     BATCH = "the samples of each batch"

@@ -300,7 +300,7 @@ class OwnFiles:
 
 
 class _Entries:
-    """What `os.scandir` returns."""
+    """An iterator over the entries of a folder, like that of `os.scandir`."""
 
     def __init__(self, entries: Iterator[Any]) -> None:
         self._entries = entries

@@ -29,7 +29,7 @@ DELAY = 8
 
 
 class Steps(Protocol):
-    """What the loaders need to know of the training; `training.Training` describes it."""
+    """The part of `training.Training` that the loaders use."""
 
     step: int
 
@@ -345,7 +345,7 @@ class Pass:
 
 
 class _Batches:
-    """What the script gets in the place of torch's iterator. It tells when the script drops it."""
+    """The script's iterator over a loader. It closes the pass when the script drops it."""
 
     def __init__(self, watched: Pass) -> None:
         self._pass = watched

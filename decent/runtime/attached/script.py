@@ -353,8 +353,10 @@ def _copy_of_generator() -> torch.Generator:
 
 
 def _restored_steps(optimizers: list[Optimizer]) -> int | None:
-    """Return the steps of a checkpoint that the script has loaded into its optimizers: 0 if there
-    is none, and None if they do not count their steps."""
+    """Return the step of a checkpoint that the script has loaded into its optimizers.
+
+    That is 0 without a checkpoint, and None if the optimizers do not count their steps.
+    """
     states = [state for each in optimizers for state in each.state.values() if state]
     counts = [int(state["step"]) for state in states if "step" in state]
     return max(counts) if counts else (None if states else 0)
