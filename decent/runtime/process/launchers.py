@@ -20,7 +20,7 @@ from typing import Any
 from decent.inputs.script import PYTHON, Script
 from decent.runtime.process.attaching import names_in
 from decent.runtime.process.environment import RANK_VARIABLES
-from decent.runtime.process.program import run_main
+from decent.runtime.process.program import LAUNCHER_MODULES, run_main
 from decent.runtime.shared.imports import after_import
 from decent.runtime.world import here
 
@@ -33,7 +33,7 @@ PLAIN_OPTIONS = {"check", "cwd", "env", "text", "universal_newlines", "encoding"
 
 def replace_launchers() -> None:
     """Replace the functions that start a program and wait for it."""
-    after_import(("torch.distributed.run", "accelerate.commands.launch"), _replace_launcher)
+    after_import(LAUNCHER_MODULES, _replace_launcher)
     system: Any = os
     module: Any = subprocess
     module.run = partial(_run, subprocess.run)

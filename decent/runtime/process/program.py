@@ -14,6 +14,7 @@ import multiprocessing
 import runpy
 import sys
 import threading
+from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from multiprocessing import process
 from pathlib import Path
@@ -21,6 +22,9 @@ from types import ModuleType
 
 from decent.inputs.script import Script, find_command
 from decent.runtime.shared.processes import Stop
+
+LAUNCHER_MODULES = "torch.distributed.run", "accelerate.commands.launch"
+"""`launchers` changes these when they are imported. Run as `__main__`, they would stay unchanged"""
 
 
 def run_main(script: Script) -> None:
@@ -33,6 +37,8 @@ def run_main(script: Script) -> None:
     sys.argv = [script.program, *script.arguments]
     if script.command is not None:
         sys.exit(find_command(script.command).load()())
+    elif script.module in LAUNCHER_MODULES:
+        import_module(str(script.module)).main()
     elif script.file is None:
         sys.path.insert(0, str(Path.cwd()))
         runpy._run_module_as_main(str(script.module))  # type: ignore[attr-defined]
