@@ -56,8 +56,8 @@ def run(here: World) -> int:
     torch.set_num_threads(here.config.runtime.threads)
     set_blas_threads(here.config.runtime.threads)
     world.set_current(here)
-    here.stop.listen()
     try:
+        here.stop.listen()  # a signal that came before arrives now
         try:
             if here.config.script.is_set:
                 _run_script(here)
