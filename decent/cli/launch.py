@@ -134,9 +134,9 @@ def launch(
     """Train with real processes, one for each worker.
 
     Give the name of an included configuration, a configuration file, or a script or command that
-    trains, or combine them in this order. A script needs no change if it uses the Trainer of
-    transformers, Accelerate or Lightning. By default the task is `digits`, and all workers average
-    together. Options go before the script; everything after it is passed to the script.
+    trains, or combine them in this order. A script needs no change if it uses an optimizer of
+    torch. By default the task is `digits`, and all workers average together. Options go before the
+    script; everything after it is passed to the script.
 
     \b
       decent launch
