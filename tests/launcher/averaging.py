@@ -65,13 +65,14 @@ def check_run_folder(averaging: str, folder: Path) -> None:
     check_counters(averaging, counters)
 
 
-def hears(folder: Path, me: int, peer: int) -> bool:
-    """Return whether worker `me` of a running run takes `peer` for neither silent nor dead."""
+def hears(folder: Path, me: int, peer: int, again: bool = False) -> bool:
+    """Return whether worker `me` of a running run takes `peer` for neither silent nor dead. With
+    `again`, it must have done so before."""
     whole_lines = RunFolder(folder).worker(me).trace.read_text().split("\n")[:-1]
     about_peer = [each for each in map(json.loads, whole_lines) if each.get("peer") == peer]
     names = [each.get("what", each["event"]) for each in about_peer]
     changes = [name for name in names if name in ("peer silent", "peer dead", "heard again")]
-    return not changes or changes[-1] == "heard again"
+    return changes[-1] == "heard again" if changes else not again
 
 
 def until(condition: Callable[[], object], what: str, *processes: subprocess.Popen[Any]) -> None:

@@ -140,7 +140,8 @@ def test_two_that_slept_and_moved_are_merged(three: Homes, tmp_path: Path, avera
     until(lambda: run.trace(0).count("peer dead") >= 2, "both count as dead")
     for home in (1, 2):
         three.wake(home)
-    until(lambda: hears(tmp_path / "run1", 1, 2) and hears(tmp_path / "run2", 2, 1), "contact")
+    until(lambda: hears(tmp_path / "run1", 1, 2, again=True), "1 hears 2 again")
+    until(lambda: hears(tmp_path / "run2", 2, 1, again=True), "2 hears 1 again")
     run.learn_from_each_other()
     run.merge()
     assert 2 in run.relayed()[1]
