@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 EPOCHS = 3
 SAMPLERS = "in order", "shuffled", "weighted", "subset", "processes", "stream"
+ADAM = "Adam(model.parameters(), lr=0.1, betas=(0.5, 0.999))"
+"""With more momentum the loss swings to the end, so that its last value depends on timing."""
 START = """
 import math, os, torch, toy
 from safetensors.torch import save_file
@@ -173,7 +175,7 @@ class Habits(NamedTuple):
     accumulated: int = 1
     sampler: str = "shuffled"
     scheduler: str = "linear"
-    optimizer: str = "Adam(model.parameters(), lr=0.1)"
+    optimizer: str = ADAM
 
     def script(self) -> str:
         values = self._asdict() | {"epochs": EPOCHS}
@@ -191,7 +193,7 @@ def draw(framework: str, seed: int) -> Habits:
     random = Random(f"{framework} {seed}")
     tells_accumulation = framework in ("accelerate", *WITH_TRAINER)
     size, accumulated = [(8, 1), (1, 8) if tells_accumulation else (4, 2), (4, 3)][seed % 3]
-    optimizers = "Adam(model.parameters(), lr=0.1)", "SGD(model.parameters(), 0.05, momentum=0.5)"
+    optimizers = ADAM, "SGD(model.parameters(), 0.05, momentum=0.5)"
     return Habits(
         framework,
         limit=(0, 25)[seed % 2],

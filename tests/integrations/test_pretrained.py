@@ -9,7 +9,7 @@ import sys
 import pytest
 from launcher.averaging import check_outcome
 from launcher.conftest import job as job
-from launcher.jobs import Job, Statuses, config
+from launcher.jobs import Job, config
 
 MODEL = "EleutherAI/pythia-14m"
 DOWNLOAD = f"""
@@ -38,8 +38,14 @@ def show(when):
         print(json.dumps({when: [float(loss(worker)) for worker in (0, 1)]}))
 
 show("initial")
+with torch.no_grad():
+    goal = 0.4 * min(loss(0), loss(1))
+marks = [Path(__file__).with_name(f"learned-{worker}") for worker in (0, 1)]
 with decent.Gossip(model, optimizer) as gossip:
-    while not Path(__file__).with_name("enough").exists():
+    while gossip.steps < 300 and not all(each.exists() for each in marks):
+        with torch.no_grad():
+            if gossip.steps % 5 == 0 and loss(1 - gossip.world.me) < goal:
+                marks[gossip.world.me].touch()
         optimizer.zero_grad()
         loss(gossip.world.me).backward()
         optimizer.step()
@@ -65,15 +71,10 @@ def pretrained(monkeypatch: pytest.MonkeyPatch) -> str:
 def test_workers_learn_each_others_text(job: Job, pretrained: str) -> None:
     """All parameters are trained. The two embeddings are nine tenths of them.
 
-    A round sends only the largest changes, and the learning rate is not raised yet in the first
-    steps. So thirty rounds are needed where three means of the whole model would do.
+    A busy processor sends fewer changes in a round. So the workers train until both have learned,
+    and not for a number of rounds. Without exchanges they never would.
     """
-
-    def stop_after_thirty_rounds(statuses: Statuses) -> None:
-        if all(each.get("exchanges", 0) >= 30 for each in statuses):
-            (job.folder / "enough").touch()
-
-    outcome = job.run(config(2), SCRIPT, [pretrained], act=stop_after_thirty_rounds)
+    outcome = job.run(config(2), SCRIPT, [pretrained])
     assert outcome["faults"] == []
     assert outcome["merged_among"] == [0, 1]
     check_outcome("all", outcome)

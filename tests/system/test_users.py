@@ -90,8 +90,11 @@ def has_trained(machine: Machine, *workers: int) -> Callable[[], bool]:
 
 @on_both
 def test_the_demo(make: Make, system: str) -> None:
+    """Both workers get all digits. If they had different ones, the worker that ends a tenth of a
+    second later would pull the model towards its own, by up to six points of accuracy."""
     machine = make(system)
-    machine.run("launch -n 2 -o пуск")
+    machine.run("launch -n 2 -o пуск --set task.alpha=100")
+    assert summary(machine, "пуск")["merged_among"] == [0, 1]
     assert summary(machine, "пуск")["merged"]["accuracy"] > 0.9
 
 
