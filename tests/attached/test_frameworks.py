@@ -84,6 +84,34 @@ def test_a_trainer_goes_on_without_a_killed_worker(project: Project) -> None:
     both.check_same_result()
 
 
+AGAIN = {
+    "a second train()": changed(
+        Habits(
+            "transformers", scheduler="none", optimizer="SGD(model.parameters(), 0.05)"
+        ).script(),
+        *("trainer.train()", "trainer.train()\ntrainer.train()"),
+    ),
+    "Lightning's search for a rate": changed(
+        Habits("lightning", scheduler="none", sampler="in order").script(),
+        "trainer.fit(",
+        "module.lr = 0.1\ntuner = lightning.pytorch.tuner.Tuner(trainer)\n"
+        "tuner.lr_find(module, loader, num_training=12, update_attr=False)\n"
+        "optimizer.param_groups[0]['lr'] = 0.1\ntrainer.fit(",
+    ),
+}
+
+
+@pytest.mark.parametrize("habit", AGAIN)
+def test_a_trainer_that_trains_twice(project: Project, habit: str) -> None:
+    both = Comparison(project, AGAIN[habit])
+    both.run_alone()
+    both.run_together(2).check_merged([0, 1])
+    both.check_same_result()
+    assert both.together.noted("same", 1) == both.alone.noted("same")
+    assert sum(len(both.together.noted("read", each)[-1]) for each in (0, 1)) == 8
+    both.check_saved_is_merged()
+
+
 KERAS = """
 import os
 os.environ["KERAS_BACKEND"] = "torch"

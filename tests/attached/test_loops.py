@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 
 import pytest
-from real.runs import Project
+import torch
+from real.runs import Project, wait_until
+from safetensors.torch import load_file
 
 from attached.compare import Comparison
 from attached.scripts import Habits, draw
+from decent.launcher.rendezvous import RendezvousAddress
+from decent.transport.rendezvous_server import RendezvousServer
 
 pytestmark = pytest.mark.real
 SEEDS = range(int(os.environ.get("EXAMPLES", 4)))
@@ -182,6 +187,64 @@ def test_a_user_may_end_a_worker_early(project: Project, request_: str) -> None:
     assert "Traceback" not in run.log(0) + run.log(1)
     assert len(both.together.noted("read", 1)) < 9 * 15
     both.check_saved_is_merged()
+
+
+def test_a_deadline_ends_the_loop_and_the_script_saves(project: Project) -> None:
+    endless = changed(PLAIN, "range(3)", "range(900)", "or 3 *", "or 900 *")
+    both = Comparison(project, endless)
+    with both.together.entered():
+        options = "-n", "2", "-o", "run", "--for", "12s"
+        project.write(endless)
+        project.check_exit(project.start("launch", *options, "train.py"), 0)
+    project.run.check_merged([0, 1])
+    assert 0 < len(both.together.noted("read", 0)) < 900 * 15
+    torch.testing.assert_close(load_file(project.folder / "model.safetensors"), project.run.merged)
+
+
+START = """
+import subprocess, sys
+subprocess.run([sys.executable, "-m", {!r}, {!r}], check=True)
+"""
+
+
+@pytest.mark.parametrize("launcher", ["torch.distributed.run", "accelerate.commands.launch"])
+def test_a_command_may_start_its_script_through_a_launcher(project: Project, launcher: str) -> None:
+    """LLaMA-Factory and axolotl do that."""
+    inner = project.folder / "inner.py"
+    inner.write_text(PLAIN)
+    both = Comparison(project, PLAIN)
+    both.run_alone()
+    with both.together.entered():
+        project.launch(START.format(launcher, str(inner)), 2).check_merged([0, 1])
+    both.check_same_result()
+    both.check_divided(2)
+
+
+def test_a_friend_takes_a_part_and_gets_the_same_files(
+    project: Project, place: RendezvousAddress
+) -> None:
+    both = Comparison(project, "import toy\ntoy.Sums.pause_s = 0.01\n" + PLAIN)
+    both.run_alone()
+    (project.folder / "friend").mkdir()
+    with (
+        both.together.entered(),
+        closing(RendezvousServer(place.host, place.port, "the secret of a test")),
+        closing(Project(project.folder / "friend")) as friend,
+    ):
+        options = "--invite", "1", "--wait", "1", "--rendezvous", f"{place.host}:{place.port}"
+        inviter = project.start("launch", *options, "-o", "run", "train.py")
+        wait_until(project.run.files.invitation.exists, project.describe)
+        code = project.run.files.invitation.read_text().strip()
+        friend.check_exit(friend.start("join", code, "--yes", "-o", "run"), 0)
+        project.check_exit(inviter, 0)
+    project.run.check_merged([0, 1])
+    parts = both.together.noted("read")  # each machine's script takes itself for worker 0
+    assert len(parts) == 2 * len(both.alone.noted("read"))
+    assert both.together.read().total() < 1.2 * both.alone.read().total()
+    both.check_loss()
+    for each in (project, friend):
+        assert all((each.folder / name).exists() for name in both.alone.files)
+        torch.testing.assert_close(load_file(each.folder / "model.safetensors"), project.run.merged)
 
 
 def test_a_slow_worker_gets_a_smaller_part(project: Project) -> None:
