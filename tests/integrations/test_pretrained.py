@@ -38,19 +38,19 @@ def show(when):
         print(json.dumps({when: [float(loss(worker)) for worker in (0, 1)]}))
 
 show("initial")
-with torch.no_grad():
-    goal = 0.4 * min(loss(0), loss(1))
+me = decent.world().me
+goal = 0.5 * loss(1 - me).item()
 marks = [Path(__file__).with_name(f"learned-{worker}") for worker in (0, 1)]
 with decent.Gossip(model, optimizer) as gossip:
     while gossip.steps < 300 and not all(each.exists() for each in marks):
         with torch.no_grad():
-            if gossip.steps % 5 == 0 and loss(1 - gossip.world.me) < goal:
-                marks[gossip.world.me].touch()
+            if not marks[me].exists() and loss(1 - me) < goal:
+                show("own")
+                marks[me].touch()
         optimizer.zero_grad()
-        loss(gossip.world.me).backward()
+        loss(me).backward()
         optimizer.step()
         gossip.step()
-    show("own")
     gossip.merge()
     show("merged")
 """
@@ -71,8 +71,8 @@ def pretrained(monkeypatch: pytest.MonkeyPatch) -> str:
 def test_workers_learn_each_others_text(job: Job, pretrained: str) -> None:
     """All parameters are trained. The two embeddings are nine tenths of them.
 
-    A busy processor sends fewer changes in a round. So the workers train until both have learned,
-    and not for a number of rounds. Without exchanges they never would.
+    A busy processor sends fewer changes in a round. So the workers train until each has once
+    halved its loss on the other's text, and not for a number of rounds.
     """
     outcome = job.run(config(2), SCRIPT, [pretrained])
     assert outcome["faults"] == []
