@@ -209,11 +209,10 @@ subprocess.run([sys.executable, "-m", {!r}, {!r}], check=True)
 
 @pytest.mark.parametrize("launcher", ["torch.distributed.run", "accelerate.commands.launch"])
 def test_a_command_may_start_its_script_through_a_launcher(project: Project, launcher: str) -> None:
-    """LLaMA-Factory and axolotl do that."""
+    """The launcher is a module here, started with `python -m`."""
     inner = project.folder / "inner.py"
-    inner.write_text(
-        "import decent, toy\ntoy.ME = decent.world().me\n" + PLAIN
-    )  # RANK may be unset
+    # `toy` takes the worker's number from RANK, which is not set under accelerate launch.
+    inner.write_text("import decent, toy\ntoy.ME = decent.world().me\n" + PLAIN)
     both = Comparison(project, PLAIN)
     both.run_alone()
     with both.together.entered():
