@@ -67,6 +67,8 @@ class Limits:
     """whether means during the run continue without a peer that is silent, and not yet dead"""
     asks_about_missed: bool = True
     """whether the merge asks other workers before it leaves out a dead one (see `missed_peers`)"""
+    waits_before_training: bool = True
+    """whether a real worker that is ready may wait for others, so that its first step looks long"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
     effort: float = 1.0

@@ -57,6 +57,10 @@ class StepClock(Checkpointed):
         self.steps = steps
         self._since_s = now_s
 
+    def leave_out_step(self) -> None:
+        """Do not time the running step, which includes something else."""
+        self._since_s = None
+
     def time(self, now_s: float) -> float:
         """Return the local time at `now_s`."""
         if not self.step_s or self._since_s is None:

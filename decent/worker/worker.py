@@ -228,6 +228,12 @@ class Worker:
             self.means.start()
         self.poll(now_s)
 
+    def on_ready(self) -> None:
+        """Note that training is told that it may begin. It may wait long for other machines, and a
+        round of continuous means is planned to last as long as a step."""
+        if isinstance(self.means, ContinuousMeans) and self.context.limits.waits_before_training:
+            self.context.clock.leave_out_step()
+
     def measured_step(self) -> AbstractContextManager[object]:
         """Return a context for a local step in this process, so that the ledger measures it."""
         return self.context.instrument.measured_step()

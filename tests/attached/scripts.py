@@ -8,7 +8,8 @@ from typing import NamedTuple
 EPOCHS = 3
 SAMPLERS = "in order", "shuffled", "weighted", "subset", "processes", "stream"
 ADAM = "Adam(model.parameters(), lr=0.1, betas=(0.5, 0.999))"
-"""With more momentum the loss swings to the end, so that its last value depends on timing."""
+"""With the usual momentum the loss swings to the end. Without decent, batches of 16 then end
+anywhere from 0.003 to 0.047, by the order of the samples alone."""
 START = """
 import math, os, torch, toy
 from safetensors.torch import save_file

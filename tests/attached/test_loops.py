@@ -125,6 +125,7 @@ def test_steps_that_cannot_be_divided(project: Project, reason: str) -> None:
     run.check_merged([0, 1])
     assert run.summary["restarts"] == []
     both.check_same_result()
+    assert max(both.together.noted("loss")) < both.alone.noted("loss")[0] + 0.01  # less noise
     both.check_saved_is_merged()
     [said] = [line for line in run.log(0).splitlines() if "not divided" in line]
     assert reason in said
@@ -222,7 +223,7 @@ def test_a_command_may_start_its_script_through_a_launcher(project: Project, lau
 
 
 def test_a_friend_takes_a_part_and_gets_the_same_files(
-    project: Project, place: RendezvousAddress, request: pytest.FixtureRequest
+    project: Project, place: RendezvousAddress
 ) -> None:
     both = Comparison(project, "import toy\ntoy.Sums.pause_s = 0.01\n" + PLAIN)
     both.run_alone()
@@ -244,8 +245,6 @@ def test_a_friend_takes_a_part_and_gets_the_same_files(
     for each in (project, friend):
         assert all((each.folder / name).exists() for name in both.alone.files)
         torch.testing.assert_close(load_file(each.folder / "model.safetensors"), project.run.merged)
-    reason = "on a busy machine, this short run has ended with six times the loss; cause unknown"
-    request.applymarker(pytest.mark.xfail(reason=reason, strict=False))
     both.check_loss()
 
 

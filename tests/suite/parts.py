@@ -81,6 +81,7 @@ SEPARATE = (
             "formats/test_recordings.py",
             "formats/test_stored_checkpoints.py::test_an_interrupted_simulation*",
             "worker/test_continuous.py::test_survivors_end_with_one_good_model*",
+            "worker/test_continuous.py::test_a_break_of_minutes*",
             "cli/test_ideal.py",
             "dynamics/test_reference.py",
             "learning/test_convex.py",

@@ -36,6 +36,7 @@ from decent.testing import (
 )
 from decent.topology import Link, family
 from decent.worker import Packet, Worker
+from decent.worker.continuous import history
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
@@ -215,6 +216,19 @@ def test_a_worker_that_joins_reads_the_model_while_the_others_go_on() -> None:
     assert bytes_of(c, "partial", "result") == 0
 
 
+def test_a_long_wait_before_the_first_step_does_not_delay_the_updates() -> None:
+    """As with --wait, while a friend receives the data."""
+    c = make(2, paces=[Pace(300.0)] * 2)
+    for worker in c.run(10.0).workers.values():
+        worker.on_ready()
+    for step in range(1, 21):
+        c.run(100.0 + step * STEP_S)
+        for worker in c.workers.values():
+            wander(worker)
+            worker.advance(step, 100.0 + step * STEP_S)
+    assert min(means(c.workers[0]).replica.history.counts) >= 18
+
+
 def test_a_worker_that_joins_at_a_late_step_sends_after_each_of_its_own() -> None:
     c = make(steps=2200, paces=[Pace(0.1)] * 3, merge=False, faults=[kill(2, 0.5), rejoin(2, 2.0)])
     for me in (0, 1):
@@ -257,6 +271,38 @@ def test_the_sides_of_a_split_network_are_averaged_when_it_heals(side: list[int]
     c = make(4, learner, faults=[cut(i, j, 3.0, 20.0) for i, j in edges])
     assert (merged(c) - START).mean() == pytest.approx(0.1 * len(side) / 4, abs=0.012)
     assert c.merges[0].among == (0, 1, 2, 3)
+
+
+@pytest.mark.parametrize("n", [2, 3])
+@pytest.mark.parametrize("fault", ["sleep", "cut"])
+def test_a_break_of_minutes_costs_no_whole_model(n: int, fault: str) -> None:
+    """All steps add the same, so any mean of the two sides has each of them once."""
+
+    def learner(worker: Worker) -> None:
+        wander(worker)
+        if 20 < c.now_s < 120:
+            worker.slots.array[0] += 0.01
+
+    faults = [pause(1, 5.0, 130.0)]
+    if fault == "cut":
+        faults = [cut(1, peer, 5.0, 130.0) for peer in range(n) if peer != 1]
+    ledgers: Ledgers = {}
+    c = make(n, learner, faults=faults, steps=330, ledgers=ledgers)
+    assert (merged(c) - START).mean() == pytest.approx(0.01 * 100 / STEP_S, rel=0.05)
+    assert bytes_of(c, "values", "partial") == 0
+    assert audit(as_written(ledgers)).findings == []
+
+
+def test_the_history_of_a_large_model_lasts_for_a_break(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is as large as the model, which takes twenty rounds of a fast link."""
+    monkeypatch.setattr(history, "LEAST_ROOM", 0)
+    values = 1 << 18
+    initial = np.zeros((2, values), np.float32)
+    limits = replace(LIMITS, chunk=values, dead_s=3.0)
+    c = make(2, faults=[pause(1, 2.0, 62.0)], initial=initial, limits=limits, steps=140)
+    c.run(66.0)
+    assert means(c.workers[1]).replica.history.counts[0] > 120
+    assert bytes_of(c, "values") == 0
 
 
 def test_workers_that_begin_with_different_parameters_are_averaged() -> None:

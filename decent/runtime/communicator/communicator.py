@@ -301,6 +301,7 @@ class Communicator:
             raise self.worker.context.fatal
         if not self._ready and self.worker.ready:
             self._ready = True
+            self.worker.on_ready()
             step = self.worker.run_progress.step_to_join_at()
             self._tell(ready=True, steps=self.worker.context.clock.steps, step=step)
         if self._has_to_show and self.worker.reductions[0].started:

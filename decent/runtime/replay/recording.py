@@ -44,7 +44,11 @@ from decent.worker.deferred import Busy
 from decent.worker.wire import frames
 
 Line = list[Any]
-EARLIER_LIMITS: dict[str, Any] = {"stall_s": 3.0, "asks_about_missed": False}
+EARLIER_LIMITS: dict[str, Any] = {
+    "stall_s": 3.0,
+    "asks_about_missed": False,
+    "waits_before_training": False,
+}
 """values of `worker.Limits` for recordings that have no line about them"""
 DESCRIPTIONS = {
     "limits": "says its limits",
@@ -157,7 +161,7 @@ class Tape:
         self._limits = EARLIER_LIMITS
         if self.next[0] == "limits":
             with DamagedFile.about(f"{self.path}, line {self.count}"):
-                self._limits = {name: self.next[1][name] for name in EARLIER_LIMITS}
+                self._limits = {k: self.next[1].get(k, old) for k, old in EARLIER_LIMITS.items()}
             self.advance()
 
     def as_recorded(self, spec: Spec) -> Spec:

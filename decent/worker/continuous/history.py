@@ -20,14 +20,20 @@ import msgspec
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
-MAX_KEPT = 64 << 20
-"""bytes of updates that are kept for peers. A peer that lacks earlier ones reads the whole model"""
+LEAST_ROOM = 64 << 20
+"""bytes for the updates of a small model (see `room_for`)"""
 MAX_EARLY = 256
 """updates of one worker that may wait for an earlier one"""
 BATCH = 32
 """updates that are asked for at once"""
 OVERHEAD = 500
 """bytes that an update takes in memory apart from its payload"""
+
+
+def room_for(values: int) -> int:
+    """Return the bytes of updates that are kept for peers: as many as the common model has. A peer
+    that lacks more is served faster with the whole model."""
+    return max(LEAST_ROOM, 4 * values)
 
 
 class Entry(NamedTuple):
@@ -55,6 +61,7 @@ class Origin:
     asked_until: int = 0  # the last one that was asked for
     overdue_until: int = 0  # the last one that is known to be overdue
     attempts: int = 0  # requests since the last progress
+    apart_until: int = 0  # the last one that it has made while both trained apart
 
     @property
     def forgotten(self) -> int:
@@ -63,18 +70,22 @@ class Origin:
 
 
 class History:
-    """The updates since the model at `mark`. Its root is 0 if there is no common model."""
+    """The updates since the model at `mark`. Its root is 0 if there is no common model.
 
-    def __init__(self, mark: m.Mark) -> None:
+    The latest ones are kept, in at most `room` bytes.
+    """
+
+    def __init__(self, mark: m.Mark, room: int) -> None:
+        self.room = room
         self.root = mark.root
         self.generation = mark.generation
         self.origins = list(map(Origin, mark.counts, mark.checks))
         self._kept_bytes = 0
 
     @classmethod
-    def beginning_at(cls, root: int, generation: int, workers: int) -> History:
+    def beginning_at(cls, root: int, generation: int, workers: int, room: int) -> History:
         """Return a history without any update."""
-        return cls(m.Mark(root, generation, (0,) * workers, (0,) * workers))
+        return cls(m.Mark(root, generation, (0,) * workers, (0,) * workers), room)
 
     @property
     def counts(self) -> tuple[int, ...]:
@@ -136,7 +147,7 @@ class History:
     def _keep_for_peers(self, entry: Entry) -> None:
         self.origins[entry.content.origin].kept.append(entry)
         self._kept_bytes += entry.payload.nbytes + OVERHEAD
-        while self._kept_bytes > MAX_KEPT:
+        while self._kept_bytes > self.room:
             self._forget_first(max(self.origins, key=lambda origin: len(origin.kept)))
 
     def _forget_first(self, origin: Origin) -> None:
@@ -153,9 +164,9 @@ class History:
         }
 
     @classmethod
-    def restored(cls, state: Mapping[str, Any]) -> History:
+    def restored(cls, state: Mapping[str, Any], room: int) -> History:
         """Return the history of a checkpoint."""
-        history = cls(msgspec.convert(state["mark"], m.Mark))
+        history = cls(msgspec.convert(state["mark"], m.Mark), room)
         for content, payload in state["kept"]:
             history._keep_for_peers(Entry(msgspec.convert(content, m.Content), payload))
         return history

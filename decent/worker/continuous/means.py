@@ -206,6 +206,7 @@ class ContinuousMeans:
         if status.report.worker != status.src or (before and status.sent_s < before.sent_s):
             return
         other.status = status
+        self.replica.breaks.on_status(status, self.replica.history, len(self.replica.common.spans))
         queued_s = other.meter.on_message(status.sent_s, self.context.now_s)
         other.status_s = self.context.now_s - queued_s
         if status.receipt is not None:
@@ -225,13 +226,16 @@ class ContinuousMeans:
         statuses = [other.status for other in self.replica.not_dead]
         counts = [each.counts for each in statuses if each and each.root == history.root]
         if len(counts) == len(statuses):
-            history.forget(counts)
+            history.forget([*counts, *self.replica.breaks.awaited_counts(history)])
 
     def exclude(self, dead: set[int]) -> None:
         """Forget what is known about workers that are dead or have restarted."""
         others = self.replica.others
         for worker in dead & others.keys():
-            others[worker] = Other(others[worker].peer)
+            other = others[worker]
+            if other.status is not None:
+                self.replica.breaks.begin(other.peer, other.status, other.link.rate)
+            others[worker] = Other(other.peer)
 
     def send_heartbeats(self) -> None:
         """Send nothing: all workers are neighbours, and hear each other anyway."""
@@ -446,7 +450,7 @@ class ContinuousMeans:
         replica.screen.usual = state["usual"]
         replica.step_size.ratio = state["ratio"]
         if state["history"] is not None:
-            replica.history = History.restored(state["history"])
+            replica.history = History.restored(state["history"], replica.history.room)
             replica.common.pieces = list(state["common"])
             replica.complete = True
             replica.keep_difference()

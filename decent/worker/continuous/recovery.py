@@ -3,7 +3,7 @@
 A worker reads the whole model of a peer in these cases:
 
     it has none                   it has joined late, or has restarted
-    no peer keeps what it lacks   it counted as dead for a while
+    no peer keeps what it lacks   it was away for long (see `breaks`)
     the peer's is of a later      most scripts have written new values (see `screen`)
     generation
     neither can follow the other  they began with different parameters, or the network was split.
@@ -165,7 +165,7 @@ class Recovery:
             return
         if reading.mark is None:
             reading.mark = mark
-            replica.history = History(mark)
+            replica.history = History(mark, replica.history.room)
             replica.common.clear()
         elif mark != reading.mark:  # the source has had to take another snapshot
             self._stop_reading()

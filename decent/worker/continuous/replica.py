@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from decent.worker.context import Context
+from decent.worker.continuous.breaks import Breaks
 from decent.worker.continuous.common import UNIT, CommonModel
-from decent.worker.continuous.history import Entry, History
+from decent.worker.continuous.history import Entry, History, room_for
 from decent.worker.continuous.screen import Screen
 from decent.worker.continuous.sparse import Sparse
 from decent.worker.continuous.step_size import StepSize
@@ -48,8 +49,9 @@ class Replica:
         self.workers = len(peers) + 1
         self.others = {number: Other(peer) for number, peer in peers.items()}
         self.common = CommonModel(slots)
-        self.history = History.beginning_at(0, 0, self.workers)
+        self.history = History.beginning_at(0, 0, self.workers, room_for(slots.values))
         self.screen = Screen(context.me, len(self.common.spans))
+        self.breaks = Breaks(context)
         self.step_size = StepSize(self.workers, slots.values, power)
         self.complete = False
         """whether there is a common model, and this worker has all of it"""
@@ -81,13 +83,14 @@ class Replica:
         self.common.copy_from(self.slots.array[0], self.context.keep_alive)
         checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
         root = 1 + (m.checksum(checks) + generation) % 2**48
-        self.history = History.beginning_at(root, generation, self.workers)
+        self.history = History.beginning_at(root, generation, self.workers, self.history.room)
         self.complete = True
         self.start_again()
 
     def lose_common(self) -> None:
         """Give up the common model. The parameters stay."""
-        self.history = History.beginning_at(0, self.history.generation, self.workers)
+        before = self.history
+        self.history = History.beginning_at(0, before.generation, self.workers, before.room)
         self.common.pieces = []
         self.complete = False
         self.version += 1
@@ -115,7 +118,8 @@ class Replica:
         """Add an update to the common model, and let the parameters follow.
 
         If this worker has made it just now, `own_weight` is the factor of its own difference in
-        it. Then that difference is taken out of the parameters too.
+        it. Then that difference is taken out of the parameters too. They do not follow an update
+        that was made during a break (see `breaks`).
         """
         piece = entry.content.piece
         self.common.add(piece, update)
@@ -127,5 +131,8 @@ class Replica:
         self.step_size.on_update(entry.content.origin, positions, values)
         if own_weight is not None:
             values *= 1 - 1 / own_weight
-        if not self.screen.holds:
+        if entry.content.number <= self.history.origins[entry.content.origin].apart_until:
+            self.screen.note_unsent(piece, self.common.difference(piece)[0])
+            self.version += 1
+        elif not self.screen.holds:
             self.slots.add_sparse(positions, values)

@@ -122,6 +122,7 @@ class Sender:
         self._sent_s: dict[tuple[int, int], float] = {}
         """when the updates that peers may lack were sent, by root and number"""
         self._planned_steps = 1  # of the latest round
+        self._was_timed = False  # whether the time of a step was known when that was planned
         self._round_step = 0  # the local step at which the latest round began
         self._effort = 1.0  # the share of the usual processor time that a round gets here
         self._traced_step = -math.inf
@@ -358,6 +359,8 @@ class Sender:
         least = LEAST_BYTES * len(self._replica.common.spans) / round_s
         more_than_enough = 2 * max(least, MOST_BITS * values / 8 / round_s)
         measured = min(map(rate_to, receivers), default=math.inf)
+        if not (receivers or self.ending or self._is_flushing):
+            measured = self._replica.breaks.bytes_per_second(self._replica.history)
         return min(allowed, more_than_enough, max(least, measured))
 
     def _share_to_send(self, rate: float, round_s: float, size: int, limit: int) -> float:
@@ -386,8 +389,9 @@ class Sender:
         # The time of a step is wrong for a while after a worker has jumped to the others' step.
         steps = self._planned_steps = min(math.ceil(least_s / step_s), 2 * self._planned_steps)
         seconds = max(least_s, steps * step_s)
-        if self.round_s:  # one step that has included an evaluation says little about the next
+        if self._was_timed:  # one step that has included an evaluation says little about the next
             seconds = min(seconds, 1.5 * self.round_s)
+        self._was_timed = bool(context.clock.step_s)
         if self.ending:
             seconds = max(least_s, min(END_ROUND_S, self.round_s))
         if self.ending and self._end_s is None:
