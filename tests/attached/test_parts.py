@@ -11,6 +11,7 @@ from torch.nn import functional
 from decent.runtime.attached import losses
 from decent.runtime.attached.parts import Parts, Peer
 from decent.runtime.attached.step_size import StepSize
+from decent.runtime.attached.timing import Timing
 from decent.worker.wire.messages import Claim, Part
 
 WEIGHTS = st.lists(st.floats(0.01, 10) | st.just(0.0), min_size=1, max_size=6).filter(any)
@@ -109,3 +110,14 @@ def test_the_graph_shows_how_a_loss_uses_its_samples(name: str) -> None:
     loss = function(torch.nn.Linear(3, 6)(torch.randn(6, 3)))
     assert losses.is_sum(loss) == is_sum
     assert (6 in losses.compared_counts(loss)) == compares
+
+
+def test_a_worker_that_trains_alone_claims_no_gain_or_loss() -> None:
+    """Its first step has lacked the work between two steps, and so looked short."""
+    timing = Timing(first_s=0.1, now_s=0.0)
+    for step in range(1, 21):
+        timing.on_step(1.0, 0.5, 0.5 * step)
+    assert timing.sooner(10.0) is None
+    for step in range(1, 41):
+        timing.on_step(0.5, 0.25, 10.0 + 0.25 * step)
+    assert timing.sooner(20.0) == {"took_s": 20.0, "alone_s": 30.0}

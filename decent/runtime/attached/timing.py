@@ -34,6 +34,7 @@ class Timing:
         self._is_whole_known = False  # a first step takes longer than later ones
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._period: list[tuple[float, float]] = []  # the share and the time of each step
+        self._has_divided = False
         self._steps = 0
         self._spent_s = 0.0  # on these steps, and on waiting for other workers
         self._trial_at = FIRST_TRIAL
@@ -50,12 +51,16 @@ class Timing:
         self._spent_s += self.step_s if took_s > PAUSE * self.step_s else took_s
         if share:
             self._period.append((share, took_s))
+            self._has_divided |= share < 1
         period_s = SETTLED_S if self.is_settled(now_s) else PERIOD_S
         if len(self._period) < PERIOD_STEPS or sum(s for _, s in self._period) < period_s:
             return False
         longest_s = PAUSE * median(s for _, s in self._period)
         shares, times_s = zip(*(each for each in self._period if each[1] <= longest_s), strict=True)
         self.speed = sum(shares) / sum(times_s)
+        if min(shares) == 1:  # no other worker has helped
+            self._whole_s = 1 / self.speed
+            self._is_whole_known = True
         self._period = []
         return True
 
@@ -90,8 +95,9 @@ class Timing:
         return min(self._whole_s, 1 / self.speed) if self.speed else self._whole_s
 
     def sooner(self, now_s: float) -> Sooner | None:
-        """Return how long the training has taken, and would have alone; None if that is unknown."""
-        if not self.speed:
+        """Return how long the training has taken, and would have alone; None if that is unknown,
+        or if no other worker has taken a part yet."""
+        if not (self.speed and self._has_divided):
             return None
         took_s = self.elapsed_s(now_s)
         alone_s = took_s + self._steps * self.alone_s - self._spent_s
