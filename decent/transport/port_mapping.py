@@ -1,18 +1,21 @@
 """Lets the router of a home forward a port to this machine, for as long as a run needs it.
 
 The lease is short and is renewed. So the port closes by itself if this process is killed, and opens
-again after the router has restarted.
+again after the router has restarted. Some routers grant no lease: their port stays open then.
 """
 
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from decent.transport.routers import Declined, NatPmpRouter, NoAnswer, Router, UpnpRouter
 
 LEASE_S = 300
 RENEW_S = 60.0
+Answer = TypeVar("Answer")
 
 
 class PortMapping:
@@ -24,6 +27,7 @@ class PortMapping:
     def __init__(self, router: Router, port: int, outer_port: int) -> None:
         self.outer = router.forward(port, outer_port, LEASE_S)
         self.protocol = router.protocol
+        self.is_permanent = not router.lease_s
         self._router = router
         self._port = port
         self._closing = threading.Event()
@@ -31,7 +35,7 @@ class PortMapping:
         self._thread.start()
 
     def _renew(self) -> None:
-        while not self._closing.wait(RENEW_S):
+        while not self._closing.wait(min(RENEW_S, (self._router.lease_s or LEASE_S) / 2)):
             with suppress(NoAnswer, Declined):
                 self.outer = self._router.forward(self._port, self.outer[1], LEASE_S)
 
@@ -48,10 +52,19 @@ def map_port(gateway: str, own: str, port: int) -> PortMapping:
 
     Raises Declined if it refuses, and NoAnswer if it speaks neither protocol.
     """
+    return _ask_router(gateway, own, lambda router: PortMapping(router, port, port))
+
+
+def address_of_router(gateway: str, own: str) -> str:
+    """Return the outer address of the router at `gateway`. Raises as `map_port` does."""
+    return _ask_router(gateway, own, lambda router: router.outer_address())
+
+
+def _ask_router(gateway: str, own: str, ask: Callable[[Router], Answer]) -> Answer:
     problem: NoAnswer | Declined = NoAnswer()
     for router in (NatPmpRouter(gateway), UpnpRouter(gateway, own)):
         try:
-            return PortMapping(router, port, port)
+            return ask(router)
         except Declined as error:
             problem = error
         except NoAnswer:

@@ -7,7 +7,6 @@ import socket
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from datetime import timedelta
 from ipaddress import IPv4Address
 from typing import Any, Protocol
 from urllib.parse import urlsplit
@@ -20,10 +19,13 @@ SEARCH_S = 2
 """how long that answer is waited for"""
 REQUEST_S = 2
 """the same for a request"""
-PORT_IN_USE, ONLY_PERMANENT = 718, 725
+PORT_IN_USE = 718, 729
+ONLY_PERMANENT = 725
 """error codes of UPnP"""
 OTHER_PORTS = 10
 """how many outer ports are tried if they are in use"""
+GATEWAYS = tuple(f"urn:schemas-upnp-org:device:InternetGatewayDevice:{each}" for each in (1, 2))
+NO_ADDRESS = "it has no public address"
 NAT_PMP_PORT = 5351
 NAT_PMP_WAITS_S = 0.25, 0.5
 """how long to wait for the answer to each attempt"""
@@ -41,6 +43,11 @@ class Router(Protocol):
     """A router that forwards a `port` of this machine. Its methods raise NoAnswer and Declined."""
 
     protocol: str
+    lease_s: int
+    """that it has granted last; 0 if it forwards the port until it is removed"""
+
+    def outer_address(self) -> str:
+        """Return its address in the internet. That forwards nothing."""
 
     def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
         """Forward `outer_port` if possible, for `lease_s`. Return the outer address and port."""
@@ -55,17 +62,22 @@ class NatPmpRouter:
     protocol = "NAT-PMP"
 
     def __init__(self, gateway: str) -> None:
+        self.lease_s = 0
         self._gateway = gateway
 
-    def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
+    def outer_address(self) -> str:
         [address] = self._ask(0, b"", "4s")
-        return socket.inet_ntoa(address), self._map(port, outer_port, lease_s)
+        return socket.inet_ntoa(address)
+
+    def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
+        return self.outer_address(), self._map(port, outer_port, lease_s)
 
     def remove(self, port: int, outer_port: int) -> None:
         self._map(port, 0, 0)
 
     def _map(self, port: int, outer_port: int, lease_s: int) -> int:
-        _, granted, _ = self._ask(2, struct.pack("!2xHHI", port, outer_port, lease_s), "HHI")
+        request = struct.pack("!2xHHI", port, outer_port, lease_s)
+        _, granted, self.lease_s = self._ask(2, request, "HHI")
         return int(granted)
 
     def _ask(self, operation: int, arguments: bytes, answer_format: str) -> tuple[Any, ...]:
@@ -93,8 +105,13 @@ class UpnpRouter:
     protocol = "UPnP"
 
     def __init__(self, gateway: str, own: str) -> None:
+        self.lease_s = 0
         self._gateway = gateway
         self._own = own
+
+    def outer_address(self) -> str:
+        with _upnp_errors():
+            return asyncio.run(self._find_connection())[1]
 
     def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
         with _upnp_errors():
@@ -102,47 +119,73 @@ class UpnpRouter:
 
     def remove(self, port: int, outer_port: int) -> None:
         async def delete() -> None:
-            device = await self._find_device()
-            await device.async_delete_port_mapping(_AnyHost(0), outer_port, "TCP")
+            service, _ = await self._find_connection()
+            await _call(service, "DeletePortMapping", outer_port)
 
         with _upnp_errors():
             asyncio.run(delete())
 
     async def _forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
-        from async_upnp_client.exceptions import UpnpActionError
-
-        device = await self._find_device()
-        address = await device.async_get_external_ip_address()
-        if not address or address == "0.0.0.0":
-            raise Declined("it has no public address")
+        service, address = await self._find_connection()
         for outer in range(outer_port, outer_port + OTHER_PORTS):
-            try:
-                await device.async_add_port_mapping(
-                    remote_host=_AnyHost(0),
-                    external_port=outer,
-                    protocol="TCP",
-                    internal_port=port,
-                    internal_client=IPv4Address(self._own),
-                    enabled=True,
-                    description="decent",
-                    lease_duration=timedelta(seconds=lease_s),
-                )
-            except UpnpActionError as error:
-                if error.error_code != PORT_IN_USE:
-                    raise
-            else:
-                return str(IPv4Address(address)), outer
+            if await self._add(service, port, outer, lease_s):
+                return address, outer
+            if await self._is_ours(service, port, outer):  # some routers renew no lease
+                await _call(service, "DeletePortMapping", outer)
+                if await self._add(service, port, outer, lease_s):
+                    return address, outer
         raise Declined("its ports are in use")
 
-    async def _find_device(self) -> Any:
-        """Search for the router each time: after a restart, it may serve at another port."""
+    async def _add(self, service: Any, port: int, outer: int, lease_s: int) -> bool:
+        """Ask for a mapping. Return False if the outer port is in use."""
+        from async_upnp_client.exceptions import UpnpActionError
+
+        try:
+            await _call(
+                service,
+                "AddPortMapping",
+                outer,
+                NewInternalPort=port,
+                NewInternalClient=self._own,
+                NewEnabled=True,
+                NewPortMappingDescription="decent",
+                NewLeaseDuration=lease_s,
+            )
+        except UpnpActionError as error:
+            if error.error_code == ONLY_PERMANENT and lease_s:
+                return await self._add(service, port, outer, 0)
+            if error.error_code in PORT_IN_USE:
+                return False
+            raise
+        self.lease_s = lease_s
+        return True
+
+    async def _is_ours(self, service: Any, port: int, outer: int) -> bool:
+        from async_upnp_client.exceptions import UpnpError
+
+        with suppress(UpnpError, KeyError):
+            entry = await _call(service, "GetSpecificPortMappingEntry", outer)
+            return (entry["NewInternalClient"], entry["NewInternalPort"]) == (self._own, port)
+        return False
+
+    async def _find_connection(self) -> tuple[Any, str]:
+        """Return the service of the router's connection to the internet, and its address there. A
+        router may list several, of which one is connected."""
         from async_upnp_client.aiohttp import AiohttpRequester
         from async_upnp_client.client_factory import UpnpFactory
-        from async_upnp_client.profiles.igd import IgdDevice
+        from async_upnp_client.exceptions import UpnpActionError
 
-        location = await self._search(IgdDevice.DEVICE_TYPES)
+        location = await self._search(GATEWAYS)  # after a restart, it may serve at another port
         factory = UpnpFactory(AiohttpRequester(REQUEST_S), non_strict=True)
-        return IgdDevice(await factory.async_create_device(location), None)
+        device = await factory.async_create_device(location)
+        for service in device.all_services:
+            if service.has_action("AddPortMapping"):
+                with suppress(UpnpActionError, KeyError, ValueError):
+                    answer = await service.action("GetExternalIPAddress").async_call()
+                    address = IPv4Address(answer["NewExternalIPAddress"])
+                    if not address.is_unspecified:
+                        return service, str(address)
+        raise Declined(NO_ADDRESS)
 
     async def _search(self, kinds: Sequence[str]) -> str:
         """Return the URL of the router's description, if it is a device of one of these kinds."""
@@ -167,13 +210,11 @@ class UpnpRouter:
             return await asyncio.wait_for(locations.get(), SEARCH_S)
 
 
-class _AnyHost(IPv4Address):
-    """The remote host of a mapping that is open to all. UPnP writes it as an empty text, and some
-    routers refuse 0.0.0.0."""
-
-    @property
-    def exploded(self) -> str:
-        return ""
+async def _call(service: Any, action: str, outer_port: int, **arguments: Any) -> Any:
+    """Call an action of UPnP about the mapping of an outer port, which is open to all hosts."""
+    return await service.action(action).async_call(
+        NewRemoteHost="", NewExternalPort=outer_port, NewProtocol="TCP", **arguments
+    )
 
 
 @contextmanager
@@ -184,8 +225,6 @@ def _upnp_errors() -> Iterator[None]:
     try:
         yield
     except UpnpActionError as error:
-        if error.error_code == ONLY_PERMANENT:
-            raise Declined("it would keep the port open for ever") from None
         raise Declined(f"UPnP error {error.error_code}") from None
     except (UpnpError, OSError, ValueError):
         raise NoAnswer from None
