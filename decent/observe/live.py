@@ -408,13 +408,16 @@ def _left_s(status: Status, rate: float) -> float:
 class Output:
     """Shows what these workers print, from their logs in the run folder.
 
-    Each complete line is shown once; with several workers, after the number of its worker. Lines
-    that were in the logs before are left out.
+    Each complete line is shown once; with several `numbered` workers, after the number of its
+    worker. Lines that were in the logs before are left out.
     """
 
-    def __init__(self, console: Console, run: Path, workers: Iterable[int]) -> None:
+    def __init__(
+        self, console: Console, run: Path, workers: Iterable[int], numbered: bool = True
+    ) -> None:
         self._console = console
         self._logs = {me: RunFolder(run).worker(me).log for me in workers}
+        self._is_numbered = numbered and len(self._logs) > 1
         self._shown = {me: _log_size(log) for me, log in self._logs.items()}  # bytes
         self._guard = DisplayGuard(console, "the output of the workers")
 
@@ -441,7 +444,7 @@ class Output:
         return text
 
     def _print(self, me: int, line: str) -> None:
-        prefix = Text(f"{me} ", style="dim") if len(self._logs) > 1 else Text()
+        prefix = Text(f"{me} ", style="dim") if self._is_numbered else Text()
         self._console.print(prefix + Text.from_ansi(line), soft_wrap=True)
 
     def __enter__(self) -> Self:

@@ -19,6 +19,7 @@ from rich.text import Text
 
 from decent.files.records import Fault, HeldOut, IdealSummary, Summary, WorkerSummary
 from decent.files.text_files import printable
+from decent.inputs.credentials import hide_in_arguments
 from decent.observe import machines, sooner
 from decent.observe.console import make_console
 from decent.observe.formatting import format_count, format_share, format_value, make_table
@@ -179,7 +180,7 @@ def headline(summary: Summary) -> str:
     workers = format_count(topology["n"], "worker")
     what = summary["task"]
     if script:
-        what = printable(" ".join([Path(script[0]).name, *script[1:]]))
+        what = printable(" ".join([Path(script[0]).name, *hide_in_arguments(script[1:])]))
     if len(known_workers(summary)) < topology["n"]:
         workers = f"up to {workers}"
     if summary["merge"] == "apart":
@@ -244,7 +245,8 @@ def metrics_table(summary: Summary) -> Table:
     merged = "merged model"
     if among:
         counted = len(among) - len(summary["left_out"])
-        merged += f" ({counted} of {len(known_workers(summary))} workers)"
+        took_part = {*among, *(each["id"] for each in known_workers(summary))}
+        merged += f" ({counted} of {format_count(len(took_part), 'worker')})"
     isolated = compare.get("isolated", {})
     all_reduce = compare.get("all-reduce", {})
     synchronous = "synchronous all-reduce"

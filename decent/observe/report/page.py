@@ -8,10 +8,12 @@ from html import escape
 from decent.errors import InputError
 from decent.files.records import Summary
 from decent.files.run_folder import RunFolder
+from decent.observe import sooner
 from decent.observe.audit.render import audit_run, summarise
 from decent.observe.formatting import format_count, format_value, format_workers, make_table
 from decent.observe.live import describe_statuses
 from decent.observe.report import machines, markup, measures, times
+from decent.observe.report.measures import Plot
 from decent.observe.report.previews import render_previews
 from decent.observe.report.runs import Run
 from decent.observe.result_tables import (
@@ -41,7 +43,9 @@ def render_report(runs: Sequence[Run]) -> str:
     if len(runs) == 1:
         [run] = runs
         previews = render_previews(run.configuration)
-        body = [*_one_run(run), previews, _plots_section(runs), _configuration_section(run)]
+        first = _first_plots(run)
+        plots = _plots_section(runs, without=first)
+        body = [*_one_run(run, first), previews, plots, _configuration_section(run)]
         return markup.html_document(f"Run {run.name}", "".join(body))
     body = [*_compare_runs(runs), _plots_section(runs)]
     body += [_configuration_section(run, f"{run.name} · ") for run in runs]
@@ -95,7 +99,19 @@ def _outcome_paragraph(run: Run, name: str = "") -> str:
     return markup.html_paragraph(name + describe_outcome(run), f"verdict {colour}")
 
 
-def _one_run(run: Run) -> Iterator[str]:
+def _is_continuous(run: Run) -> bool:
+    return run.summary is not None and run.summary["schedule"] == "continuous"
+
+
+def _first_plots(run: Run) -> list[Plot]:
+    """Return the plots that come before the details of a run with the default method."""
+    if not _is_continuous(run):
+        return []
+    loss = machines.plot_losses([run]) or measures.plot_over_steps([run], measures.LOSS)
+    return [each for each in (loss, machines.plot_visits([run])) if each is not None]
+
+
+def _one_run(run: Run, first_plots: Sequence[Plot]) -> Iterator[str]:
     """Yield the results of a single run: its outcome, warnings, and tables."""
     yield _outcome_paragraph(run)
     summary = run.summary
@@ -105,7 +121,13 @@ def _one_run(run: Run) -> Iterator[str]:
         return
     yield markup.html_paragraph(headline(summary))
     yield markup.html_paragraph(describe_duration(summary), "dim")
+    here = sum(len(each.workers) for each in run.machines if each.here) or len(run.workers)
+    speed = sooner.describe(summary.get("sooner"), here)
+    if speed:
+        yield markup.html_paragraph(f"{speed[:1].upper()}{speed[1:]}.", "bold")
     yield machines.machines_section(run)
+    if first_plots:
+        yield markup.html_plots(first_plots)
     yield _audit_paragraph(run)
     faults = describe_faults(summary)
     if len(faults) > 1:  # a single one is in the outcome
@@ -157,19 +179,20 @@ def _compare_runs(runs: Sequence[Run]) -> Iterator[str]:
     yield markup.html_table(table)
 
 
-def _plots_section(runs: Sequence[Run]) -> str:
+def _plots_section(runs: Sequence[Run], without: Sequence[Plot] = ()) -> str:
     """Return the plots for which these runs have data, the most important first."""
     drawings = [
         machines.plot_visits(runs),
         machines.plot_losses(runs),
         measures.plot_results(runs),
         *(measures.plot_over_steps(runs, each) for each in measures.OVER_STEPS),
-        times.plot_traffic(runs),
+        None if _is_continuous(runs[0]) else times.plot_traffic(runs),
         times.plot_time_use(runs),
         times.plot_exchanges(runs),
         times.plot_events(runs),
     ]
-    return markup.html_plots(each for each in drawings if each is not None)
+    shown = {each.title for each in without}
+    return markup.html_plots(each for each in drawings if each and each.title not in shown)
 
 
 def _configuration_section(run: Run, name: str = "") -> str:
@@ -200,7 +223,10 @@ def _audit_paragraph(run: Run) -> str:
         report = audit_run(run.folder)
     except InputError as error:
         return markup.html_paragraph(f"The audit is not possible: {error}", "yellow")
-    result = f"is accounted for ({summarise(report)})."
+    details = summarise(report)
+    if report.balanced and _is_continuous(run):  # its edges and sums mean nothing to its users
+        details = "; ".join(["audit passed", *report.unchecked])
+    result = f"is accounted for ({details})."
     models = "the models of this machine" if run.machines else "the models"
     if report.balanced:
         return markup.html_paragraph(f"Every change to {models} {result}", "dim")

@@ -15,6 +15,7 @@ from decent.files.machines import Member, read_machines
 from decent.files.records import Figures, Status, Summary, WorkerSummary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import is_locked, read_stored
+from decent.inputs import credentials
 from decent.observe.curves import Curve, read_curves
 from decent.observe.summary import read_summary
 from decent.observe.traces import (
@@ -111,11 +112,14 @@ def read_run(folder: Path, name: str = "") -> Run:
     if files.status.exists():
         status = read_stored(files.status, "status", dict[str, list[Any]])["workers"]
     machines = read_machines(folder)
+    for machine in machines:  # earlier releases have stored secrets
+        machine.arguments = [*credentials.hide_in_arguments(machine.arguments)]
+    configuration = files.config.read_text(errors="replace")
     return Run(
         folder=folder,
         name=name or folder.resolve().name,
         is_running=is_locked(folder),
-        configuration=files.config.read_text(errors="replace"),
+        configuration=credentials.hide(configuration),
         summary=read_summary(files.summary) if files.summary.exists() else None,
         status=status,
         curves=read_curves(folder) + _distance_curve(known.values()),
