@@ -10,6 +10,7 @@
     │   ├── DynamicsError       an invalid linear system with jumps, or impossible constants
     │   ├── TaskError           a task or its data
     │   ├── ModelError          a model that cannot be exchanged or merged
+    │   │   └── UnfitCheckpoint a checkpoint of another run or model; also a ConfigError
     │   ├── UntrustedCode       a file names code that the user has not trusted
     │   ├── DamagedFile         a stored file was changed since it was written, or is unreadable
     │   ├── NewerFormat         a file was written by a newer decent
@@ -129,6 +130,10 @@ class TaskError(InputError):
 
 class ModelError(InputError):
     """A model cannot be exchanged or merged."""
+
+
+class UnfitCheckpoint(ModelError, ConfigError):
+    """A checkpoint was written for another run, worker, model or optimizer."""
 
 
 class DamagedFile(InputError):

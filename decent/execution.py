@@ -37,6 +37,7 @@ from decent.files.writing import write_stored
 from decent.inputs import deadline, toml, trust
 from decent.inputs.script import IN_WORKER, NONE, Script
 from decent.launcher import resume as resuming
+from decent.launcher import secret_arguments
 from decent.topology import Topology
 
 DEFAULT = "digits"
@@ -258,7 +259,7 @@ def make_plan(
     if out is not None:
         out = Path(out)
         check_folder(out)
-    config = msgspec.structs.replace(config, workers=topology.n)
+    config = secret_arguments.hide(msgspec.structs.replace(config, workers=topology.n))
     if config.script.is_set:
         name = config.script.name
     elif isinstance(source, str | Path):
@@ -293,6 +294,7 @@ def plan_to_resume(folder: Path, settings: Iterable[str] = ()) -> Plan:
         resuming.check_unchanged(folder, stored)
     deadline.check_not_past(config.work.until)
     config.script.check()
+    config = secret_arguments.hide(config)
     return Plan(folder.name, config, config.make_topology(), folder, resumes=True)
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import secrets
+import sys
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
@@ -14,16 +16,22 @@ import click
 
 from decent.cli import options
 from decent.cli.options import Options, Target
-from decent.errors import ConfigError
+from decent.errors import ConfigError, ModelError
+from decent.files.text_files import printable
 
 if TYPE_CHECKING:
     from decent.execution import Plan
     from decent.inputs.script import Script
+    from decent.launcher.friends.data import Outgoing
+    from decent.launcher.friends.entrance import Entrance
     from decent.launcher.friends.invitation import Code, Offer
     from decent.launcher.friends.invited import Participant
+    from decent.launcher.friends.offering import Offering
 
 RUN_FOLDERS = "runs/*/config.toml", "*/config.toml", "config.toml"
 """where `decent invite` looks for a run"""
+MOST_NAMES = 8
+"""of files in one sentence"""
 
 
 @click.command(short_help="Show the line that joins a run; accept or remove a machine.")
@@ -98,7 +106,9 @@ class Invite:
     rendezvous: str | None = None
     """the address of a relay, if this machine is not where they meet"""
     wait_for: int = 0
-    maps_port: bool = True
+    maps_port: bool | None = None
+    """None if the user has not said whether the router is asked"""
+    data: Sequence[Path] = ()
 
 
 def launch_with_places(
@@ -108,60 +118,120 @@ def launch_with_places(
 
     `command` are the words of this command line, for a repetition.
     """
-    import msgspec
-
     from decent.cli import run
-    from decent.launcher.friends import folders
-    from decent.launcher.friends.entrance import Entrance, local_hosts
+    from decent.launcher.friends import folders, successors
+    from decent.launcher.friends.data import Outgoing
     from decent.launcher.friends.invitation import Offer
-    from decent.launcher.friends.invited import Participant
-    from decent.launcher.servers import places_in
-    from decent.runtime.shared.processes import as_interrupts
-    from decent.transport.local_network import LocalNetwork
+    from decent.launcher.friends.offering import Offering
 
     workers = own.workers or 1
-    needed = own.min_workers
-    own = replace(
-        own, workers=workers + invite.places, min_workers=needed or workers, has_places=True
-    )
-    plan = run.plan_to_take_part(target, own, script, range(workers))
-    offer = msgspec.structs.replace(
-        Offer.of(plan.config),
-        min_workers=needed or 1,
+    terms = Offer(
+        min_workers=own.min_workers or 1,
         workers=workers,
         has_relay=bool(invite.rendezvous),
-        maps_port=invite.maps_port and not invite.rendezvous,
+        maps_port=invite.maps_port is not False and not invite.rendezvous,
     )
-    plan = _with_earlier_folder(plan, offer)
+    least = own.min_workers or workers
+    own = replace(own, workers=workers + invite.places, min_workers=least, has_places=True)
+    new = run.plan_to_take_part(target, own, script, range(workers))
+    data = Outgoing(invite.data, new.config.script.arguments)
+    offering = Offering(new.config, data, terms)
+    plan = _with_earlier_folder(new)
+    changed = offering.changed_files(plan.out) if plan.out and plan.resumes else []
+    if changed:
+        text = f"Changed since it stopped: {_list_names(changed)}. It continues if the model fits."
+        click.echo(f"{text}\n", err=True)
     code = _choose_code(invite.rendezvous, folders.read_code(plan.out) if plan.out else None)
-    port = next((port for _, port in reversed(places_in(code.addresses))), None)
+    try:
+        return _take_part(invite, plan, own, code, offering, command)
+    except ModelError as error:
+        if not changed or own.out:
+            raise
+        click.echo(
+            f"\nThe model does not fit any more: {error.message}.\nA new run begins, and the line "
+            f"of the old one leads to it. The run in {plan.out} is left behind; to continue that, "
+            f"undo the change and add -o {plan.out}\n",
+            err=True,
+        )
+    offering = Offering(new.config, data, terms)
+    return _take_part(invite, new, own, successors.new_code(code), offering, command, plan.out)
+
+
+def _take_part(
+    invite: Invite,
+    plan: Plan,
+    own: Options,
+    code: Code,
+    offering: Offering,
+    command: Sequence[str],
+    before: Path | None = None,
+) -> int:
+    """Carry out the plan as the machine that invites. `before` is the folder of a run that this one
+    follows."""
+    from decent.cli import run
+    from decent.launcher.friends.entrance import local_hosts
+    from decent.launcher.friends.invited import Participant
+    from decent.runtime.shared.processes import as_interrupts
+    from decent.transport.local_network import LocalNetwork
 
     def again(folder: Path) -> list[str]:
         return ["decent", "launch", *([] if own.out else ["-o", str(folder)]), *command]
 
+    def on_complete(offer: Offer) -> None:
+        _print_files(offer, offering.data, plan.config.script.arguments)
+        _print_invitation(participant)
+        entrance.map_port_unless_nearby(invite.places, _tell)
+
     with as_interrupts(), ExitStack() as stack:
-        entrance = Entrance(code.token, port, plan.config.runtime.announce, offer.maps_port)
+        entrance = _open_entrance(invite, plan, code, before or plan.out)
         stack.callback(entrance.close)
         if not (entrance.addresses or invite.rendezvous):
             raise ConfigError(
                 "this machine has no address that others could reach",
                 remedy="connect it to a network, or start the workers here: decent launch -n 4",
             )
-        network = stack.enter_context(closing(LocalNetwork(local_hosts())))
-        arguments = plan.config.script.arguments
         participant = Participant(
-            code, offer, entrance, network, arguments, invites=True, wait_for=invite.wait_for
+            code,
+            offering.offer,
+            entrance,
+            stack.enter_context(closing(LocalNetwork(local_hosts()))),
+            plan.config.script.arguments,
+            invites=True,
+            wait_for=invite.wait_for,
+            offering=offering,
         )
-        _print_invitation(participant)
+        offering.on_complete = on_complete
         return run.execute(plan, participant.launch, own, again)
 
 
-def _with_earlier_folder(plan: Plan, offer: Offer) -> Plan:
+def _open_entrance(invite: Invite, plan: Plan, code: Code, earlier: Path | None) -> Entrance:
+    """Return this machine's server. The router is asked for its port if the user wants that, or if
+    the run has had the port in the `earlier` folder."""
+    from decent.launcher.friends import folders
+    from decent.launcher.friends.entrance import Entrance
+    from decent.launcher.servers import places_in
+
+    port = next((port for _, port in reversed(places_in(code.addresses))), None)
+    may_map = invite.maps_port is not False and not invite.rendezvous
+    before = folders.own_machine(earlier) if earlier else None
+    maps_now = may_map and bool(invite.maps_port or (before and before.forwards_port))
+    entrance = Entrance(code.token, port, plan.config.runtime.announce, maps_now)
+    if may_map and not maps_now and not sys.stderr.isatty():  # nobody would read how to ask for it
+        entrance.find_outer_address()
+    return entrance
+
+
+def _with_earlier_folder(plan: Plan) -> Plan:
     """Return the plan with the folder of its run, if the same command has begun one before."""
     from decent.files.writing import is_locked
     from decent.launcher.friends import folders
 
-    out = plan.out or next(folders.unfinished_runs(plan.config, offer), None)
+    unfinished = [] if plan.out else [*folders.unfinished_runs(plan.config)]
+    out = plan.out or next((folder for folder, changes in unfinished if not changes), None)
+    if out is None and unfinished:
+        folder, changes = unfinished[0]
+        text = f"This is a new run. The unfinished one in {folder} is left behind: {changes[0]}."
+        click.echo(f"{text}\n", err=True)
     if out is None or (plan.out and not plan.resumes):
         return plan
     if is_locked(out):
@@ -204,22 +274,68 @@ def _choose_code(rendezvous: str | None, before: Code | None) -> Code:
     return Code((f"{address.host}:{address.port}",), before.name if before else name, token)
 
 
+def _tell(text: str) -> None:
+    print(f"decent: {text}", file=sys.stderr, flush=True)
+
+
+def _list_names(names: Sequence[str]) -> str:
+    """Return these paths for a sentence. Of many, those in one folder are counted."""
+    if len(names) > MOST_NAMES:
+        counts = Counter(name.partition("/")[0] for name in names)
+        single = [name for name in names if counts[name.partition("/")[0]] == 1]
+        names = [
+            *single,
+            *(f"{name}/ ({count} files)" for name, count in counts.items() if count > 1),
+        ]
+    return printable(", ".join(names))
+
+
+def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None:
+    """Print what others receive, and what they do not."""
+    from decent.inputs import credentials
+    from decent.system import shell
+
+    lines = []
+    if offer.files:
+        lines.append(f"Others receive {_list_names([*offer.files])}.")
+    for each in offer.data:
+        lines.append(f"Others receive the data {each}.")
+    if data.left_out:
+        lines.append(f"Hidden files and links are left out: {_list_names(data.left_out)}.")
+    needs = offer.requirements
+    paths = [*(each.path for each in needs.data), *filter(os.path.exists, needs.settings.values())]
+    unsent = [path for path in dict.fromkeys(paths) if data.name_of(path) is None]
+    if unsent:
+        words = [word for path in unsent[:MOST_NAMES] for word in ("--send", path)]
+        lines.append(f"Others do not receive {_list_names(unsent)}.")
+        lines.append(f"  To send what they need, add: {printable(shell.quote(*words))}")
+    for path in paths:
+        if path not in unsent:
+            lines.append(f"Others have {path} as {data.name_of(path)}: give it as an argument.")
+    own = [each.module for each in needs.libraries if not each.pin]
+    if own:
+        lines.append(f"Others have to install {_list_names(own)} themselves: no index has yours.")
+    secret = credentials.leave_out_hidden(arguments)[1]
+    if secret:
+        lines.append(f"This argument stays here: {printable(' '.join(secret))}")
+    if lines:
+        print("\n" + "\n".join(lines), file=sys.stderr)
+
+
 def _print_invitation(participant: Participant) -> None:
-    """Print the line for others, what it gives them, and from where they can use it."""
+    """Print the line for others, and from where they can use it."""
     from decent.launcher.servers import accepts_connections, places_in
 
     line = participant.line
     entrance = participant.entrance
-    lines = ["To train together, others run this line:", "", f"  decent join {line}", ""]
+    lines = ["", "To train together, others run this line:", "", f"  decent join {line}", ""]
     lines.append("They need your version of decent, from its repository (not from PyPI).")
-    if participant.offer.files:
-        lines.append(f"They receive {', '.join(participant.offer.files)}.")
     lines.append(f"They have to reach {' or '.join(line.addresses)}.")
-    if entrance.mapping is not None:
-        lines.append(entrance.describe_mapping())
+    if entrance.describe_reach() and not participant.offer.has_relay:
+        lines.append(entrance.describe_reach())
     if participant.network.is_open:
         lines.append("In this network they can leave out the code; then you are asked to confirm.")
-    click.echo("\n".join(lines) + "\n", err=True)
+    print("\n".join(lines) + "\n", file=sys.stderr, flush=True)
     problem = entrance.describe_problem()
     if participant.offer.has_relay:
         problem = ""
@@ -229,4 +345,4 @@ def _print_invitation(participant: Participant) -> None:
                 "does. Check that `decent relay` runs there, and that its port is open"
             )
     if problem:
-        click.echo(f"decent: warning: {problem}\n", err=True)
+        _tell(f"warning: {problem}\n")

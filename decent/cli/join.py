@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import shlex
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, chdir, closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
@@ -20,17 +21,22 @@ from decent.cli.options import Options
 from decent.errors import ConfigError, InputError, RuntimeFault
 from decent.files import text_files
 from decent.files.text_files import printable
+from decent.inputs.credentials import hide_in_arguments
 
 if TYPE_CHECKING:
     from decent.execution import Plan
+    from decent.launcher.friends.environment import Environment
     from decent.launcher.friends.invitation import Code, Offer
     from decent.launcher.friends.join import FoundRun
+    from decent.launcher.friends.workplace import Workplace
     from decent.transport.local_network import Announcement, LocalNetwork
 
 SHOWN_LINES = 12
 """of the script, before the question whether to run it"""
-SCRIPTS = Path("runs/scripts")
-"""where received files are stored, those of each run in a folder named by their digest"""
+SHOWN_FILES = 30
+AGREED = "DECENT_AGREED"
+"""The command continues in an environment with the run's libraries. This variable has the digest of
+what the user has agreed to."""
 WORDS = "decent.join_words"
 """a key of `ctx.meta`"""
 BROWSE_S = 3.0
@@ -51,7 +57,8 @@ class JoinCommand(click.Command):
 @click.command(cls=JoinCommand, short_help="Join the run of another person.")
 @click.argument("code", required=False)
 @click.argument("arguments", nargs=-1, metavar="[-- ARGS...]")
-@click.option("-y", "--yes", is_flag=True, help="Run the received code without asking.")
+@click.option("-y", "--yes", is_flag=True, help="Agree to the code, libraries and data unasked.")
+@click.option("--no-install", is_flag=True, help="Do not install the libraries that are missing.")
 @options.folder
 @options.settings
 @options.flag_for("batch_size", metavar="N")
@@ -66,14 +73,16 @@ def join(
     code: str | None,
     arguments: tuple[str, ...],
     yes: bool,
-    maps_port: bool,
+    no_install: bool,
+    maps_port: bool | None,
     interface: str | None,
     **given: Any,
 ) -> None:
     """Train a model together with the person who has sent you the CODE.
 
-    Their settings and their source files come with it. You see the files before they run. This
-    machine trains with its own data: words after -- are added to the arguments of the script.
+    Their settings and their source files come with it. You see the files before they run, and the
+    libraries and data that will be fetched. Words after -- are added to the arguments of the
+    script, such as the folder of your own data.
 
     Without a CODE, this lists the runs of the local network, and asks the person there. Repeat the
     command to continue after a break.
@@ -84,26 +93,38 @@ def join(
       decent join
     """
     from decent.cli import run
+    from decent.files.outputs import new_name
     from decent.launcher.friends import folders
     from decent.launcher.friends.entrance import Entrance, local_hosts
     from decent.launcher.friends.invitation import Code
     from decent.launcher.friends.invited import Participant
+    from decent.launcher.friends.workplace import Workplace
     from decent.launcher.servers import places_in
     from decent.runtime.shared.processes import as_interrupts
     from decent.transport.local_network import LocalNetwork
 
-    own = Options(**given, tee=True)
+    own = Options(**given, joins=True)
     parsed = None if code is None else Code.parse(code)
     with as_interrupts(), ExitStack() as stack:
         network = stack.enter_context(closing(LocalNetwork(local_hosts())))
         parsed = parsed or _ask_nearby(network, own, yes)
-        earlier = _earlier_folder(parsed, own.out)
-        found = _find(parsed, network, earlier)
-        plan = _make_plan(found, own, arguments, yes, earlier)
+        again = ["decent", "join", *([] if code else [str(parsed)]), *ctx.meta[WORDS]]
+        parsed, found, earlier = _find_latest(parsed, network, own.out)
+        if arguments and not found.offer.has_script:
+            raise click.UsageError("this run has no script that takes arguments")
+        workplace = Workplace(parsed, found, arguments)
+        environment = _agree(found, workplace, own, arguments, yes, not no_install)
+        if environment is not None:
+            stack.close()
+            _continue_in(environment, again, _digest_of(found))
+        _receive(workplace)
+        plan = _make_plan(found, workplace, own, earlier)
         before = folders.own_machine(earlier) if earlier else None
         port = next((port for _, port in places_in(before.addresses[-1:] if before else [])), None)
         announced = plan.config.runtime.announce
-        entrance = Entrance(parsed.token, port, announced, maps_port and found.offer.maps_port)
+        if maps_port is None:
+            maps_port = found.offer.maps_port and not _is_nearby(found)
+        entrance = Entrance(parsed.token, port, announced, maps_port)
         stack.callback(entrance.close)
         if entrance.mapping is not None:
             click.echo(entrance.describe_mapping(), err=True)
@@ -116,9 +137,11 @@ def join(
             interface=interface,
             machines=found.machines,
             servers=found.servers,
-            earlier=None if plan.resumes else earlier,
+            earlier=None if plan.resumes or earlier is None else earlier.absolute(),
         )
-        again = ["decent", "join", *([] if code else [str(parsed)]), *ctx.meta[WORDS]]
+        if workplace.working_folder is not None:
+            plan = replace(plan, out=(plan.out or new_name(plan.name)).absolute())
+            stack.enter_context(chdir(workplace.working_folder))
         ctx.exit(run.execute(plan, participant.launch, own, lambda folder: again))
 
 
@@ -215,13 +238,57 @@ def _earlier_folder(code: Code, out: Path | None) -> Path | None:
     return None if active and not same else next(iter(same or found), None)
 
 
-def _find(code: Code, network: LocalNetwork, earlier: Path | None) -> FoundRun:
+def _find_latest(
+    code: Code, network: LocalNetwork, out: Path | None
+) -> tuple[Code, FoundRun, Path | None]:
+    """Return the latest run of a line, with its code and this machine's earlier folder."""
+    from decent.launcher.friends import folders, join
+
+    code = folders.latest_of_line(code, out)
+    with _progress() as tell:
+        try:
+            earlier = _earlier_folder(code, out)
+            return code, _find(code, network, earlier, tell), earlier
+        except join.Succeeded as later:
+            code = later.code
+        if AGREED not in os.environ:
+            click.echo("The model has changed, so this line leads to a new run now.\n", err=True)
+        earlier = _earlier_folder(code, out)
+        try:
+            return code, _find(code, network, earlier, tell), earlier
+        except join.Succeeded:
+            raise RuntimeFault("this line leads to two runs. Ask for a new one") from None
+
+
+def _is_nearby(found: FoundRun) -> bool:
+    """Return whether the machine that invites is in this one's network."""
+    from decent.system.sockets import is_in_local_network
+
+    inviters = [each for each in found.machines if 0 in each.workers]
+    addresses = {address for each in inviters for address in each.addresses}
+    for host, port in found.servers:
+        with suppress(ValueError):  # a name
+            if f"{host}:{port}" in addresses and is_in_local_network(host):
+                return True
+    return False
+
+
+def _progress() -> AbstractContextManager[Callable[..., None]]:
+    from decent.observe.console import make_console
+    from decent.observe.live import progress_line
+
+    return progress_line(make_console(stderr=True))
+
+
+def _find(
+    code: Code, network: LocalNetwork, earlier: Path | None, tell: Callable[[str], None]
+) -> FoundRun:
     """Return the run, as its machines describe it, or else as the `earlier` folder does."""
     from decent.files.machines import read_machines
     from decent.launcher.friends import folders, join
 
     try:
-        return join.find_run(code, network, read_machines(earlier) if earlier else ())
+        return join.find_run(code, network, read_machines(earlier) if earlier else (), tell)
     except join.NobodyThere as error:
         before = folders.own_machine(earlier) if earlier else None
         if earlier is not None and before is not None:
@@ -234,52 +301,108 @@ def _find(code: Code, network: LocalNetwork, earlier: Path | None) -> FoundRun:
         raise SystemExit(1) from None
 
 
-# its code
+# what it sends
 
 
-def _make_plan(
-    found: FoundRun, own: Options, arguments: Sequence[str], yes: bool, earlier: Path | None
-) -> Plan:
-    """Store and show the received files, and return the plan once the user has agreed to them."""
+def _agree(
+    found: FoundRun,
+    workplace: Workplace,
+    own: Options,
+    arguments: Sequence[str],
+    yes: bool,
+    installs: bool,
+) -> Environment | None:
+    """Show what the run sends, and return once the user has agreed. The result is the environment
+    that has to be used, if this one lacks libraries."""
+    from msgspec import structs
+
+    from decent.launcher.friends.environment import Environment
+
+    offer = found.offer
+    needs = offer.requirements
+    if os.environ.pop(AGREED, "") == _digest_of(found):
+        needs.check(arguments, own.settings)
+        return None
+    environment = Environment(needs) if installs and needs.missing_from_index() else None
+    if offer.has_code:
+        _show_files(offer, [*found.terms.arguments, *arguments])
+        click.echo(f"\nAll of it is in {workplace.sources}", err=True)
+    _show_downloads(workplace, environment)
+    if environment is not None:
+        needs = structs.replace(needs, libraries=[each for each in needs.libraries if not each.pin])
+    _warn_of_version(found)
+    for warning in needs.check(arguments, own.settings):
+        click.echo(f"decent: warning: {printable(warning)}", err=True)
+    workplace.download.check_room()
+    if not yes and (offer.has_code or offer.data or environment):
+        _confirm_received_files(offer)
+    return environment
+
+
+def _digest_of(found: FoundRun) -> str:
+    return hashlib.sha256(repr((found.offer, found.terms.arguments)).encode()).hexdigest()
+
+
+def _show_downloads(workplace: Workplace, environment: Environment | None) -> None:
+    lines = [f"This machine receives the data {each}." for each in workplace.shipments]
+    if workplace.working_folder is not None:
+        lines.append(f"The script runs in {workplace.working_folder}, and writes its files there.")
+    if environment is not None and not environment.exists:
+        lines.append(f"pip installs {' '.join(environment.pins)}")
+        lines.append(f"  into {environment.folder}. Your own packages do not change.")
+    if workplace.secret_words:
+        words = printable(shlex.join(workplace.secret_words))
+        lines.append(f"Left out: {words}. If the script needs one, add your own after --")
+    for line in lines:
+        click.echo(line, err=True)
+
+
+def _continue_in(environment: Environment, command: Sequence[str], agreed: str) -> NoReturn:
+    """Install the libraries if necessary, and repeat this command with them."""
+    from decent.system import shell
+
+    if not environment.exists:
+        with _progress() as tell:
+            for warning in environment.install(tell):
+                click.echo(f"decent: warning: {printable(warning)}", err=True)
+    shell.continue_as([str(environment.python), "-P", "-m", *command], {AGREED: agreed})
+
+
+def _receive(workplace: Workplace) -> None:
+    from decent.launcher.friends.data import format_size
+
+    with _progress() as tell:
+        workplace.fill(tell)
+    if workplace.shipments:
+        received = format_size(workplace.download.received)
+        click.echo(f"The data are complete; {received} had to be received.", err=True)
+
+
+def _make_plan(found: FoundRun, workplace: Workplace, own: Options, earlier: Path | None) -> Plan:
+    """Return the plan of a run to which the user has agreed."""
     from decent import execution
     from decent.config import NAMED
     from decent.inputs import trust
     from decent.launcher.friends.invitation import received_tables
 
     offer = found.offer
-    if arguments and not offer.has_script:
-        raise click.UsageError("this run has no script that takes arguments")
-    digest = hashlib.sha256(repr(sorted(offer.files.items())).encode()).hexdigest()
-    folder = (SCRIPTS / digest[:12]).resolve()
-    offer.store(folder)
-    words = [*offer.arguments_in(folder, found.terms.arguments), *arguments]
-    if offer.has_code:
-        _show_files(offer, [*found.terms.arguments, *arguments])
-        click.echo(f"\nAll of it is in {folder}", err=True)
-    _check_requirements(found, own, arguments)
-    if offer.has_code:
-        if not yes:
-            _confirm_received_files(offer)
-        offer.allow_code(folder)
-
-    tables = received_tables(found.terms.settings | found.terms.inherited, offer, folder)
+    offer.allow_code(workplace.folder)
+    tables = received_tables(found.terms.settings | found.terms.inherited, offer, workplace.folder)
     if offer.has_script:
-        tables["script"]["arguments"] = words
+        tables["script"]["arguments"] = workplace.arguments
     trust.check([tables.get(name) for name in NAMED], Path("this invitation"))
     is_same = earlier is not None and (own.out or earlier).resolve() == earlier.resolve()
-    plan = execution.make_plan(tables, own.overrides(), out=None if is_same else own.out)
+    settings = [*workplace.settings, *own.overrides()]
+    plan = execution.make_plan(tables, settings, out=None if is_same else own.out)
     execution.check_insecure(plan.config, confirmed=False)
     return replace(plan, out=earlier, resumes=True) if is_same else plan
 
 
-def _check_requirements(found: FoundRun, own: Options, arguments: Sequence[str]) -> None:
-    """Warn of what this machine lacks for the run. Raises ConfigError if it cannot work."""
+def _warn_of_version(found: FoundRun) -> None:
     if found.terms.decent != __version__:
         theirs = printable(found.terms.decent)
         warning = f"this machine has version {__version__} of decent, and the run has {theirs}"
         click.echo(f"decent: warning: {warning}", err=True)
-    for warning in found.offer.requirements.check(arguments, own.settings):
-        click.echo(f"decent: warning: {printable(warning)}", err=True)
 
 
 def _no_terminal_error() -> ConfigError:
@@ -290,16 +413,20 @@ def _no_terminal_error() -> ConfigError:
 
 
 def _show_files(offer: Offer, arguments: Sequence[str]) -> None:
-    """Show the names and sizes of all files, and the beginning of the first that is not empty. A
+    """Show the names and sizes of the files, and the beginning of the first that is not empty. A
     script comes first."""
     click.echo("This run trains with the code of another person:\n", err=True)
-    for name, data in offer.files.items():
+    for name, data in [*offer.files.items()][:SHOWN_FILES]:
         click.echo(f"  {len(data):>7} bytes  {printable(name)}", err=True)
+    if len(offer.files) > SHOWN_FILES:
+        click.echo(f"  … and {len(offer.files) - SHOWN_FILES} more files", err=True)
     for kind in ("module", "command"):
         if f"script.{kind}" in offer.names:
             click.echo(f"\n  {kind}: {printable(offer.names[f'script.{kind}'])}", err=True)
     if arguments:
-        click.echo(f"\n  arguments: {printable(shlex.join(arguments))}", err=True)
+        click.echo(
+            f"\n  arguments: {printable(shlex.join(hide_in_arguments(arguments)))}", err=True
+        )
     click.echo("", err=True)
     lines = text_files.decode(next(filter(None, offer.files.values()), b"")).splitlines()
     for line in lines[:SHOWN_LINES]:
@@ -312,7 +439,8 @@ def _confirm_received_files(offer: Offer) -> None:
     """Ask the user whether to run the received files. Ends the command if not."""
     if not sys.stdin.isatty():
         raise _no_terminal_error()
-    click.echo("It can do whatever you can do on this machine.", err=True)
+    if offer.has_code:
+        click.echo("It can do whatever you can do on this machine.", err=True)
     answer = "r"
     try:
         while answer == "r":

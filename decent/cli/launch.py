@@ -109,6 +109,14 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
     metavar="N",
     help="With --invite: begin to train only when N other machines have joined.",
 )
+@click.option(
+    "--send",
+    "data",
+    type=options.FILE,
+    multiple=True,
+    metavar="PATH",
+    help="With --invite: a file or folder of data that the other machines receive. Repeatable.",
+)
 @options.port_mapping
 @options.machine_name
 @options.flag_for("runtime.announce", metavar="HOST[:PORT]")
@@ -127,7 +135,8 @@ def launch(
     places: int | None,
     rendezvous: str | None,
     wait_for: int | None,
-    maps_port: bool,
+    data: tuple[Path, ...],
+    maps_port: bool | None,
     dry_run: bool,
     **given: Any,
 ) -> None:
@@ -146,7 +155,7 @@ def launch(
       decent launch -n 4 --averaging pairs train.py
       decent launch run.toml -m package.train --epochs 3
       decent launch --resume runs/digits-20260101-120000
-      decent launch --invite 3 train.py
+      decent launch --invite 3 --send photos train.py
       decent launch --hosts berlin:2,me@10.0.0.7:4 train.py
       decent launch --engine slurm -n 8 train.py
     """
@@ -167,15 +176,15 @@ def launch(
         raise click.UsageError("--invite runs this machine's workers: give no other way to start")
     if rendezvous and not places:
         raise click.UsageError("--rendezvous needs --invite; `decent worker` also takes it")
-    if (wait_for or not maps_port or given["machine"]) and not places:
-        raise click.UsageError("--wait, --no-port-mapping and --name need --invite")
+    if (wait_for or data or maps_port is not None or given["machine"]) and not places:
+        raise click.UsageError("--wait, --send, --[no-]port-mapping and --name need --invite")
     if (wait_for or 0) > (places or 0):
         raise click.UsageError(f"--wait {wait_for}, but --invite has places for only {places}")
     own = Options(**given)
     if places:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         ours, others = ctx.meta[COMMAND_LINE]
-        invite = Invite(places, rendezvous, wait_for or 0, maps_port)
+        invite = Invite(places, rendezvous, wait_for or 0, maps_port, data)
         ctx.exit(launch_with_places(invite, target, own, script, [*ours, *others]))
     machines = remote.parse_hosts(hosts) if hosts else []
     if hosts:

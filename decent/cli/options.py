@@ -145,11 +145,10 @@ interface = click.option(
 )
 machine_name = flag_for("runtime.machine", "--name", "machine", metavar="NAME")
 port_mapping = click.option(
-    "--no-port-mapping",
+    "--port-mapping/--no-port-mapping",
     "maps_port",
-    flag_value=False,
-    default=True,
-    help="Do not ask the router to forward a port to this machine.",
+    default=None,
+    help="Whether the router is asked to forward a port, for machines in other networks.",
 )
 trusted_code = click.option(
     "--trust",
@@ -237,6 +236,8 @@ class Options:
     until: str | None = None
     has_places: bool = False
     """whether the run keeps places for other machines, by --invite"""
+    joins: bool = False
+    """whether this machine joins another's run, so that its worker is not known yet"""
 
     def overrides(self) -> list[str]:
         """Return KEY=VALUE for each key that the options set. The last one counts, so an option

@@ -177,11 +177,11 @@ def display(plan: Plan, options: Options, folder: Path) -> Iterator[Callable[...
     if options.tee:
         printed = workers
     elif plan.config.script.is_set:
-        printed = range(1)
+        printed = workers if options.joins else range(1)
     console = make_console(stderr=True)
     names = [plan.topology.name(me) for me in workers]
     view = observe.View(console, plan.title, names, folder=folder)
-    output = observe.Output(console, folder, printed)
+    output = observe.Output(console, folder, printed, numbered=not options.joins)
     title = Title(plan, view, console)
     with observe.serve_metrics(options.metrics_port) as update_metrics, view, output:
 

@@ -112,8 +112,10 @@ class WorkerFolder:
         """changes while the worker is alive between two trainings; only on several machines"""
         self.prepared = path / "prepared.json"
         self.barrier = path / "barrier.json"
-        self.hidden = path / "hidden"
         """which calls of `decent.first` have ended"""
+        self.hidden = path / "hidden"
+        self.opened = path / "opened.jsonl"
+        """the files that its script has read; only on a machine that invites"""
 
     @property
     def of_training(self) -> list[Path]:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import io
 import os
+from collections.abc import Callable
 from typing import Any, TextIO
 
 from decent.system import WINDOWS
@@ -25,6 +26,17 @@ def open_text(fd: int, encoding: str = "utf-8", errors: str = "backslashreplace"
     """Return a line-buffered stream that writes to the file descriptor `fd`."""
     raw = io.BufferedWriter(_LossyFile(fd, "w", closefd=False))
     return io.TextIOWrapper(raw, encoding, errors, line_buffering=True)
+
+
+def change_writes(stream: Any, change: Callable[[str], str]) -> None:
+    """Let each text that is written to a stream pass through `change`."""
+    write = stream.write
+
+    def write_changed(text: str) -> int:
+        write(change(text))
+        return len(text)
+
+    stream.write = write_changed
 
 
 def without_write_errors(stream: Any) -> Any:

@@ -13,14 +13,17 @@ import re
 import shutil
 import sys
 import sysconfig
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import metadata
 from importlib.machinery import PathFinder
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from decent.errors import ConfigError
+from decent.inputs import credentials
 
 IN_WORKER = "DECENT_RUN"
 """the environment variable that tells the program of a worker which run folder it belongs to"""
@@ -28,6 +31,8 @@ NOT_FOR_SCRIPTS = ("task", "optimizer", "batch_size", "method", "simulation")
 """keys that describe decent's own training loop"""
 KINDS = ("file", "module", "command")
 PYTHON = re.compile(r"python[\d.]*")
+SETTING = re.compile(r"([\w.+-]+)=(.*)", re.DOTALL)
+"""an argument such as --data=photos or data.path=photos"""
 LINES_TO_ADD = """\
   gossip = decent.Gossip(model, optimizer)  # before the loop, and import decent
   gossip.step()                             # after optimizer.step()
@@ -81,10 +86,17 @@ class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 
     @property
     def words(self) -> list[str]:
-        """The script and its arguments as they are written after `decent launch`."""
+        """The script and its arguments as they are written after `decent launch`, for display:
+        secrets are hidden."""
+        arguments = self.without_secrets().arguments
         if self.module is not None:
-            return ["-m", self.module, *self.arguments]
-        return [self.program, *self.arguments] if self.is_set else []
+            return ["-m", self.module, *arguments]
+        return [self.program, *arguments] if self.is_set else []
+
+    def without_secrets(self) -> Script:
+        """Return this script with a placeholder for each token or password in its arguments."""
+        hidden = credentials.hide_in_arguments(self.arguments)
+        return msgspec.structs.replace(self, arguments=hidden)
 
     @property
     def name(self) -> str:
@@ -133,6 +145,26 @@ def find_command(name: str) -> metadata.EntryPoint:
         f"{name} is neither a configuration nor an installed command",
         remedy=f"check the name, or install its package in {sys.prefix}",
     )
+
+
+def option_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield (option, value) for the words of a command line. A value may have no option."""
+    for before, word in pairwise(["", *arguments]):
+        setting = SETTING.fullmatch(word)
+        if setting is not None:
+            yield setting[1], setting[2]
+        elif not word.startswith("-"):
+            yield (before if before.startswith("-") and "=" not in before else ""), word
+
+
+def with_values(arguments: Sequence[str], values: Mapping[str, str]) -> list[str]:
+    """Return the words of a command line, with new `values` in the place of the old ones."""
+    changed = []
+    for word in arguments:
+        setting = SETTING.fullmatch(word)
+        old = word if setting is None else setting[2]
+        changed.append(word.removesuffix(old) + values.get(old, old))
+    return changed
 
 
 def with_steps_unknown(tables: dict[str, Any]) -> dict[str, Any]:

@@ -121,12 +121,13 @@ class Terms(msgspec.Struct, frozen=True):
             modules={
                 name: _source_digest(str(file)) for name, file in find_modules(config).items()
             },
-            arguments=[*config.script.arguments],
+            arguments=[*config.script.without_secrets().arguments],
             inherited={key: settings[key] for key in INHERITED if settings.get(key) is not None},
         )
 
-    def check(self, other: Terms, whose: str) -> None:
-        """Raise ConfigError if these terms, of this machine, do not fit those of another one."""
+    def check(self, other: Terms, whose: str, may_be_edited: bool = False) -> None:
+        """Raise ConfigError if these terms, of this machine, do not fit those of another one. The
+        code has to be the same, unless it `may_be_edited`."""
         other.check_version(whose)
         same_version = self.decent == other.decent
         for key in sorted({*self.settings, *other.settings}):
@@ -147,6 +148,10 @@ class Terms(msgspec.Struct, frozen=True):
                 f"the edges or rates of the topology on this machine are not those on {whose}",
                 remedy="copy the same file of the topology to all machines",
             )
+        if not may_be_edited:
+            self._check_code(other, whose)
+
+    def _check_code(self, other: Terms, whose: str) -> None:
         for key in sorted({*self.code, *other.code}):
             if self.code.get(key) != other.code.get(key):
                 raise ConfigError(
@@ -221,15 +226,19 @@ def _source_digest(name: str) -> str:
 class Agreement:
     """Compares this machine, which runs the workers `here` in the folder `out`, with the others.
 
-    Unless it `warns`, differences with which a run is possible are not mentioned.
+    A run that `is_invited` may be edited while some machines train on. `decent join` has shown
+    the differences of versions and arguments already.
     """
 
-    def __init__(self, config: Config, out: Path, here: Sequence[int], warns: bool = True) -> None:
+    def __init__(
+        self, config: Config, out: Path, here: Sequence[int], is_invited: bool = False
+    ) -> None:
         self._terms = Terms.of(config, here)
         self._workers = config.make_topology().n
         self._files = RunFolder(out)
         self._here = here
-        self._warned = not warns
+        self._is_invited = is_invited
+        self._warned = False
 
     def publish(self) -> None:
         """Write the terms of this machine, which the rendezvous copies to the others."""
@@ -249,13 +258,16 @@ class Agreement:
         if theirs is None:
             return
         whose = f"the machine of worker {first}"
-        self._terms.check(theirs, whose)
+        self._terms.check(theirs, whose, may_be_edited=self._is_invited)
         if not self._warned:
             self._warned = True
             self._warn_of(theirs, whose)
 
     def _warn_of(self, theirs: Terms, whose: str) -> None:
         """Warn of differences with which a run is possible."""
+        if self._is_invited:
+            self._warn_of_edits(theirs, whose)
+            return
         if theirs.decent != self._terms.decent:
             warnings.warn(
                 f"this machine has version {self._terms.decent} of decent, and {whose} has "
@@ -268,6 +280,17 @@ class Agreement:
             others = _printable(shlex.join(theirs.arguments)) or "no arguments"
             warnings.warn(
                 f"the script has other arguments here ({ours}) than on {whose} ({others})",
+                InputWarning,
+                stacklevel=2,
+            )
+
+    def _warn_of_edits(self, theirs: Terms, whose: str) -> None:
+        try:
+            self._terms.check(theirs, whose)
+        except ConfigError:
+            warnings.warn(
+                f"{whose} runs another version of the code. A machine that has joined gets the "
+                "latest one when its command is repeated",
                 InputWarning,
                 stacklevel=2,
             )

@@ -359,7 +359,7 @@ def check_unchanged(out: Path, config: Config) -> None:
 
     Settings of where and how the workers run may change.
     """
-    changed = _config_changes(out, config)
+    changed = config_changes(out, config)
     if changed:
         raise ConfigError(
             f"--resume {out}: the configuration has changed since the run began: "
@@ -394,7 +394,7 @@ def check_same_run(out: Path, config: Config) -> None:
     if not RunFolder(out).identity.is_file():
         return  # it was interrupted before it began
     read_unfinished_run(out, "-o")
-    changed = _config_changes(out, config)
+    changed = config_changes(out, config)
     if changed:
         raise ConfigError(
             f"-o {out}: this folder has another run: {'; '.join(changed[:3])}",
@@ -402,15 +402,15 @@ def check_same_run(out: Path, config: Config) -> None:
         )
 
 
-def _config_changes(out: Path, config: Config) -> list[str]:
+def config_changes(out: Path, config: Config) -> list[str]:
     """Return how `config` differs from the configuration that the run in `out` began with."""
     run = read_run_file(out)
     if run.config is None:
         return []
     with DamagedFile.about(RunFolder(out).identity):
         began_with = msgspec.convert(run.config, Config)  # with the keys that were added since
-    now = dict(flatten_settings(msgspec.to_builtins(config)))
-    before = dict(flatten_settings(msgspec.to_builtins(began_with)))
+    now = _settings_without_secrets(config)
+    before = _settings_without_secrets(began_with)
     changed = []
     for key in sorted({*now, *before}):
         may_change = key == "defaulted" or (key.startswith(CHANGEABLE) and key not in FIXED)
@@ -419,6 +419,11 @@ def _config_changes(out: Path, config: Config) -> list[str]:
     if not changed and run.graph and digest_of(config.make_topology()) != run.graph:
         changed = [f"the edges or rates of {config.topology.name} have changed"]
     return changed
+
+
+def _settings_without_secrets(config: Config) -> dict[str, Any]:
+    settings = dict(flatten_settings(msgspec.to_builtins(config)))
+    return settings | {"script.arguments": [*config.script.without_secrets().arguments]}
 
 
 def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:

@@ -21,7 +21,9 @@ from decent.files import digests
 from decent.files.records import Fault, Outcome, Status, WorkerResult
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import folder_lock, remove_incomplete_files, write_stored
+from decent.inputs import credentials
 from decent.inputs.script import Script
+from decent.launcher import secret_arguments
 from decent.launcher.capacity import check_capacity, starting_s
 from decent.launcher.resume import Run, check_not_simulated
 from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess
@@ -89,6 +91,8 @@ def launch(
     """
     if script is not None:
         config = config.running(Script(file=str(script), arguments=tuple(arguments or ())))
+    config = secret_arguments.hide(config)
+    secret_arguments.reveal(config)  # raises before anything is written
     check_not_simulated(config)
     topology = config.make_topology()
     workers = here or range(topology.n)
@@ -159,7 +163,8 @@ class Supervisor:
         self.restarts: list[Fault] = []
         patience_s = config.runtime.start_s + starting_s(len(self.processes))
         runtime = msgspec.structs.replace(config.runtime, start_s=patience_s)
-        self._assigned = msgspec.structs.replace(self.config, runtime=runtime)
+        assigned = msgspec.structs.replace(self.config, runtime=runtime)
+        self._assigned = secret_arguments.reveal(assigned)
         self._was_ready = False  # whether all workers of this machine have been ready
         self._merged = set[int]()  # workers in the merged model, as a worker that is done reports
 
@@ -376,6 +381,8 @@ class Supervisor:
             self._start_with_whole_batches(process)
             return
         reason = process.exit_reason(code)
+        secrets = credentials.in_arguments(self._assigned.script.arguments)
+        reason = reason._replace(text=credentials.hide(reason.text, secrets))
         process.status["state"] = "dead"
         if reason.input_error is not None and not started:
             raise reason.input_error(reason.text)

@@ -36,7 +36,7 @@ import secrets
 import socket
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from decent.system.resources import allow_many_open_files
 from decent.system.sockets import LocalAddress
@@ -78,15 +78,41 @@ def has_other_token(host: str, port: int, token: str) -> bool:
     name = f"test/{secrets.token_hex(8)}"  # no worker waits under this name
     try:
         with socket.create_connection((host.strip("[]"), port), QUICK_S) as connection:
-            connection.sendall(GREETING + b"\n")
-            nonce = connection.makefile("rb").readline(LINE_BYTES).partition(b" ")[0].decode()
-            if not nonce:
-                return False
-            connection.sendall(f"to {name} {prove(token, nonce, 'to', name)}\n".encode())
+            _ask_for(connection, token, name)
             connection.settimeout(REFUSAL_S)
             return not connection.recv(1)
     except (OSError, UnicodeError):  # a relay with this token is silent until the time is over
         return False
+
+
+def connect(relay: tuple[str, int], token: str, name: str) -> socket.socket | None:
+    """Return a connection, which blocks, to whoever waits at a relay under this name; None if that
+    fails."""
+    connection = None
+    with suppress(OSError, UnicodeError):
+        connection = socket.create_connection((relay[0].strip("[]"), relay[1]), QUICK_S)
+        tcp.keep_alive(connection)
+        _ask_for(connection, token, name)
+        connection.settimeout(MEET_S)
+        if _receive_line(connection) == "go":
+            return connection
+    if connection is not None:
+        connection.close()
+    return None
+
+
+def _ask_for(connection: socket.socket, token: str, name: str) -> None:
+    connection.sendall(GREETING + b"\n")
+    nonce = _receive_line(connection).partition(" ")[0]
+    connection.sendall(f"to {name} {prove(token, nonce, 'to', name)}\n".encode())
+
+
+def _receive_line(connection: socket.socket) -> str:
+    with connection.makefile("rb", buffering=0) as stream:  # which reads nothing beyond the line
+        line = stream.readline(LINE_BYTES)
+    if not line.endswith(b"\n"):
+        raise ConnectionError("the connection has ended within a line")
+    return line[:-1].decode("ascii", "replace")
 
 
 async def read_line(connection: socket.socket, within_s: float | None = QUICK_S) -> str:
@@ -141,6 +167,8 @@ class Relay:
         self, listener: socket.socket, token: str, behind: LocalAddress | None = None
     ) -> None:
         self.port: int = listener.getsockname()[1]
+        self.visitors: set[str] = set()
+        """the first addresses from which clients of the rendezvous server have come"""
         self._listener = listener
         self._token = token
         self._behind = behind
@@ -180,6 +208,8 @@ class Relay:
                 if not for_rendezvous:
                     request, name = await self._authenticate(connection, host)
             if for_rendezvous:
+                if len(self.visitors) < ALL_CLIENTS:
+                    self.visitors.add(host)
                 with self._clients.count(host):
                     await self._pass_on(connection)
             elif request == "wait":

@@ -38,7 +38,7 @@ def test_the_addresses_of_a_machine(
     """The first interface leads to the internet. Nothing connects to these addresses."""
     monkeypatch.setattr(sockets, "all_addresses", lambda: [*USELESS, *reversed(interfaces)])
     monkeypatch.setattr(entrance, "outer_address", lambda: interfaces[0][1])
-    with closing(Entrance("secret", announced=announced)) as opened:
+    with closing(Entrance("secret", announced=announced, maps_port=True)) as opened:
         assert opened.addresses == [f"{host}:{opened.server.port}" for host in hosts]
         assert problem in opened.describe_problem()
         assert bool(problem) == bool(opened.describe_problem())

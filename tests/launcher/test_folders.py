@@ -36,8 +36,8 @@ class Commands:
         monkeypatch.setattr("decent.system.fork_server.prepare_early", lambda: None)
 
     def __call__(self, command: str) -> tuple[Participant, Config, Path]:
-        output = CliRunner().invoke(main, command.split()).output
-        assert "would train" in output, output
+        self.output = CliRunner().invoke(main, command.split()).output
+        assert "would train" in self.output, self.output
         return self._launch.call_args.args
 
     def interrupted(self, command: str, state: State = "stopped") -> Code:
@@ -79,10 +79,26 @@ def test_the_same_command_continues_its_run(
     assert (out == EARLIER, participant.code.run == before.run) == (continues, continues)
 
 
-def test_another_script_is_another_run(commands: Commands) -> None:
-    commands.interrupted(INVITE)
+def test_an_edited_script_continues_its_run(commands: Commands) -> None:
+    before = commands.interrupted(INVITE)
     Path("train.py").write_text("x = 2")
-    assert commands(INVITE)[2] != EARLIER
+    participant, _, out = commands(INVITE)
+    assert (out, participant.code.run) == (EARLIER, before.run)
+    assert "Changed since it stopped: train.py" in commands.output
+
+
+def test_a_run_that_is_left_behind_is_named(commands: Commands) -> None:
+    commands.interrupted(INVITE)
+    commands("launch --invite 2 train.py --lr 2")
+    assert f"{EARLIER} is left behind: script.arguments is now" in commands.output
+    Path("other.py").write_text("x = 1")
+    assert commands("launch --invite 2 other.py")[2] != EARLIER
+    assert "left behind" not in commands.output
+
+
+def test_a_new_token_does_not_make_another_run(commands: Commands) -> None:
+    commands.interrupted(f"{INVITE} --hub_token abcdefgh")
+    assert commands(f"{INVITE} --hub_token ijklmnop")[2] == EARLIER
 
 
 def test_a_run_that_others_have_finished_is_not_continued(commands: Commands) -> None:

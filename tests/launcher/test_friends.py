@@ -75,7 +75,8 @@ print("has got nothing")
 def from_the_readme(person: Person) -> list[str]:
     """Give a person the example, and return the README's command with --invite."""
     shutil.copytree(ROOT / "examples", person.folder / "examples")
-    [line] = re.findall(r"(?m)^decent (launch --invite.*?) +#", (ROOT / "README.md").read_text())
+    readme = (ROOT / "README.md").read_text()
+    [line] = re.findall(r"(?m)^decent (launch --invite.*?examples/train.py) +#", readme)
     return shlex.split(line)
 
 
@@ -93,7 +94,7 @@ def test_two_homes_meet_with_one_command_each(three: Homes, tmp_path: Path) -> N
     """Only the router of the first maps ports. A stranger tries that port meanwhile."""
     three.map_ports(1, tmp_path, nat_pmp=False)
     first, friend = Person(three, "1", tmp_path), Person(three, "2", tmp_path)
-    first.start(*from_the_readme(first))
+    first.start("launch", "--port-mapping", *from_the_readme(first)[1:])
     code = first.reads(LINE)
     line_s = first.seconds
     first.reads(f"forwards {router_address(1)}:29400")

@@ -37,6 +37,19 @@ from decent.transport.rendezvous_server import RendezvousClient, Request
 host, port = sys.argv[1].split(":")
 print(RendezvousClient(host, int(port), "secret").ask(Request("run", (), "")).refused)
 """
+SERVE_LATER = """
+import sys, time
+from decent.launcher.friends import entrance
+
+entrance.NEARBY_S = 0.1
+served = entrance.Entrance("secret")
+served.find_outer_address()
+print(served.addresses, flush=True)
+sys.stdin.readline()
+served.map_port_unless_nearby(1, print)
+served._waiting.join()
+served.close()
+"""
 PROTOCOLS = {"UPnP": {"nat_pmp": False}, "NAT-PMP": {"upnp": False}}
 
 
@@ -87,9 +100,31 @@ def test_a_port_is_open_while_it_is_needed(three: Homes, tmp_path: Path, protoco
     until(lambda: not three.mapped_ports(1), "the lease has ended")
 
 
+@pytest.mark.parametrize("friend_is_nearby", [True, False])
+def test_no_port_is_asked_for_if_the_friend_is_nearby(
+    three: Homes, tmp_path: Path, friend_is_nearby: bool
+) -> None:
+    three.map_ports(1, tmp_path)
+    three.add_computer(1, "1b", 3)
+    command = [sys.executable, "-c", SERVE_LATER]
+    process = three.start("1", command, tmp_path, subprocess.PIPE, DECENT_NO_DISCOVERY="")
+    log = tmp_path / "1.log"
+    until(lambda: f"{router_address(1)}:29400" in log.read_text(), "the line", process)
+    assert not three.mapped_ports(1)
+    if friend_is_nearby:
+        three.output("1b", sys.executable, "-c", ASK, "192.168.1.2:29400")
+    process.communicate(b"\n")
+    assert process.returncode == 0
+    assert ("Your router forwards" in log.read_text()) != friend_is_nearby
+
+
 @pytest.mark.parametrize(
     ("router", "why"),
-    [("silent", "neither UPnP nor NAT-PMP"), ("hidden", "declines"), ("unasked", "NO_DISCOVERY")],
+    [
+        ("silent", "neither UPnP nor NAT-PMP"),
+        ("hidden", "behind another"),
+        ("unasked", "NO_DISCOVERY"),
+    ],
 )
 def test_the_user_learns_why_there_is_no_port(
     three: Homes, tmp_path: Path, router: str, why: str
@@ -100,7 +135,8 @@ def test_the_user_learns_why_there_is_no_port(
         three.map_ports(1, tmp_path)
     served = Served(three, "1", tmp_path, off="1" if router == "unasked" else "")
     assert served.addresses == ["192.168.1.2:29400"]
-    for words in (why, "29400 to 192.168.1.2", "Tailscale", "decent relay"):
+    for words in (why, "Tailscale", "decent relay"):
         assert words in served.problem
+    assert ("29400 to 192.168.1.2" in served.problem) == (router != "hidden")
     assert router == "silent" or not three.mapped_ports(1)
     served.close()

@@ -17,7 +17,8 @@ from decent import topology
 from decent.config import Config
 from decent.errors import ConfigError, DamagedFile
 from decent.launcher.agreement import Terms
-from decent.launcher.friends.invitation import MAX_BYTES, Offer, received_tables
+from decent.launcher.friends.invitation import Offer, received_tables
+from decent.launcher.friends.project import MAX_BYTES
 from decent.transport.curve import new_keys
 
 LAYOUTS: dict[str, dict[str, str]] = {
@@ -155,6 +156,59 @@ def test_links_are_followed_in_the_project_only(
         Offer.of(load(home / "train.py"))
 
 
+@pytest.mark.parametrize("home_of_package", ["home", "home/src", "home/libs/one", "elsewhere"])
+def test_packages_on_the_import_path_are_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home_of_package: str
+) -> None:
+    """Also a module whose name is computed, and the settings of the package."""
+    script = "import own_net, importlib; print(importlib.import_module('own_net.' + 'wide').x)"
+    package = {
+        "own_net/__init__.py": "from .base import x",
+        "own_net/base.py": "x = 1",
+        "own_net/wide.py": "x = open(__file__[:-2] + 'yaml').read()",
+        "own_net/wide.yaml": "width: 9",
+        "own_net/unused.py": "",
+    }
+    write(tmp_path / "home", {"scripts/train.py": script})
+    write(tmp_path / home_of_package, package)
+    monkeypatch.chdir(tmp_path / "home")
+    monkeypatch.syspath_prepend(tmp_path / home_of_package)
+    opened = [str(tmp_path / home_of_package / f"own_net/wide.{kind}") for kind in ("py", "yaml")]
+    offer = Offer.of(load(Path("scripts/train.py")), opened=opened)
+    assert len(offer.files) == 5
+    offer.store(tmp_path / "friend")
+    monkeypatch.setenv("PYTHONPATH", "")
+    offer.allow_code(tmp_path / "friend")
+    assert output_of(tmp_path / "friend/scripts/train.py") == "width: 9\n"
+
+
+OPENED = {
+    "run.yaml": True,
+    "hparams.json": True,
+    "configs/model/base.toml": True,
+    "conf/train.json": True,
+    "plugins/loaded_by_path.py": True,
+    ".env": False,
+    "table.csv": False,
+    "patients/1.json": False,
+    "base/config.json": False,
+    "base/model.safetensors": False,
+    "photos/1.yaml": False,
+    "photos/1.png": False,
+}
+
+
+def test_of_the_opened_files_only_code_and_settings_are_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(tmp_path, {"train.py": "", "unopened.yaml": "", **dict.fromkeys(OPENED, "{}")})
+    monkeypatch.chdir(tmp_path)
+    offer = Offer.of(load(tmp_path / "train.py"), opened=[str(tmp_path / each) for each in OPENED])
+    assert {*offer.files} == {"train.py", *(name for name, is_sent in OPENED.items() if is_sent)}
+    named = [each.path for each in offer.requirements.data]
+    assert named == [".env", "table.csv", "patients", "base", "photos"]
+
+
 TASK = "from lines.noise import level\ndef Line(): ...\n"
 
 
@@ -203,13 +257,6 @@ def test_what_cannot_be_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     for tables in impossible:
         with pytest.raises(ConfigError):
             Offer.of(configs.load({"workers": 2, **tables}))
-
-
-@pytest.mark.parametrize("name", ["../a.py", "{outside}/a.py", "a/../../b.py", "", "."])
-def test_nothing_is_written_outside_of_the_folder(tmp_path: Path, name: str) -> None:
-    with pytest.raises(DamagedFile):
-        Offer({name.format(outside=tmp_path): b""}).store(tmp_path / "friend")
-    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import shlex
 import subprocess
 import sys
+from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +16,8 @@ from hypothesis import strategies as st
 from packaging.requirements import Requirement
 
 from decent import config as configs
-from decent.errors import ConfigError
+from decent.errors import ConfigError, RuntimeFault
+from decent.launcher.friends.environment import Environment
 from decent.launcher.friends.invitation import Offer
 from decent.launcher.friends.requirements import Data, Library, Requirements
 from launcher.test_project import write
@@ -62,14 +65,36 @@ def test_names_and_versions_are_those_of_pip() -> None:
 def test_a_library_from_elsewhere_is_not_taken_from_an_index(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    write(Path("site"), {"private_tools.py": ""})
-    monkeypatch.syspath_prepend(Path("site").resolve())
+    write(Path("site-packages"), {"private_tools.py": ""})
+    monkeypatch.syspath_prepend(Path("site-packages").resolve())
     found = requirements_of({"train.py": "import private_tools"})
-    Path("site/private_tools.py").unlink()
+    Path("site-packages/private_tools.py").unlink()
     monkeypatch.syspath_prepend(Path().resolve())  # which also empties the caches
     with pytest.raises(ConfigError, match="for private_tools") as error:
         found.check([], [])
     assert "pip" not in str(error.value)
+
+
+def test_what_a_trainer_was_seen_to_import_is_listed_once() -> None:
+    """trl needs peft only with some options, and pyarrow through another library."""
+    config = configs.load({"script": {"command": "trl"}})
+    opened = [str(find_spec(name).origin) for name in ("peft", "pyarrow", "numpy", "json")]
+    needs = Offer.of(config, opened=opened).requirements
+    found = {each.module: each.required for each in needs.libraries}
+    assert found == {"torch": True, "trl": True, "peft": False}
+    assert f"pyarrow=={metadata.version('pyarrow')}" in needs.versions
+    assert not [each for each in needs.versions if each.startswith(("torch=", "numpy="))]
+
+
+def test_a_library_that_cannot_be_installed_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Environment, "_install", lambda self, libraries, *_: False)
+    optional = Library("absent", False, "absent", "1")
+    environment = Environment(Requirements([optional, Library("other", True, "decent", "1")]))
+    assert environment.pins == ["absent==1"]
+    [warning] = environment.install(print)
+    assert "absent==1 cannot be installed" in warning
+    with pytest.raises(RuntimeFault, match="absent==1 cannot be installed"):
+        Environment(Requirements([Library("absent", True, "absent", "1")])).install(print)
 
 
 def test_one_command_installs_all_that_is_missing() -> None:

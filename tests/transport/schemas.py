@@ -17,7 +17,7 @@ from decent.experts.remote import protocol as experts
 from decent.files.records import WorkerResult
 from decent.formats import FORMAT
 from decent.launcher.agreement import Terms
-from decent.launcher.friends import invitation
+from decent.launcher.friends import data, invitation, upload
 from decent.launcher.servers import Message
 from decent.runtime.shared.contacts import Contact
 from decent.runtime.training import schedulers
@@ -38,6 +38,7 @@ PUBLISHED = {
 }
 """the files that workers publish, with their types"""
 OF_MACHINES = [Request, Response, Message, invitation.Code, invitation.Offer, Announcement]
+OF_MACHINES += [data.File, upload.Wanted]
 
 
 def describe(info: Any) -> Any:

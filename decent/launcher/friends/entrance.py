@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import socket
+import threading
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeVar
 
 from decent.errors import ConfigError
 from decent.launcher.rendezvous import outer_address
-from decent.system import sockets
+from decent.system import WINDOWS, sockets
 from decent.transport.configured import announced_port
 from decent.transport.local_network import NO_DISCOVERY, discovery_is_allowed
-from decent.transport.port_mapping import PortMapping, map_port
+from decent.transport.port_mapping import PortMapping, address_of_router, map_port
 from decent.transport.rendezvous_server import RendezvousServer
-from decent.transport.routers import Declined, NoAnswer
+from decent.transport.routers import NO_ADDRESS, Declined, NoAnswer
 
 PORT = 29_400
 """the first port that is tried for the rendezvous server"""
@@ -22,6 +25,8 @@ PORTS = 100
 """how many are tried"""
 LEAVE_S = 3.0
 """how long the server waits for other machines to leave before it closes"""
+NEARBY_S = 20.0
+"""how long friends in the same network have to come, before the router is asked for others"""
 BRIDGES = "docker", "br-", "veth", "virbr", "lxc"
 """how the interfaces are called that only lead to containers on this machine"""
 VPNS = "tailscale", "wg", "tun", "utun", "tap", "zt", "zerotier", "wireguard"
@@ -29,6 +34,11 @@ TAILSCALE = ip_network("100.64.0.0/10")
 MOST = {"public": 2, "local": 3, "vpn": 2, "ipv6": 1}
 """addresses of each kind in a code, in their order"""
 Kind = Literal["public", "local", "vpn", "ipv6"]
+Answer = TypeVar("Answer")
+FIREWALL = (
+    "On Windows, the firewall blocks other machines until python.exe is allowed: agree if it asks, "
+    'or choose "Allow an app through firewall" in Windows Security'
+)
 HIDDEN_IN_WSL = (
     "this address exists only inside WSL. Set networkingMode=mirrored in .wslconfig and restart "
     "WSL, or run decent in Windows itself"
@@ -103,27 +113,74 @@ class Entrance:
         self.mapping: PortMapping | None = None
         self._announced = announced.removesuffix(f":{announced_port(announced)}")
         self._is_public = bool(announced) or any(each.kind == "public" for each in self.own)
-        self._why_unmapped = "--no-port-mapping was given"
-        if not discovery_is_allowed():
-            self._why_unmapped = f"{NO_DISCOVERY} is set"
-        elif maps_port and not self._is_public:
-            self._ask_router()
+        self._router_address = ""  # in the internet
+        self._is_behind_provider = False
+        self._why_unmapped = "" if discovery_is_allowed() else f"{NO_DISCOVERY} is set"
+        self._closing = threading.Event()
+        self._waiting: threading.Thread | None = None
+        if maps_port:
+            self._map_port()
 
-    def _ask_router(self) -> None:
+    def _map_port(self) -> None:
+        self.mapping = self._ask_router(partial(map_port, port=self.server.port))
+        self._router_address = self.mapping.outer[0] if self.mapping else ""
+
+    def _ask_router(self, ask: Callable[[str, str], Answer]) -> Answer | None:
+        """Return `ask(gateway, own address)`; None if the router need not or cannot be asked."""
+        if self._is_public or not discovery_is_allowed():
+            return None
         gateway = sockets.default_gateway()
         own = outer_address()
         if gateway is None or own is None:
             self._why_unmapped = "this machine has no router to the internet"
-            return
+            return None
         try:
-            self.mapping = map_port(gateway, own, self.server.port)
+            return ask(gateway, own)
         except NoAnswer:
             self._why_unmapped = f"your router ({gateway}) answers neither UPnP nor NAT-PMP"
         except Declined as error:
             self._why_unmapped = f"your router ({gateway}) declines to forward a port ({error})"
+            self._is_behind_provider = str(error) == NO_ADDRESS
+        return None
+
+    def find_outer_address(self) -> None:
+        """Add the router's address to `addresses`, for `map_port_unless_nearby`."""
+        self._router_address = self._ask_router(address_of_router) or ""
+
+    def map_port_unless_nearby(self, friends: int, tell: Callable[[str], None]) -> None:
+        """Ask the router for the port after NEARBY_S, unless so many friends have come from this
+        network by then. `tell` gets the result."""
+
+        def wait_and_map() -> None:
+            own = {host for _, host in sockets.all_addresses()}
+            if self._closing.wait(NEARBY_S):
+                return
+            visitors = [host for host in self.server.visitors - own if ":" not in host]
+            if sum(map(sockets.is_in_local_network, visitors)) >= friends:
+                return
+            self._map_port()
+            tell(self.describe_mapping() or f"warning: {self.describe_problem()}")
+            if self.mapping is not None and self.mapping.outer[1] != self.server.port:
+                tell("that is another port than in the line; `decent invite` prints the new one")
+
+        if self.may_map_later:
+            self._waiting = threading.Thread(target=wait_and_map, name="router", daemon=True)
+            self._waiting.start()
+
+    @property
+    def may_map_later(self) -> bool:
+        """Whether the router has a public address, and has not been asked for the port yet."""
+        return self.mapping is None and self._has_public_router
+
+    @property
+    def _has_public_router(self) -> bool:
+        return bool(self._router_address) and ip_address(self._router_address).is_global
 
     def close(self) -> None:
+        self._closing.set()
         self.server.close(LEAVE_S)
+        if self._waiting is not None:
+            self._waiting.join()
         if self.mapping is not None:
             self.mapping.close()
 
@@ -134,6 +191,8 @@ class Entrance:
         if self.mapping is not None:
             host, port = self.mapping.outer
             found.insert(0, f"{host}:{port}")
+        elif self.may_map_later:
+            found.insert(0, f"{self._router_address}:{self.server.port}")
         if self._announced:
             found.insert(0, f"{self._announced}:{self.server.port}")
         return [*dict.fromkeys(found)]
@@ -143,28 +202,55 @@ class Entrance:
         if self.mapping is None:
             return ""
         host, port = self.mapping.outer
-        return (
+        text = (
             f"Your router forwards {host}:{port} to this machine while it trains "
             f"({self.mapping.protocol}; --no-port-mapping turns that off)."
         )
+        if self.mapping.is_permanent:
+            text += " If decent is killed, remove that in the router's settings."
+        return text
+
+    def describe_reach(self) -> str:
+        """Return sentences about who can join, if there is no problem with that."""
+        sentences = [self.describe_mapping()]
+        if self.may_map_later:
+            sentences.append(
+                f"Unless they come from this network within {NEARBY_S:.0f} s, your router is asked "
+                "to forward the port (--no-port-mapping turns that off)."
+            )
+        elif not (self._is_public or self._router_address or self._why_unmapped):
+            sentences.append(
+                f"Only machines {self._who_can_join} can join. For a friend elsewhere, repeat the "
+                "command with --port-mapping."
+            )
+        if WINDOWS:
+            sentences.append(f"{FIREWALL}.")
+        return "\n".join(filter(None, sentences))
 
     def describe_problem(self) -> str:
         """Return why machines in other networks may not reach this one, and what to do; empty if
-        they can."""
-        is_mapped = self.mapping is not None
-        if self._is_public or (self.mapping and ip_address(self.mapping.outer[0]).is_global):
+        they can, or if the router has not been asked."""
+        if self._is_public or self._has_public_router:
             return ""
         why = self._why_unmapped
+        is_behind_provider = self._is_behind_provider or bool(self._router_address)
         if sockets.is_hidden_in_wsl():
             why = HIDDEN_IN_WSL
-        elif is_mapped:
+        elif is_behind_provider:
             why = "your router is itself behind another one, probably your provider's"
+        if not why:
+            return ""
+        own = self.own[0].host if self.own else "this machine"
+        advice = how_to_be_reached(self.server.port, own, not is_behind_provider)
+        return f"only machines {self._who_can_join} can join: {why}.\n{advice}"
+
+    @property
+    def _who_can_join(self) -> str:
         kinds = {each.kind for each in self.own}
         who = "in this network or in your VPN" if "vpn" in kinds else "in this network"
         if "ipv6" in kinds:
             who += " (and by IPv6, if your router lets them in)"
-        own = self.own[0].host if self.own else "this machine"
-        return f"only machines {who} can join: {why}.\n{how_to_be_reached(self.server.port, own)}"
+        return who
 
 
 def _open_server(token: str, port: int | None) -> RendezvousServer:
@@ -175,12 +261,18 @@ def _open_server(token: str, port: int | None) -> RendezvousServer:
     return RendezvousServer("", 0, token, private=True)
 
 
-def how_to_be_reached(port: int, own: str) -> str:
+def how_to_be_reached(port: int, own: str, router_can_help: bool = True) -> str:
     """Return what the person can do who invites at the address `own`, behind a router."""
+    at_router = ""
+    if router_can_help:
+        at_router = (
+            "  - add --port-mapping, with UPnP turned on in the router\n"
+            f"  - forward TCP port {port} to {own} there, and add --announce with the router's\n"
+            "    public address\n"
+        )
     return (
         "For friends elsewhere, the person who invites does one of these, and starts again:\n"
-        f"  - turn on UPnP in the router; or forward TCP port {port} to {own} there, and add\n"
-        "    --announce with the router's public address\n"
+        f"{at_router}"
         "  - install Tailscale, on all machines\n"
         "  - run `decent relay` on a machine that all can reach, and add --rendezvous HOST:29400"
     )

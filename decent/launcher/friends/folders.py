@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from decent.config import Config
 from decent.errors import InputError
 from decent.files.machines import Member, read_machines
@@ -17,11 +19,12 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
 from decent.launcher.agreement import Terms
 from decent.launcher.friends.invitation import Code, Offer
-from decent.launcher.resume import check_same_run
+from decent.launcher.resume import config_changes, read_unfinished_run
 from decent.system.files import belongs_to_user
 
 PATTERNS = "runs/*/", "*/", ""
 """where run folders are looked for"""
+WHAT_TRAINS = "script.file ", "script.module ", "script.command ", "task.name "
 
 
 def invited_folders(also: Path | None = None) -> list[Path]:
@@ -74,17 +77,27 @@ def _has_ended(folder: Path) -> bool:
     return any(each.state == "done" for each in read_machines(folder))
 
 
-def unfinished_runs(config: Config, offer: Offer) -> Iterator[Path]:
-    """Yield the folders of unfinished runs that began here with these settings and sources."""
+def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
+    """Yield the folders of the unfinished runs that began here with the script or task of `config`,
+    each with the settings that have changed since."""
     for folder in invited_folders():
         with suppress(OSError, InputError):
-            if (
-                has_invited(folder)
-                and not _has_ended(folder)
-                and read_offer(folder).files == offer.files
-            ):
-                check_same_run(folder, config)
-                yield folder
+            if not has_invited(folder) or _has_ended(folder):
+                continue
+            if not RunFolder(folder).identity.is_file():
+                continue  # it was interrupted before it began
+            read_unfinished_run(folder)
+            changes = config_changes(folder, config)
+            if not any(each.startswith(WHAT_TRAINS) for each in changes):
+                yield folder, changes
+
+
+def latest_of_line(code: Code, also: Path | None = None) -> Code:
+    """Return the code of the run to which this line has led last (see `successors`)."""
+    for known in filter(None, map(read_code, invited_folders(also))):
+        if (known.first_name, known.token) == (code.first_name, code.token):
+            return replace(code, name=known.name)
+    return code
 
 
 def read_offer(folder: Path) -> Offer:

@@ -7,42 +7,42 @@ files (see `project`), which every machine of the run publishes there.
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import os
 import re
 import string
 import sys
 import zlib
-from collections.abc import Container, Iterator, Mapping, Sequence
-from pathlib import Path, PurePosixPath, PureWindowsPath
+from collections.abc import Container, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile
-from decent.files import text_files
 from decent.files.writing import write_atomic
-from decent.inputs import trust
-from decent.inputs.script import KINDS, find_command, is_command
-from decent.launcher.agreement import INHERITED, must_agree
-from decent.launcher.friends.requirements import Requirements, option_values
-from decent.runtime.shared.project import find_modules, find_references
+from decent.inputs import credentials, trust
+from decent.inputs.script import KINDS, find_command, is_command, option_values, with_values
+from decent.launcher.agreement import INHERITED, Terms, must_agree
+from decent.launcher.friends.data import Outgoing, Shipment, check_names, is_valid_name, path_in
+from decent.launcher.friends.project import MAX_BYTES, START_EACH, Project, settings_files
+from decent.launcher.friends.requirements import Requirements
+from decent.runtime.shared.project import find_references
 
 ALPHABET = string.digits + string.ascii_letters
 """characters of a code: neither a shell nor a chat changes them, and one click selects them all"""
 VERSION = 1
 """of the codes that this version writes"""
-MAX_BYTES = 1_000_000
-"""of the source files that an invitation sends"""
+SUCCESSOR = "~"
+"""in the name of a run that follows another one (see `successors`)"""
 PATHS = "script.file", "topology.name"
 """settings that are paths"""
 NAMES = (*PATHS, "script.module", "script.command", *(f"{table}.name" for table in NAMED))
 """settings that can name source files"""
-SETTINGS_FILES = (".yaml", ".yml", ".toml", ".py")
 FOR_TRAINING = {"torch", "transformers", "accelerate", "lightning", "pytorch-lightning"}
-SECRET = re.compile(r"""(hub_token|hf_token|api_key|password)["']?\s*[:=]\s*["']?[\w-]{8}""")
-START_EACH = "copy the files to all machines and start `decent worker` on each"
 
 
 class Code(msgspec.Struct, frozen=True, array_like=True):
@@ -57,6 +57,11 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
     def run(self) -> str:
         """The id of the run, which anybody may know. It is the same in all its codes."""
         return hashlib.sha256(f"run {self.name} {self.token}".encode()).hexdigest()[:16]
+
+    @property
+    def first_name(self) -> str:
+        """The name of the first run to which this line has led."""
+        return self.name.partition(SUCCESSOR)[0]
 
     def __str__(self) -> str:
         data = bytes([VERSION]) + msgspec.msgpack.encode(self)
@@ -119,10 +124,24 @@ class Offer(msgspec.Struct, frozen=True):
     """whether they ask their routers for a port"""
     arguments: dict[str, str] = {}
     """arguments of the script that name files, such as {"./sft.yaml": "sft.yaml"}"""
+    import_path: list[str] = []
+    """further folders of the project from which the script imports, such as src"""
+    data: list[Shipment] = []
+    data_digest: str = ""
+    """of the list of their files"""
+    data_of_task: dict[str, str] = {}
+    """options of the task that name these data"""
 
     @classmethod
-    def of(cls, config: Config) -> Offer:
-        """Return what other machines need for the run of `config`.
+    def of(
+        cls,
+        config: Config,
+        data: Outgoing | None = None,
+        opened: Iterable[str] = (),
+        terms: Offer | None = None,
+    ) -> Offer:
+        """Return what other machines need for the run of `config`, whose script has `opened` these
+        files. The fields that say how they take part are those of `terms`.
 
         Raises ConfigError if that cannot be sent.
         """
@@ -131,44 +150,62 @@ class Offer(msgspec.Struct, frozen=True):
                 "the topology lists the keys of all workers, so nobody can join by an invitation",
                 remedy=f"remove the keys, or {START_EACH}",
             )
-        modules = find_modules(config)
-        project = _Project(config)
-        names = {}
-        if config.script.file is not None:
-            names["script.file"] = project.add(Path(config.script.file))
-        if config.script.module is not None:
-            _check_found(config.script.module, modules)
-            names["script.module"] = config.script.module
-        if config.script.command is not None:
-            if not _is_trainer(config.script.command):
-                raise ConfigError(
-                    f"an invitation cannot name {config.script.command}, whose package does not "
-                    "use torch",
-                    remedy=START_EACH,
-                )
-            names["script.command"] = config.script.command
-        for key, reference in find_references(config).items():
-            place, _, attribute = reference.rpartition(":")
-            if place.endswith(".py"):
-                names[key] = f"{project.add(Path(place))}:{attribute}"
-            else:
-                _check_found(place, modules)
-                names[key] = reference
-        for module in modules.values():
-            project.add(module)
-        if Path(config.topology.name).is_file():
-            names["topology.name"] = project.add(Path(config.topology.name))
-        arguments = {
-            path: project.add(Path(path)) for path in _settings_files(config.script.arguments)
-        }
-        project.check_size()
-        return cls(
-            project.files,
-            names,
-            config.runtime.min_workers,
-            requirements=Requirements.of(config, project.files),
+        _check_settings(config)
+        project = Project(config)
+        names = _add_named_files(config, project)
+        words = config.script.arguments
+        arguments = {path: project.add(Path(path)) for path in settings_files(words)}
+        project.add_opened(opened)
+        offer = replace(
+            terms or cls(min_workers=config.runtime.min_workers),
+            files=project.files,
+            names=names,
+            requirements=Requirements.of(config, project),
             arguments=arguments,
+            import_path=project.import_path,
         )
+        return offer._with_data(data, words) if data and data.files else offer
+
+    def _with_data(self, data: Outgoing, words: Sequence[str]) -> Offer:
+        """Return this offer with the `data`, for a script with these arguments."""
+        arguments = dict(self.arguments)
+        for _, value in option_values(words):
+            name = data.name_of(value) if os.path.exists(value) else None
+            if name is not None and name != Path(value).as_posix():
+                arguments.setdefault(value, name)
+        needs = self.requirements
+        of_task = {key: data.name_of(value) for key, value in needs.settings.items()}
+        lacking = [
+            each
+            for each in needs.data
+            if each.path not in arguments and data.name_of(each.path) != Path(each.path).as_posix()
+        ]
+        settings = {key: value for key, value in needs.settings.items() if not of_task[key]}
+        return replace(
+            self,
+            arguments=arguments,
+            requirements=replace(needs, data=lacking, settings=settings),
+            data=data.shipments,
+            data_digest=data.digest,
+            data_of_task={key: name for key, name in of_task.items() if name},
+        )
+
+    def pack(self) -> str:
+        """Return this offer as a document for the servers."""
+        return base64.b64encode(zlib.compress(msgspec.msgpack.encode(self))).decode()
+
+    @classmethod
+    def unpack(cls, document: str) -> Offer:
+        """Return the offer in a document. Raises DamagedFile."""
+        with DamagedFile.about("the description of the run"):
+            packed = zlib.decompressobj().decompress(base64.b64decode(document), 2 * MAX_BYTES)
+            return msgspec.msgpack.decode(packed, type=cls)
+
+    @property
+    def opened_settings(self) -> list[str]:
+        """The files of settings that the script finds by itself, and not by an argument."""
+        named = {*self.names.values(), *self.arguments.values()}
+        return [name for name in self.files if not name.endswith(".py") and name not in named]
 
     @property
     def has_script(self) -> bool:
@@ -184,21 +221,20 @@ class Offer(msgspec.Struct, frozen=True):
         """Write the files in `folder`. Raises DamagedFile for a path that leads out of it, and if a
         file is missing."""
         named = {self.names[key] for key in PATHS if key in self.names}
-        named.update(self.arguments.values())
+        paths = [*self.arguments.values(), *self.data_of_task.values()]
+        named.update(name for name in paths if not any(each.has(name) for each in self.data))
         if named - self.files.keys() or (self.names.keys() - {"script.command"} and not self.files):
             raise DamagedFile("this run names source files that it does not send")
         command = self.names.get("script.command")
         if command is not None and is_command(command) and not _is_trainer(command):
             raise DamagedFile(f"this run names the command {command!r}, which does not train")
-        for name, data in self.files.items():
-            path = PurePosixPath(name)
-            leads_out = any(
-                each.anchor or ".." in each.parts for each in (path, PureWindowsPath(name))
-            )
-            if leads_out or not (path.name and name.isprintable()):
-                raise DamagedFile(f"this run sends a file with an invalid path, {name!r}")
+        check_names(self.files)
+        check_names(each.name for each in self.data)
+        if not all(is_valid_name(each) for each in (*paths, *self.import_path) if each != "."):
+            raise DamagedFile("this run names a path outside of its folder")
+        for name, content in self.files.items():
             with DamagedFile.about(f"the file {name!r} of this run"):
-                write_atomic(folder / path, data)
+                write_atomic(path_in(folder, name), content)
 
     def names_in(self, folder: Path) -> dict[str, str]:
         """Return the settings that name files, after these were stored in `folder`."""
@@ -210,93 +246,63 @@ class Offer(msgspec.Struct, frozen=True):
 
     def arguments_in(self, folder: Path, arguments: Sequence[str]) -> list[str]:
         """Return the script's `arguments`, after the files were stored in `folder`."""
-        found = []
-        for word in arguments:
-            path = word.partition("=")[2] if word.startswith("-") else word
-            if path in self.arguments:
-                word = word.removesuffix(path) + str(folder / self.arguments[path])
-            found.append(word)
-        return found
+        paths = {word: str(folder / name) for word, name in self.arguments.items()}
+        return with_values(arguments, paths)
 
     def allow_code(self, folder: Path) -> None:
         """Let this process, and those that it starts, import and run the code that was stored in
         `folder`."""
         imported = [name for key, name in self.names_in(folder).items() if key not in PATHS]
+        if not self.has_code:
+            return
+        places = [str(folder / each) for each in self.import_path]
         if imported:
             trust.add_trusted(*imported)
-            sys.path.insert(0, str(folder))
-            places = [str(folder), os.environ.get("PYTHONPATH", "")]
+            places.insert(0, str(folder))
+        if places:
+            sys.path[:0] = places
+            places.append(os.environ.get("PYTHONPATH", ""))
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, places))
 
 
-class _Project:
-    """Collects files of one folder: the current one, or the script's if that is elsewhere."""
-
-    def __init__(self, config: Config) -> None:
-        self.files: dict[str, bytes] = {}
-        self._folder = Path.cwd()
-        if config.script.file is not None:
-            script = Path(config.script.file).resolve()
-            if not script.is_relative_to(self._folder):
-                self._folder = script.parent
-
-    def add(self, file: Path) -> str:
-        """Add a file, and return its path in the folder. Raises ConfigError if it is elsewhere."""
-        path = Path(os.path.normpath(Path.cwd() / file))
-        if not path.is_relative_to(self._folder):
-            path = path.resolve()
-        if not path.resolve().is_relative_to(self._folder):
-            raise ConfigError(
-                f"an invitation sends files in {self._folder}, but this run needs {path.resolve()}",
-                remedy=f"copy it into that folder, or {START_EACH}",
+def _add_named_files(config: Config, project: Project) -> dict[str, str]:
+    """Add the files that the configuration names, and return those settings as others get them."""
+    names = {}
+    script = config.script
+    if script.file is not None:
+        names["script.file"] = project.add(Path(script.file))
+    if script.module is not None:
+        _check_found(script.module, project.imports.own)
+        names["script.module"] = script.module
+    if script.command is not None:
+        if not _is_trainer(script.command):
+            message = (
+                f"an invitation cannot name {script.command}, whose package does not use torch"
             )
-        name = path.relative_to(self._folder).as_posix()
-        self.files[name] = path.read_bytes()
-        return name
+            raise ConfigError(message, remedy=START_EACH)
+        names["script.command"] = script.command
+    for key, reference in find_references(config).items():
+        place, _, attribute = reference.rpartition(":")
+        if place.endswith(".py"):
+            names[key] = f"{project.add(Path(place))}:{attribute}"
+        else:
+            _check_found(place, project.imports.own)
+            names[key] = reference
+    if Path(config.topology.name).is_file():
+        names["topology.name"] = project.add(Path(config.topology.name))
+    return names
 
-    def check_size(self) -> None:
-        """Raise ConfigError if the files are too large."""
-        size = sum(map(len, self.files.values()))
-        if size > MAX_BYTES:
-            largest = max(self.files, key=lambda name: len(self.files[name]))
+
+def _check_settings(config: Config) -> None:
+    """Raise ConfigError if a setting that others would read has a secret."""
+    settings = Terms.of(config, [0]).settings | config.task.options
+    for key, value in settings.items():
+        text = value if isinstance(value, str) else ""
+        if credentials.is_secret(key, text) or any(credentials.find_by_form(text)):
             raise ConfigError(
-                f"the source files of this run have {size / 1e6:.1f} MB, and an invitation sends "
-                f"at most {MAX_BYTES / 1e6:g} MB. The largest is {largest}",
-                remedy=f"read data from other files, or {START_EACH}",
+                f"the setting {key} has a secret, and the invitation would send it to others",
+                remedy="remove it, and use an environment variable such as HF_TOKEN",
             )
-
-
-def _settings_files(arguments: Sequence[str]) -> Iterator[str]:
-    """Yield the arguments of a script that name a file with its settings, and not with its data.
-
-    Raises ConfigError if one has a password.
-    """
-    for option, value in option_values(arguments):
-        path = Path(value)
-        is_json_settings = path.suffix == ".json" and ("config" in option or not option)
-        if (path.suffix in SETTINGS_FILES or is_json_settings) and path.is_file():
-            text = text_files.read(path) if path.stat().st_size <= MAX_BYTES else "["
-            if path.suffix == ".json" and not _is_table_of_settings(text):
-                continue
-            secret = SECRET.search(text)
-            if secret is not None:
-                raise ConfigError(
-                    f"an invitation would send {value} to others, and it has a {secret[1]}",
-                    remedy="remove it from the file, and use an environment variable such as "
-                    "HF_TOKEN",
-                )
-            yield value
-
-
-def _is_table_of_settings(text: str) -> bool:
-    """Return whether JSON is a short table without long lists, as settings are."""
-    try:
-        values = msgspec.json.decode(text, type=dict[str, Any]).values()
-    except msgspec.DecodeError:
-        return False
-    return len(text) < 20_000 and not any(
-        isinstance(each, list) and len(str(each)) > 500 for each in values
-    )
 
 
 def _is_trainer(command: str) -> bool:

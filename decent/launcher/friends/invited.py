@@ -24,11 +24,12 @@ from decent.files.writing import folder_lock, write_secret, write_stored
 from decent.launcher import driver, supervisor
 from decent.launcher.agreement import Agreement
 from decent.launcher.assigned import with_reachable_host
-from decent.launcher.friends import folders
+from decent.launcher.friends import folders, successors
 from decent.launcher.friends.entrance import Entrance
 from decent.launcher.friends.invitation import Code, Offer
 from decent.launcher.friends.join import OFFER
 from decent.launcher.friends.nearby import Reception, announced_servers
+from decent.launcher.friends.offering import Offering
 from decent.launcher.friends.removal import Removals
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import Roster
@@ -66,6 +67,8 @@ class Participant:
     """machines and servers that have been found already"""
     earlier: Path | None = None
     """another folder in which this machine took part before"""
+    offering: Offering | None = None
+    """completes the offer, on the machine that invites"""
 
     @property
     def line(self) -> Code:
@@ -101,6 +104,9 @@ class Participant:
             reception = stack.enter_context(closing(Reception(self.network, title, out)))
             connection = _Connection(self, config, out, own, reception)
             stack.callback(connection.mirror.close, "free")
+            if self.offering is not None:
+                stack.callback(self.offering.close)
+                self.offering.open(self.code, out)
             connection.open()
             return driver.Driver(
                 self._setup(config), config, out, stored, connection, on_status
@@ -137,6 +143,7 @@ class _Connection:
         self._files = RunFolder(out)
         self._reception = reception
         self._line = ""  # as it is in the folder
+        self._told: set[Place] = set()  # servers that know that this is the latest run of its line
         self._own = own.member
         self._own.server = participant.entrance.server.id
         now_s = time.perf_counter()
@@ -156,9 +163,8 @@ class _Connection:
         participant = self._participant
         servers = self.mirror.servers
         servers.run = participant.code.name
-        write_stored(self._files.offer, msgspec.to_builtins(participant.offer))
-        offer = msgspec.json.encode(participant.offer).decode()
-        self._own.documents[OFFER] = servers.add_document(offer)
+        if participant.offering is None:
+            self._publish(participant.offer)
         self.poll(is_starting=True)
         self.mirror.start()
         own = (LOOPBACK, participant.entrance.server.port)
@@ -167,6 +173,20 @@ class _Connection:
         servers.exchange(servers.link_to(own))
         for place in (own, *participant.servers, *others):
             servers.keep_in_touch(place)
+
+    def _publish(self, offer: Offer) -> None:
+        write_stored(self._files.offer, msgspec.to_builtins(offer))
+        self._own.documents[OFFER] = self.mirror.servers.add_document(offer.pack())
+
+    def _poll_offering(self, offering: Offering) -> None:
+        code = self._participant.code
+        servers = [link.place for link in self.mirror.servers.in_use]
+        for place in {*servers} - self._told if code.name != code.first_name else ():
+            if successors.announce(code, place):
+                self._told.add(place)
+        offer = offering.poll(self._own.state in ("ready", "training", "merging"), servers)
+        if offer is not None:
+            self._publish(offer)
 
     def poll(self, is_starting: bool) -> None:
         participant = self._participant
@@ -177,6 +197,8 @@ class _Connection:
             write_secret(self._files.invitation, f"{self._line}\n".encode())
         for place in announced_servers(participant.network, participant.code):
             self.mirror.servers.keep_in_touch(place)
+        if participant.offering is not None:
+            self._poll_offering(participant.offering)
         self._reception.poll(participant.line)
         with self.mirror.lock:
             self._removals.poll()
@@ -185,7 +207,7 @@ class _Connection:
         participant = self._participant
         script = replace(self._config.script, arguments=tuple(participant.arguments))
         config = replace(self._config, script=script)
-        agreement = Agreement(config, self._files.path, self._own.workers, warns=False)
+        agreement = Agreement(config, self._files.path, self._own.workers, is_invited=True)
         agreement.publish()
         self._reception.announce(participant.code, self._own, participant.entrance.server.port)
         return agreement

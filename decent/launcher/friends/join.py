@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 
 import msgspec
 
-from decent.errors import DamagedFile, RuntimeFault
+from decent.errors import RuntimeFault
 from decent.files.machines import Member
 from decent.files.text_files import printable
 from decent.launcher.agreement import Terms
-from decent.launcher.friends.entrance import how_to_be_reached
+from decent.launcher.friends import successors
+from decent.launcher.friends.entrance import FIREWALL, NEARBY_S, how_to_be_reached
 from decent.launcher.friends.invitation import Code, Offer
 from decent.launcher.friends.nearby import announced_servers
 from decent.launcher.machine import succession
@@ -29,6 +30,8 @@ OFFER = "offer"
 """the name of the document with the source files"""
 SEARCH_S = 5.0
 """how long to look for a server, and then for a machine"""
+ROUTER_S = NEARBY_S + 10.0
+"""the same if the machine that invites may still have to ask its router for the port"""
 
 
 class NobodyThere(RuntimeFault):
@@ -47,16 +50,28 @@ class FoundRun:
     servers: Sequence[Place] = ()
 
 
-def find_run(code: Code, network: LocalNetwork, known: Sequence[Member] = ()) -> FoundRun:
-    """Return the run of a code. It is looked for at the code's addresses, in the local `network`,
-    and at the machines that are `known` from an earlier visit.
+class Succeeded(Exception):
+    """The line leads to a later run now, which has this `code`."""
 
-    Raises NobodyThere; RuntimeFault if the run has ended; ConfigError if it has another version of
-    decent.
+    def __init__(self, code: Code) -> None:
+        self.code = code
+
+
+def find_run(
+    code: Code,
+    network: LocalNetwork,
+    known: Sequence[Member] = (),
+    tell: Callable[[str], None] = lambda text: None,
+) -> FoundRun:
+    """Return the run of a code. It is looked for at the code's addresses, in the local `network`,
+    and at the machines that are `known` from an earlier visit. `tell` shows what it waits for.
+
+    Raises NobodyThere; Succeeded; RuntimeFault if the run has ended; ConfigError if it has another
+    version of decent.
     """
     search = _Search(code, network, known)
     try:
-        return search.run()
+        return search.run(tell)
     finally:
         search.servers.close()
 
@@ -73,6 +88,7 @@ class _Search:
         self._lock = threading.Lock()  # of the roster
         self._terms: dict[str, Terms] = {}  # by machine
         self._other_terms: dict[str, Terms] = {}  # of the machines with another protocol
+        self._asked: set[Place] = set()  # for a successor
         self._senders: dict[str, str] = {}  # names by id, of the machines that send now
 
     def _on_message(self, message: Message | None, is_new: bool) -> None:
@@ -89,8 +105,11 @@ class _Search:
                 known = self._terms if terms.protocol == PROTOCOL else self._other_terms
                 known[message.sender.id] = terms
 
-    def run(self) -> FoundRun:
-        end_s = time.perf_counter() + SEARCH_S
+    def run(self, tell: Callable[[str], None]) -> FoundRun:
+        began_s = time.perf_counter()
+        are_public = {_is_public(host) for host, _ in places_in(self._code.addresses)}
+        is_behind_router = len(are_public) == 2 and not self._roster.others
+        end_s = began_s + (ROUTER_S if is_behind_router else SEARCH_S)
         has_server = False
         while time.perf_counter() < end_s:
             with self._lock:
@@ -102,27 +121,50 @@ class _Search:
             if self.servers.in_use and not has_server:
                 has_server = True
                 end_s = time.perf_counter() + SEARCH_S
-            found = self._read_run()
+            self._check_for_successor()
+            starting = self._starting_inviter()
+            found = None if starting else self._read_run()
             if found is not None:
                 return found
+            if starting is not None:
+                tell(f"waiting until the script has started at {starting.name}")
+                end_s = time.perf_counter() + SEARCH_S
+            elif not has_server and time.perf_counter() > began_s + SEARCH_S:
+                tell("no answer yet; waiting for the router of the person who has invited you")
             time.sleep(0.1)
         self._check_versions()
         self._check_not_ended()
         raise self._failure(has_server)
 
+    def _check_for_successor(self) -> None:
+        for link in self.servers.in_use:
+            if link.place not in self._asked:
+                self._asked.add(link.place)
+                code = successors.latest(self._code, link.place)
+                if code != self._code:
+                    raise Succeeded(code)
+
+    def _starting_inviter(self) -> Member | None:
+        """Return the machine that invites, if it is there and has not made its offer yet."""
+        present = [each for each in self._roster.present if each.id not in self._other_terms]
+        inviters = [each for each in present if 0 in each.workers]
+        return next(
+            (e for e in inviters if OFFER not in e.documents or e.id not in self._terms), None
+        )
+
     def _read_run(self) -> FoundRun | None:
-        """Return the run as its first present machine describes it, if there is one."""
-        for machine in self._roster.present:
+        """Return the run as a present machine describes it. The one that invites has the latest
+        source files."""
+        for machine in sorted(self._roster.present, key=lambda each: each.workers):
             if machine.id not in self._terms or OFFER not in machine.documents:
                 continue
             self._check_not_ended()
             offer = self.servers.fetch_document(machine.documents[OFFER])
             if offer is None:
                 continue
-            with DamagedFile.about("the description of the run"):
-                places = [link.place for link in self.servers.in_use]
-                decoded = msgspec.json.decode(offer, type=Offer)
-                return FoundRun(self._terms[machine.id], decoded, self._roster.others, places)
+            places = [link.place for link in self.servers.in_use]
+            terms = self._terms[machine.id]
+            return FoundRun(terms, Offer.unpack(offer), self._roster.others, places)
         return None
 
     def _check_versions(self) -> None:
@@ -149,7 +191,7 @@ class _Search:
         error = NobodyThere(
             f"no answer from {addresses}: the run has ended, or this machine cannot reach it. If "
             "the machine that invited you is off, anybody who still trains can print another line "
-            "with `decent invite`"
+            f"with `decent invite`. {FIREWALL} there"
         )
         if places and not any(_is_public(host) for host, _ in places):
             host, port = places[0]

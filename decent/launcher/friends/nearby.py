@@ -33,7 +33,7 @@ def announced_servers(network: LocalNetwork, code: Code) -> list[Place]:
 
 
 def _proof(code: Code, hosts: Sequence[str], port: int) -> str:
-    signed = f"announces {code.name} {sorted(hosts)} {port}".encode()
+    signed = f"announces {code.first_name} {sorted(hosts)} {port}".encode()
     return hmac.new(code.token.encode(), signed, hashlib.sha256).hexdigest()[:32]
 
 

@@ -10,19 +10,24 @@ import ast
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
 from importlib import metadata
 from importlib.util import find_spec
-from itertools import pairwise
 from pathlib import Path
 
 import msgspec
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
 
 from decent.config import Config
 from decent.errors import ConfigError
 from decent.extras import EXTRAS
+from decent.inputs.script import option_values
 from decent.launcher.agreement import OWN_FILES
-from decent.runtime.shared.project import find_libraries, parse_source
+from decent.launcher.friends.project import Project, is_hidden
+from decent.runtime.shared.project import parse_source
 from decent.system import shell
 
 PIN = re.compile(r"[A-Za-z0-9][\w.-]*==[0-9][\w.!]*", re.ASCII)
@@ -35,13 +40,20 @@ NOT_DATA = {"", ".", "..", "runs"}
 class Library(msgspec.Struct, frozen=True):
     """A top-level `module`, with its distribution and version if a package index has it.
 
-    One that is not `required` is imported only in a function, or under a condition.
+    One that is not `required` is imported only in a function, under a condition, or by another
+    library if it is there.
     """
 
     module: str
     required: bool
     distribution: str = ""
     version: str = ""
+
+    @property
+    def pin(self) -> str:
+        """NAME==VERSION; empty if it has none that is valid."""
+        pin = f"{self.distribution}=={self.version}"
+        return pin if is_pin(pin) else ""
 
 
 class Data(msgspec.Struct, frozen=True):
@@ -61,24 +73,44 @@ class Requirements(msgspec.Struct, frozen=True):
     """the task's options that each machine sets for itself, such as {"data": "texts/"}"""
     needs_settings: bool = False
     """whether the task cannot run without them"""
+    versions: list[str] = []
+    """NAME==VERSION of what the libraries depend on"""
 
     @classmethod
-    def of(cls, config: Config, sources: Mapping[str, bytes]) -> Requirements:
-        """Return what the run of `config`, with these source files, has on this machine."""
+    def of(cls, config: Config, project: Project) -> Requirements:
+        """Return what the run of `config`, with this `project`, has on this machine."""
         is_finetune = not config.script.is_set and config.task.name == "finetune"
-        required = find_libraries(config, always=True) | {"torch"}
+        required = project.certain_imports.libraries | {"torch"}
         if is_finetune:
             required.update(EXTRAS["finetune"])
-        modules = sorted((required | find_libraries(config)) - {"decent"})
-        installed = [module for module in modules if _is_installed(module)]
+        named = (required | project.imports.libraries) - {"decent"}
+        libraries = [*_describe_libraries(sorted(filter(_is_installed, named)), required)]
+        libraries += _further_libraries(project.libraries - named, libraries)
+        needed = _with_dependencies(each.distribution for each in libraries) - _own_dependencies()
+        data = [*_find_data(project.files, config.script.arguments)]
+        for file in project.left_out:
+            name = data_name(file, project.files)
+            if name and not any(Path(name).is_relative_to(each.path) for each in data):
+                data.append(Data(name))
         own = [key.rpartition(".")[2] for key in OWN_FILES]
         options = {} if config.script.is_set else config.task.options
         return cls(
-            libraries=[*_describe_libraries(installed, required)],
-            data=[*dict.fromkeys(_find_data(sources, config.script.arguments))],
+            libraries=libraries,
+            data=[*dict.fromkeys(data)],
             settings={name: str(options[name]) for name in own if options.get(name)},
             needs_settings=is_finetune,
+            versions=sorted(
+                f"{name}=={_version_of(name)}" for name in needed if _is_in_index(name)
+            ),
         )
+
+    def missing_from_index(self) -> list[Library]:
+        """Return the libraries that this machine lacks, and that pip can install."""
+        return [each for each in self.libraries if each.pin and not _is_installed(each.module)]
+
+    def other_versions(self) -> list[Library]:
+        """Return the libraries of which this machine has another version, apart from torch."""
+        return [each for each in self.libraries if _differs(each) and each.module != "torch"]
 
     def check(self, arguments: Sequence[str], settings: Sequence[str]) -> list[str]:
         """Return warnings about what this machine lacks, or has in another version.
@@ -151,10 +183,62 @@ def _describe_libraries(modules: Sequence[str], required: set[str]) -> Iterator[
         if not _version_of(module):
             by_module = by_module or metadata.packages_distributions()  # takes a second
             names = [*{*by_module.get(module, [])}]
-        if len(names) != 1 or metadata.distribution(names[0]).read_text("direct_url.json"):
+        if len(names) != 1 or not _is_in_index(names[0]):
             yield Library(module, module in required)
         else:
             yield Library(module, module in required, names[0], _version_of(names[0]))
+
+
+def _further_libraries(modules: Collection[str], known: Sequence[Library]) -> list[Library]:
+    """Return the libraries with these modules that neither a `known` one nor another depends on."""
+    public = sorted(each for each in modules if each[:1] != "_" and _is_installed(each))
+    found = {canonicalize_name(e.distribution): e for e in _describe_libraries(public, set())}
+    covered = _own_dependencies() | _with_dependencies(each.distribution for each in known)
+    for name in found:
+        if name not in covered:
+            covered |= _with_dependencies([name]) - {name}
+    return [library for name, library in found.items() if name and name not in covered]
+
+
+def _own_dependencies() -> set[str]:
+    """Return the distributions that every machine with decent has, in its own versions."""
+    return _with_dependencies(["decent", "torch", "pip", "setuptools"])
+
+
+def _with_dependencies(distributions: Iterable[str]) -> set[str]:
+    """Return these distributions and all that they need, without extras."""
+    found: set[str] = set()
+    left = [*filter(None, distributions)]
+    while left:
+        name = canonicalize_name(left.pop())
+        needs = None if name in found else _dependencies_of(name)
+        if needs is not None:
+            found.add(name)
+            left += needs
+    return found
+
+
+@cache
+def _dependencies_of(distribution: str) -> list[str] | None:
+    """Return what a distribution needs on this system; None if it is not installed."""
+    if not _version_of(distribution):
+        return None
+    names = []
+    for text in metadata.requires(distribution) or ():
+        with suppress(InvalidRequirement):
+            needed = Requirement(text)
+            if needed.marker is None or needed.marker.evaluate({"extra": ""}):
+                names.append(needed.name)
+    return names
+
+
+def _is_in_index(distribution: str) -> bool:
+    return not metadata.distribution(distribution).read_text("direct_url.json")
+
+
+def is_pin(text: str) -> bool:
+    """Return whether a text is NAME==VERSION. In an index, the name decent is a stranger's."""
+    return bool(PIN.fullmatch(text)) and not text.lower().startswith("decent==")
 
 
 def _version_of(distribution: str) -> str:
@@ -167,14 +251,8 @@ def _version_of(distribution: str) -> str:
 
 def _differs(library: Library) -> bool:
     """Return whether this machine has another major or minor version of a library."""
-    ours = _version_of(library.distribution) if _pin(library) else ""
+    ours = _version_of(library.distribution) if library.pin else ""
     return bool(ours) and ours.split(".")[:2] != library.version.split(".")[:2]
-
-
-def _pin(library: Library) -> str:
-    """Return NAME==VERSION; empty if the library has none that is valid."""
-    pin = f"{library.distribution}=={library.version}"
-    return pin if PIN.fullmatch(pin) else ""
 
 
 def _names(libraries: Sequence[Library]) -> str:
@@ -182,8 +260,8 @@ def _names(libraries: Sequence[Library]) -> str:
 
 
 def _how_to_install(libraries: Sequence[Library]) -> str:
-    pins = [*dict.fromkeys(filter(None, map(_pin, libraries)))]
-    unknown = [each for each in libraries if not _pin(each)]
+    pins = [*dict.fromkeys(filter(None, (each.pin for each in libraries)))]
+    unknown = [each for each in libraries if not each.pin]
     steps = []
     if unknown:
         steps.append(f"ask the person who has invited you for {_names(unknown)}")
@@ -195,15 +273,18 @@ def _how_to_install(libraries: Sequence[Library]) -> str:
 # data
 
 
-def option_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """Yield (option, value) for the words of a command line. A value may have no option."""
-    for before, word in pairwise(["", *arguments]):
-        if word.startswith("-"):
-            option, equals, value = word.partition("=")
-            if equals:
-                yield option, value
-        else:
-            yield (before if before.startswith("-") and "=" not in before else ""), word
+def data_name(file: Path, sources: Collection[str]) -> str | None:
+    """Return the outermost folder around a file that has none of the `sources`, or else the file,
+    from the current folder. None if it is in a hidden folder, such as a cache."""
+    if not file.is_relative_to(Path.cwd()):
+        return str(file)
+    path = file.relative_to(Path.cwd())
+    if is_hidden(str(path.parent)) or path.parts[0] in NOT_DATA:
+        return None
+    for folder in reversed(path.parents[:-1]):
+        if not any(Path(each).is_relative_to(folder) for each in sources):
+            return folder.as_posix()
+    return path.as_posix()
 
 
 def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterator[Data]:
@@ -225,7 +306,8 @@ def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterat
     ]
     code = {part for name in sources for part in (name, name.partition("/")[0])}
     for each in (*given, *written):
-        if Path(each.path).as_posix().strip("/") not in code | NOT_DATA and _has_content(each.path):
+        is_code = Path(each.path).as_posix().strip("/") in code | NOT_DATA
+        if not is_code and _has_content(each.path) and not Path.cwd().is_relative_to(each.path):
             yield each
 
 

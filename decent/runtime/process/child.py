@@ -12,21 +12,30 @@ import contextlib
 import multiprocessing
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
 import torch
 
 from decent.config import Config
-from decent.errors import ConfigError, DecentError, InputError, RuntimeFault, describe_exception
+from decent.errors import (
+    ConfigError,
+    DecentError,
+    InputError,
+    RuntimeFault,
+    UnfitCheckpoint,
+    describe_exception,
+)
 from decent.files import streams
 from decent.files.run_folder import RunFolder
+from decent.inputs import credentials
 from decent.inputs.script import IN_WORKER
 from decent.learning import Trainer
 from decent.learning.held_out import compares_models
 from decent.runtime import world
-from decent.runtime.process import attaching, communicator_main, reports
+from decent.runtime.process import attaching, communicator_main, opened_files, reports
 from decent.runtime.process.comparison import ModelComparison
 from decent.runtime.process.descendants import share_world
 from decent.runtime.process.environment import set_environment
@@ -64,7 +73,8 @@ def run(here: World) -> int:
             else:
                 train(here.config)
         except Exception as error:
-            if isinstance(error, DecentError) and not isinstance(error, InputError):
+            is_fault = isinstance(error, DecentError) and not isinstance(error, InputError)
+            if is_fault or isinstance(error, UnfitCheckpoint):  # no line of the script is to blame
                 print(f"{type(error).__name__}: {error}", flush=True)
             else:
                 show_error(error)
@@ -164,6 +174,9 @@ def _run_as_main(here: World) -> None:
     """Run the script with the environment variables and random numbers of this worker."""
     seeding.seed_script(here.config, here.me)
     be_main_process()
+    _hide_secrets_in_output(here.config.script.arguments)
+    if here.folder is not None and not here.rank:
+        opened_files.observe(RunFolder(here.folder).worker(here.me).opened)
     preparing.replace_in_libraries()
     script = attaching.attach(here)
     set_environment(here, is_attached=script is not None)
@@ -172,6 +185,14 @@ def _run_as_main(here: World) -> None:
         atexit.register(script.turns.say_ended)
     with _explained_ranks(here), attaching.trying_parts(here, script):
         run_main(here.config.script)
+
+
+def _hide_secrets_in_output(arguments: Sequence[str]) -> None:
+    """Keep secret arguments out of the log, because many scripts print their arguments."""
+    secrets = credentials.in_arguments(arguments)
+    if secrets:
+        for stream in (sys.stdout, sys.stderr):
+            streams.change_writes(stream, partial(credentials.replace_known, secrets=secrets))
 
 
 @contextlib.contextmanager

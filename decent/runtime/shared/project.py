@@ -4,18 +4,49 @@ imports, and files that the configuration names. Nothing is imported or run."""
 from __future__ import annotations
 
 import ast
+import os
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib.util import resolve_name
 from pathlib import Path
 from threading import Lock
+from typing import NamedTuple
 
 from decent.config import NAMED, Config
 from decent.inputs.trust import is_reference
 
 PARSING = Lock()
 """ast.parse may fail in Python 3.11 if two threads use it at the same time"""
+SITE_FOLDERS = "site-packages", "dist-packages"
+MOST_IN_FOLDER = 50
+"""A folder with more files that are not code has data."""
+STANDARD_LIBRARY = os.path.join(os.path.dirname(os.__file__), "")
+DECENT = os.path.join(Path(__file__).parents[2], "")
+CACHED = re.compile(r"__pycache__[\\/]([^.\\/]+)\.[^\\/]*pyc$")
+
+
+class Imports(NamedTuple):
+    """The user's `own` modules by name, and the top-level names of all other `libraries`."""
+
+    own: dict[str, Path]
+    libraries: set[str]
+
+
+def library_of(path: str) -> str | None:
+    """Return the top-level module of the installed library that has this absolute path. It is empty
+    for Python and decent, and None for the user's own files."""
+    parts = path.split(os.sep)
+    for position in reversed(range(len(parts) - 1)):
+        if parts[position] in SITE_FOLDERS:
+            return parts[position + 1].partition(".")[0]
+    return "" if path.startswith((STANDARD_LIBRARY, DECENT)) else None
+
+
+def source_of(path: str) -> str:
+    """Return the source file of a module's cached code; any other path as it is."""
+    return CACHED.sub(r"\1.py", path)
 
 
 def find_references(config: Config) -> dict[str, str]:
@@ -34,21 +65,17 @@ def find_modules(config: Config) -> dict[str, Path]:
 
     A script imports modules from its own folder, and everything else from the current folder.
     """
-    return _find_imports(config, always=False)[0]
+    return find_imports(config).own
 
 
-def find_libraries(config: Config, always: bool = False) -> set[str]:
-    """Return the names of the other top-level modules that the user's code imports.
+def find_imports(
+    config: Config, home_of: Callable[[str], Path | None] = lambda name: None, always: bool = False
+) -> Imports:
+    """Return what the user's code imports. `home_of` returns the folder of a top-level module that
+    is the user's own, but is found elsewhere.
 
     With `always`, imports in functions, conditions and `try` blocks do not count.
     """
-    own, names = _find_imports(config, always)
-    top_level = {name.partition(".")[0] for name in names}
-    return top_level - {name.partition(".")[0] for name in own} - sys.stdlib_module_names
-
-
-def _find_imports(config: Config, always: bool) -> tuple[dict[str, Path], set[str]]:
-    """Return the user's own modules by name, and all names that are imported."""
     here = Path.cwd()
     starts: list[tuple[list[str], Path]] = []
     if config.script.file is not None:
@@ -69,12 +96,16 @@ def _find_imports(config: Config, always: bool) -> tuple[dict[str, Path], set[st
         while left:
             name = left.pop()
             names.add(name)
-            for module, file in _locate_modules(name, folder):
+            modules = [*_locate_modules(name, folder)]
+            home = None if modules else home_of(name.partition(".")[0])
+            for module, file in modules if home is None else _locate_modules(name, home):
                 if module not in found:
                     found[module] = file
                     left += _imported_names(file, module, always)
         own |= found
-    return own, names
+    top_level = {name.partition(".")[0] for name in names}
+    libraries = top_level - {name.partition(".")[0] for name in own} - sys.stdlib_module_names
+    return Imports(own, libraries)
 
 
 def _locate_modules(name: str, folder: Path) -> Iterator[tuple[str, Path]]:
@@ -105,7 +136,7 @@ def parse_source(source: bytes) -> ast.Module:
 
 def _imported_names(file: Path, module: str, always: bool) -> list[str]:
     """Return the names that a source file imports: modules, or what is in them. `module` is its own
-    name, which relative imports depend on. For `always`, see `find_libraries`."""
+    name, which relative imports depend on. For `always`, see `find_imports`."""
     package = module if file.name == "__init__.py" else module.rpartition(".")[0]
     names: list[str] = []
     with suppress(OSError):

@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decent import formats
-from decent.errors import ConfigError, DamagedFile, ModelError
+from decent.errors import ConfigError, DamagedFile, ModelError, UnfitCheckpoint
 from decent.files import digests
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
@@ -146,7 +146,7 @@ class Checkpointer:
         self.journal = Journal(metrics, written)
 
     def _check_owner(self, files: Checkpoints, theirs: dict[str, list[Any]]) -> None:
-        """Raise ConfigError if the checkpoint was written for another run, worker or model."""
+        """Raise UnfitCheckpoint if the checkpoint was written for another run, worker or model."""
         ours = self._owner | {"checkpoint": [*self._span]}
         for what, values in ours.items():
             for now, then in zip_longest(values, theirs.get(what, values)):
@@ -158,7 +158,7 @@ class Checkpointer:
                     difference = f"with {what} {then}, which is missing now"
                 else:
                     difference = f"for {what} {then}; it is now {now}"
-                raise ConfigError(
+                raise UnfitCheckpoint(
                     f"{files.path(self._span, 'training')} was written {difference}",
                     remedy="undo what was changed since then, or start a new run",
                 )

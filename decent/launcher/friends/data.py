@@ -1,0 +1,198 @@
+"""The data that `--send` names: the list of their files, and which names a list may have."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Annotated
+
+import msgspec
+
+from decent.errors import ConfigError, DamagedFile
+from decent.files import text_files
+from decent.files.run_folder import RunFolder
+from decent.inputs import credentials
+from decent.inputs.script import option_values
+from decent.launcher.friends.project import SETTINGS, check_no_secret, is_hidden
+from decent.system import LINUX, WINDOWS
+
+Size = Annotated[int, msgspec.Meta(ge=0, le=2**60)]
+OUTSIDE = "_data"
+"""the folder in which others receive data from outside the current one"""
+CHECKED_BYTES = 1 << 16
+"""A text file up to this size is checked for secrets."""
+CHECKED_BY_NAMES = (*SETTINGS, ".py", ".sh", ".env")
+KEYS_OF_RUNS = RunFolder(Path()).invitation.name, RunFolder(Path()).relays.name
+NOT_ON_WINDOWS = re.compile(
+    r'.*[<>:"|?*].*|.*[. ]|(?:con|prn|aux|nul|conin\$|conout\$|(?:com|lpt)[0-9¹²³]) *(?:\..*)?',
+    re.IGNORECASE,
+)
+
+
+class File(msgspec.Struct, frozen=True, array_like=True):
+    """A file of the data. `name` is its path at those who receive it."""
+
+    name: str
+    size: Size
+    changed_s: Annotated[int, msgspec.Meta(ge=0, le=2**33)]
+
+
+class Shipment(msgspec.Struct, frozen=True):
+    """What one `--send` names: a file or a folder, which others receive as `name`. The script's
+    `option`, such as --data, names it too."""
+
+    name: str
+    files: Size
+    size: Size
+    option: str = ""
+
+    def __str__(self) -> str:
+        count = f"{self.files:,} files, " if self.files > 1 else ""
+        return f"{text_files.printable(self.name)} ({count}{format_size(self.size)})"
+
+    def has(self, name: str) -> bool:
+        """Return whether a path is this file, or in this folder."""
+        return name == self.name or name.startswith(f"{self.name}/")
+
+
+class Outgoing:
+    """Lists the files below these `paths`, for a script with these `arguments`.
+
+    Raises ConfigError if a path cannot be sent, or a file has a secret.
+    """
+
+    def __init__(self, paths: Iterable[Path], arguments: Sequence[str] = ()) -> None:
+        self.shipments: list[Shipment] = []
+        self.files: list[File] = []
+        self.sources: list[str] = []
+        """where each of the files is on this machine"""
+        self.left_out: list[str] = []
+        """hidden files, links that lead elsewhere, and the like"""
+        self._names: dict[Path, str] = {}
+        roots = sorted({Path(os.path.abspath(each)) for each in paths})
+        for root in roots:
+            if self.name_of(root) is None:
+                self._add(root, arguments)
+        self.listing = msgspec.msgpack.encode(self.files)
+
+    @property
+    def digest(self) -> str:
+        """Identifies the list of files; empty if there are none."""
+        return digest_of_listing(self.listing) if self.files else ""
+
+    def name_of(self, path: str | Path) -> str | None:
+        """Return the path at which others find a file or folder; None if it is not sent."""
+        absolute = Path(os.path.abspath(path))
+        for root, name in self._names.items():
+            if absolute.is_relative_to(root):
+                return (name / PurePosixPath(*absolute.relative_to(root).parts)).as_posix()
+        return None
+
+    def _add(self, root: Path, arguments: Sequence[str]) -> None:
+        shown = os.path.relpath(root) if root.is_relative_to(Path.cwd()) else root
+        if not root.exists():
+            raise ConfigError(f"--send {shown}: no such file or folder", remedy="check the path")
+        if Path.cwd().is_relative_to(root.resolve()):
+            raise ConfigError(
+                f"--send {shown} would send everything in {root}",
+                remedy="name the files and folders with the data. The code is sent anyway",
+            )
+        name = f"{OUTSIDE}/{len(self._names)}/{root.name}"
+        if root.is_relative_to(Path.cwd()):
+            name = root.relative_to(Path.cwd()).as_posix()
+        self._names[root] = name
+        first = len(self.files)
+        for source in self._walk(root, root.resolve()):
+            self._add_file(source)
+        added = self.files[first:]
+        if not added:
+            raise ConfigError(f"--send {shown} has no file to send", remedy="check the path")
+        values = option_values(arguments)
+        option = next((key for key, value in values if self.name_of(value) == name), "")
+        self.shipments.append(Shipment(name, len(added), sum(each.size for each in added), option))
+
+    def _walk(self, path: Path, root: Path) -> Iterator[Path]:
+        if path.is_file():
+            yield path
+            return
+        if not path.is_dir():
+            self.left_out.append(str(self.name_of(path)))
+            return
+        for each in sorted(path.iterdir()):
+            is_bad_link = each.is_symlink() and not (
+                each.is_file() and each.resolve().is_relative_to(root)
+            )
+            if is_bad_link or is_hidden(each.name) or each.name in KEYS_OF_RUNS:
+                self.left_out.append(str(self.name_of(each)))
+            else:
+                yield from self._walk(each, root)
+
+    def _add_file(self, source: Path) -> None:
+        name = str(self.name_of(source))
+        if not is_valid_name(name):
+            raise ConfigError(f"the name {name!r} cannot be sent", remedy="rename the file")
+        status = source.stat()
+        with source.open("rb") as file:  # so a file that cannot be read is an error at once
+            content = file.read() if status.st_size <= CHECKED_BYTES else b""
+        if content and (b"\0" not in content or content[:2] in (b"\xff\xfe", b"\xfe\xff")):
+            text = text_files.decode(content) if b"\0" in content else content.decode("latin-1")
+            if source.name.endswith(CHECKED_BY_NAMES):
+                check_no_secret(source, text, credentials.find(text, source.suffix == ".py"))
+            else:
+                check_no_secret(source, text, credentials.find_by_form(text))
+        self.files.append(File(name, status.st_size, min(max(0, int(status.st_mtime)), 2**33)))
+        self.sources.append(str(source))
+
+
+def digest_of_listing(listing: bytes) -> str:
+    """Return the digest of an encoded list of files."""
+    return hashlib.sha256(listing).hexdigest()
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether a path stays inside a folder, on every system."""
+    parts = name.split("/")
+    has_drive = re.match(r"[A-Za-z]:", name)
+    is_plain = all(part not in ("", ".", "..") and "\\" not in part for part in parts)
+    return is_plain and not has_drive and not re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", name)
+
+
+def check_names(names: Iterable[str], on_windows: bool = WINDOWS, has_cases: bool = LINUX) -> None:
+    """Raise DamagedFile unless this machine can write files with these names, which another one has
+    sent. Its file system `has_cases` if it tells A from a."""
+    files: set[str] = set()
+    folders: set[str] = set()
+    remedy = "ask the person who has invited you to rename it"
+    for name in names:
+        if not is_valid_name(name):
+            raise DamagedFile(f"this run sends a file with an invalid path, {name!r}")
+        if on_windows and any(map(NOT_ON_WINDOWS.fullmatch, name.split("/"))):
+            raise DamagedFile(f"this run sends {name!r}, a name that Windows forbids", "", remedy)
+        key = name if has_cases else name.casefold()
+        parents = {key[: found.start()] for found in re.finditer("/", key)}
+        if key in files or key in folders or not parents.isdisjoint(files):
+            raise DamagedFile(f"this run sends two files in the place of {name!r}", "", remedy)
+        files.add(key)
+        folders |= parents
+
+
+def path_in(folder: Path, name: str) -> Path:
+    """Return where a received file with a valid name belongs. Raises DamagedFile if a link on the
+    way leads elsewhere."""
+    path = folder
+    for part in name.split("/"):
+        path = path / part
+        if path.is_symlink():
+            raise DamagedFile(f"{path} is a link, so {name!r} is not written", remedy="remove it")
+    return path
+
+
+def format_size(size: float) -> str:
+    """Return a number of bytes for people, such as "1.5 GB"."""
+    for unit, name in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
+        if size >= unit:
+            return f"{size / unit:.1f} {name}"
+    return f"{size:.0f} bytes"

@@ -1,0 +1,282 @@
+"""Receives the data of `--send` (see `upload`), and continues after a break."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, cycle, islice
+from pathlib import Path
+
+import msgspec
+
+from decent.errors import ConfigError, DamagedFile, RuntimeFault
+from decent.files.digests import digest_of
+from decent.files.writing import write_atomic
+from decent.launcher.friends import data
+from decent.launcher.friends.data import File, Shipment, format_size
+from decent.launcher.friends.invitation import Code
+from decent.launcher.friends.upload import (
+    CHANGED,
+    DIGEST_BYTES,
+    SILENT_S,
+    Wanted,
+    pieces_of,
+    relay_name,
+)
+from decent.launcher.servers import Place
+from decent.runtime.shared.waiting import format_duration
+from decent.system.files import replace
+from decent.transport import bulk, relay
+
+BATCH = 4000
+"""files in one request"""
+PATIENCE_S = 600.0
+"""for how long a lost connection is tried again"""
+RETRY_S = 0.5
+TELL_S = 0.25
+SPARE_BYTES = 100e6
+"""stay free on the disk"""
+BLOCK_BYTES = 4096
+"""that a file may take on the disk beyond its size"""
+LISTED_BYTES = 5000
+"""the most for one file in the list"""
+
+
+class Download:
+    """Brings the `shipments` of the list with this `digest` into `folder`. Files with a name in
+    `sources` are left out. The list and incomplete files are kept in the folder `state`."""
+
+    def __init__(
+        self,
+        shipments: Sequence[Shipment],
+        digest: str,
+        folder: Path,
+        state: Path,
+        sources: Collection[str] = (),
+    ) -> None:
+        self.size = sum(each.size for each in shipments)
+        self.received = 0
+        """the bytes of files that have come over the network"""
+        self._shipments = shipments
+        self._digest = digest
+        self._folder = folder
+        self._sources = sources
+        self._listing = state / "files.msgpack"
+        self._incomplete = state / "incomplete"
+        self._left: deque[tuple[int, File]] | None = None  # with their places in the list
+        self._done = 0  # bytes of complete files
+        self._tell: Callable[[str], None] = lambda text: None
+        self._began_s = 0.0
+        self._told_s = 0.0
+
+    def check_room(self) -> None:
+        """Raise ConfigError if the disk is too small."""
+        there = [*self._folder.rglob("*"), *self._incomplete.glob("*")]
+        blocks = BLOCK_BYTES * max(0, sum(each.files for each in self._shipments) - len(there))
+        needed = self.size + blocks - sum(each.stat().st_size for each in there if each.is_file())
+        existing = next(each for each in (self._folder, *self._folder.parents) if each.exists())
+        free = shutil.disk_usage(existing).free
+        if needed > 0 and needed + SPARE_BYTES > free:
+            raise ConfigError(
+                f"the data of this run need {format_size(needed + SPARE_BYTES)}, and the disk of "
+                f"{existing} has {format_size(free)} free",
+                remedy="make room, or run this command in a folder on another disk",
+            )
+
+    def run(self, code: Code, relays: Sequence[Place], tell: Callable[[str], None]) -> None:
+        """Receive what is missing, through one of these `relays`; `tell` shows the progress.
+
+        Raises DamagedFile for an invalid list, RuntimeFault if the data cannot be had, and OSError
+        if they cannot be written.
+        """
+        self._tell = tell
+        heard_s = time.perf_counter()
+        self._began_s = heard_s
+        self._told_s = heard_s
+        if self._listing.is_file():
+            stored = self._listing.read_bytes()
+            if data.digest_of_listing(stored) == self._digest:
+                self._take_listing(stored)
+        places = cycle(relays)
+        while self._left is None or self._left:
+            if not relays or time.perf_counter() > heard_s + PATIENCE_S:
+                raise RuntimeFault(
+                    "the machine that has invited you does not answer, and only it has the data. "
+                    "Repeat this command when it is back; what has arrived is kept"
+                )
+            before = self._done, self.received
+            connection = relay.connect(next(places), code.token, f"{relay_name(code)}/0")
+            if connection is not None:
+                with connection, suppress(_Broken):
+                    self._receive(_Session(connection, code.token))
+            if before != (self._done, self.received):
+                heard_s = time.perf_counter()
+            if self._left is None or self._left:
+                tell("waiting for the machine that has the data; trying again")
+                time.sleep(RETRY_S)
+        shutil.rmtree(self._incomplete, ignore_errors=True)
+
+    # the list
+
+    def _take_listing(self, listing: bytes) -> None:
+        with DamagedFile.about("the list of this run's data"):
+            files = msgspec.msgpack.decode(listing, type=list[File])
+        wanted = [
+            (index, file)
+            for index, file in enumerate(files)
+            if file.name not in self._sources and any(s.has(file.name) for s in self._shipments)
+        ]
+        data.check_names([*self._sources, *(file.name for _, file in wanted)])
+        is_more = sum(file.size for _, file in wanted) > self.size
+        if is_more or len(wanted) > sum(each.files for each in self._shipments):
+            raise DamagedFile("this run sends more data than you have agreed to")
+        self._remove_all_but({file.name for _, file in wanted})
+        write_atomic(self._listing, listing)
+        self._left = deque(each for each in wanted if not self._is_there(each[1]))
+        self._done = self.size - sum(file.size for _, file in self._left)
+
+    def _remove_all_but(self, names: Collection[str]) -> None:
+        """Remove the files of an earlier list that are not data any more."""
+        with suppress(OSError, msgspec.DecodeError):
+            for file in msgspec.msgpack.decode(self._listing.read_bytes(), type=list[File]):
+                is_gone = file.name not in names and file.name not in self._sources
+                if is_gone and data.is_valid_name(file.name):
+                    with suppress(OSError, DamagedFile):
+                        data.path_in(self._folder, file.name).unlink()
+
+    def _is_there(self, file: File) -> bool:
+        """Return whether a file was received, and has not changed at either end."""
+        path = data.path_in(self._folder, file.name)
+        if not path.is_file():
+            return False
+        status = path.stat()
+        return status.st_size == file.size and int(status.st_mtime) == file.changed_s
+
+    # the files
+
+    def _receive(self, session: _Session) -> None:
+        if self._left is None:
+            session.ask([])
+            length = session.read_number()
+            listing = b"".join(session.pieces(min(length, self._longest_listing)))
+            if data.digest_of_listing(listing) != self._digest:
+                raise RuntimeFault("the data of this run have changed. Repeat this command")
+            self._take_listing(listing)
+        while self._left:
+            batch = [(index, file, self._beginning_of(file)) for index, file in self._next_files()]
+            session.ask([_wanted(index, file, beginning) for index, file, beginning in batch])
+            for _, file, beginning in batch:
+                self._receive_file(session, file, beginning)
+                self._left.popleft()
+                self._done += file.size
+                self._show(0)
+
+    @property
+    def _longest_listing(self) -> int:
+        return max(1 << 28, LISTED_BYTES * sum(each.files for each in self._shipments))
+
+    def _next_files(self) -> Iterator[tuple[int, File]]:
+        return islice(self._left or (), BATCH)
+
+    def _incomplete_path(self, file: File) -> Path:
+        return self._incomplete / hashlib.sha256(file.name.encode()).hexdigest()[:32]
+
+    def _beginning_of(self, file: File) -> Path | None:
+        """Return a file here that may begin like this one: a part of it, an earlier version, or the
+        user's own copy in the current folder."""
+        places = self._incomplete_path(file), self._folder / file.name, Path(file.name)
+        return next(filter(os.path.isfile, places), None)
+
+    def _receive_file(self, session: _Session, file: File, beginning: Path | None) -> None:
+        start = session.read_number()
+        if start == CHANGED:
+            raise RuntimeFault(
+                f"{file.name!r} has changed at the machine that has invited you. Ask that person "
+                "to repeat their command, and then repeat yours"
+            )
+        if start > file.size or (start and beginning is None):
+            raise DamagedFile(f"{file.name!r} is sent from a position that was not asked for")
+        incomplete = self._incomplete_path(file)
+        self._incomplete.mkdir(parents=True, exist_ok=True)
+        if start and beginning is not None and beginning != incomplete:
+            shutil.copyfile(beginning, incomplete)
+        with incomplete.open("r+b" if start else "w+b") as out:
+
+            def written() -> Iterator[memoryview]:
+                out.seek(start)
+                for piece in session.pieces(file.size - start):
+                    out.write(piece)
+                    self.received += len(piece)
+                    self._show(out.tell())
+                    yield piece
+
+            digest = digest_of(chain(pieces_of(out, start), written()))
+            out.truncate(file.size)
+        if digest != b"".join(session.pieces(DIGEST_BYTES)):
+            incomplete.unlink()
+            raise RuntimeFault(f"{file.name!r} has arrived damaged. Repeat this command")
+        path = data.path_in(self._folder, file.name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        os.utime(incomplete, (file.changed_s, file.changed_s))
+        replace(incomplete, path)
+
+    def _show(self, of_present_file: int) -> None:
+        now_s = time.perf_counter()
+        if now_s < self._told_s + TELL_S:
+            return
+        self._told_s = now_s
+        done = self._done + of_present_file
+        text = f"receiving the data: {format_size(done)} of {format_size(self.size)}"
+        if self.received and now_s > self._began_s + 1:
+            rate = self.received / (now_s - self._began_s)
+            text += f", {format_size(rate)}/s, {format_duration((self.size - done) / rate)} left"
+        self._tell(text)
+
+
+def _wanted(index: int, file: File, beginning: Path | None) -> Wanted:
+    if beginning is None:
+        return Wanted(index)
+    known = min(file.size, beginning.stat().st_size)
+    with beginning.open("rb") as opened:
+        return Wanted(index, known, digest_of(pieces_of(opened, known)))
+
+
+class _Broken(Exception):
+    """The connection has failed. Other than an error of the disk, that is worth another attempt."""
+
+
+class _Session:
+    """One connection to an `Upload`. Its methods raise _Broken."""
+
+    def __init__(self, connection: socket.socket, token: str) -> None:
+        try:
+            self._records = bulk.Records(connection, token)
+        except OSError:
+            raise _Broken from None
+        connection.settimeout(SILENT_S)
+        self._reader = bulk.Reader(self._records)
+
+    def ask(self, request: list[Wanted]) -> None:
+        try:
+            self._records.send(msgspec.msgpack.encode(request))
+        except OSError:
+            raise _Broken from None
+
+    def pieces(self, count: int) -> Iterator[memoryview]:
+        """Yield the next so many bytes of the answer."""
+        while count:
+            try:
+                piece = self._reader.read_some(count)
+            except OSError:
+                raise _Broken from None
+            count -= len(piece)
+            yield piece
+
+    def read_number(self) -> int:
+        return int.from_bytes(b"".join(self.pieces(8)))

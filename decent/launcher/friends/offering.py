@@ -1,0 +1,128 @@
+"""What only the machine that invites does: find out what others need, and serve its data.
+
+Import statements do not tell which files of settings a script opens, or which libraries a trainer
+loads. So the offer is complete only when the script has started here.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from decent.config import Config
+from decent.errors import InputError
+from decent.files.run_folder import RunFolder
+from decent.files.writing import write_atomic
+from decent.launcher.friends import folders
+from decent.launcher.friends.data import Outgoing
+from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.requirements import data_name
+from decent.launcher.friends.upload import Upload
+from decent.launcher.servers import Place
+from decent.runtime.shared.project import library_of, source_of
+from decent.system import shell
+
+OBSERVE_S = 40.0
+"""how long the offer waits for a script that starts slowly. It has read its settings by then"""
+LOOK_S = 5.0
+"""between two looks at what it opens later"""
+
+
+class Offering:
+    """Makes the offer of the run of `config`, with this `data`.
+
+    `terms` are its fields that say how others take part. Raises ConfigError if it cannot be sent.
+    """
+
+    def __init__(self, config: Config, data: Outgoing, terms: Offer) -> None:
+        self.data = data
+        self.on_complete: Callable[[Offer], None] = lambda offer: None
+        self._config = config
+        self._terms = terms
+        self.offer = self._offer_with([])
+        self._upload: Upload | None = None
+        self._files = RunFolder(Path())
+        self._noted = 0  # the opened files that have been looked at
+        self._is_complete = False
+        self._due_s = 0.0
+        self._named: set[str] = set()  # files and folders of which the user has been told
+
+    def _offer_with(self, opened: Iterable[str]) -> Offer:
+        return Offer.of(self._config, self.data, opened, self._terms)
+
+    def changed_files(self, out: Path) -> list[str]:
+        """Return the source files that have changed since the run in `out` was offered."""
+        with suppress(OSError):
+            opened = _read_notes(RunFolder(out))
+            now = self._offer_with(opened).files
+            with suppress(InputError):
+                before = folders.read_offer(out).files
+                return [name for name in before if now.get(name) != before[name]]
+        return []
+
+    def open(self, code: Code, out: Path) -> None:
+        """Begin to observe the script, unless it is the same as last time in the folder `out`."""
+        self._files = files = RunFolder(out)
+        is_known = files.offer.exists() and files.worker(0).opened.exists()
+        if self._config.script.is_set and (not is_known or self.changed_files(out)):
+            write_atomic(files.worker(0).opened, b"")
+            self._due_s = time.perf_counter() + OBSERVE_S
+        if self.data.files:
+            self._upload = Upload(self.data, code)
+
+    def close(self) -> None:
+        if self._upload is not None:
+            self._upload.close()
+
+    def poll(self, has_started: bool, relays: Iterable[Place]) -> Offer | None:
+        """Return the offer when it has just become complete. Raises ConfigError if the script has
+        opened a file with a secret."""
+        if self._upload is not None:
+            self._upload.wait_at(relays)
+        is_due = time.perf_counter() >= self._due_s
+        if self._is_complete:
+            if is_due:
+                self._name_later_files()
+            return None
+        if not (is_due or has_started):
+            return None
+        opened = _read_notes(self._files)
+        self.offer = self._offer_with(opened)
+        self._is_complete = True
+        self._noted = len(opened)
+        self._named = {*self.offer.files, *(each.path for each in self.offer.requirements.data)}
+        self.on_complete(self.offer)
+        return self.offer
+
+    def _name_later_files(self) -> None:
+        """Warn of the files that the script has opened since the offer was made."""
+        self._due_s = time.perf_counter() + LOOK_S
+        opened = _read_notes(self._files)
+        later = [each for each in opened[self._noted :] if library_of(source_of(each)) is None]
+        self._noted = len(opened)
+        sources = {*self.offer.files}
+        for file in map(Path, map(source_of, later)):
+            name = data_name(file, sources) if file.is_relative_to(Path.cwd()) else None
+            if name and name not in self._named and file.is_file() and not self.data.name_of(file):
+                self._named.add(name)
+                print(
+                    f"decent: warning: the script has read {name}, which others do not receive. If "
+                    f"they need it, repeat the command with {shell.quote('--send', name)}",
+                    file=sys.stderr,
+                    flush=True,
+                )
+
+
+def _read_notes(files: RunFolder) -> list[str]:
+    """Return the paths that the script has opened, apart from those in its run folder."""
+    notes = files.worker(0).opened
+    lines = notes.read_text("ascii", "replace").split("\n")[:-1] if notes.exists() else []
+    paths = []
+    for line in lines:
+        with suppress(ValueError):
+            paths.append(str(json.loads(line)))
+    return [each for each in paths if not Path(each).is_relative_to(files.path.absolute())]

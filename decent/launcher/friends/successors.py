@@ -1,0 +1,46 @@
+"""Lets yesterday's line lead to a new run, if an edit of the script has changed the model.
+
+The new run has the same token and another name, so that it never meets machines of the old one.
+Its servers keep that name under the first one, where a machine that joins looks it up.
+"""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import closing, suppress
+
+from msgspec.structs import replace
+
+from decent.launcher.friends.invitation import SUCCESSOR, Code
+from decent.launcher.servers import ALL_KNOWN, Place
+from decent.transport.rendezvous_server import RendezvousClient, Request
+from decent.transport.sealing import seal, unseal
+
+
+def new_code(before: Code) -> Code:
+    """Return the code of a run that follows another one."""
+    return replace(before, name=f"{before.first_name}{SUCCESSOR}{secrets.token_hex(3)}")
+
+
+def announce(code: Code, server: Place) -> bool:
+    """Tell a server that this is the latest run of its line. Return whether it has answered."""
+    text = seal(code.name, code.first_name, code.token)
+    return _ask(code, server, text, ALL_KNOWN) is not None
+
+
+def latest(code: Code, server: Place) -> Code:
+    """Return the code of the latest run of this line, as far as a server knows."""
+    for sealed in _ask(code, server, "", 0) or ():
+        name = unseal(sealed, code.first_name, code.token)
+        if name is not None:
+            return replace(code, name=name)
+    return code
+
+
+def _ask(code: Code, server: Place, text: str, since: int) -> list[str] | None:
+    location = "inviter" if text else ""
+    request = Request(f"{code.first_name}/latest", (), location, text=text, since=since)
+    with suppress(OSError), closing(RendezvousClient(*server, code.token)) as client:
+        response = client.ask(request)
+        return None if response is None else response.texts
+    return None

@@ -1,0 +1,128 @@
+"""Serves the data of `--send` to the machines that join.
+
+They connect through a relay, which every machine of a run has, and speak over `transport.bulk`.
+Each request is one record, a list of `Wanted`:
+
+    an empty list   the answer is the length of the list of files, and that list
+    for each file   the position from which it is sent, its bytes from there on, and the digest of
+                    all of it. The position is CHANGED if the file is not as it was listed
+
+Lengths and positions have eight bytes.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import BinaryIO
+
+import msgspec
+
+from decent.files.digests import PIECE, digest_of
+from decent.launcher.friends.data import Outgoing, Size
+from decent.launcher.friends.invitation import Code
+from decent.launcher.servers import Place
+from decent.system.sockets import LOOPBACK
+from decent.transport import bulk, tcp
+from decent.transport.tunnels import Tunnels
+
+CHANGED = 2**64 - 1
+DIGEST_BYTES = 16
+POLL_S = 0.2
+SILENT_S = 600.0
+"""after which a connection is given up; the digest of a large file takes long"""
+
+
+class Wanted(msgspec.Struct, frozen=True, array_like=True):
+    """The file at this `index` of the list. The client has its first `known` bytes, if these have
+    this `digest`."""
+
+    index: Size
+    known: Size = 0
+    digest: bytes = b""
+
+
+def relay_name(code: Code) -> str:
+    """Return the name under which the data of a run wait at relays, as its worker 0."""
+    return f"data-{code.run}"
+
+
+def pieces_of(file: BinaryIO, count: int) -> Iterator[bytes]:
+    """Yield the next so many bytes of a file. Raises OSError if it is shorter."""
+    while count:
+        piece = file.read(min(count, PIECE))
+        if not piece:
+            raise OSError(f"{file.name} has become shorter")
+        count -= len(piece)
+        yield piece
+
+
+class Upload:
+    """Serves the `data` to those who know the `code`, until `close`."""
+
+    def __init__(self, data: Outgoing, code: Code) -> None:
+        self._data = data
+        self._code = code
+        self._listener = socket.create_server((LOOPBACK, 0))
+        self._listener.settimeout(POLL_S)
+        self._tunnels: dict[Place, Tunnels] = {}
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._accept, name="upload", daemon=True)
+        self._thread.start()
+
+    def wait_at(self, relays: Iterable[Place]) -> None:
+        """Let others connect through these relays, too."""
+        own = LOOPBACK, self._listener.getsockname()[1]
+        for place in {*relays} - self._tunnels.keys():
+            self._tunnels[place] = Tunnels(place, self._code.token, relay_name(self._code), 0, own)
+
+    def close(self) -> None:
+        self._closing.set()
+        self._thread.join()
+        self._listener.close()
+        for each in self._tunnels.values():
+            each.close()
+
+    def _accept(self) -> None:
+        while not self._closing.is_set():
+            with suppress(OSError):
+                connection, _ = self._listener.accept()
+                threading.Thread(target=self._serve, args=[connection], daemon=True).start()
+
+    def _serve(self, connection: socket.socket) -> None:
+        with suppress(OSError, IndexError, msgspec.DecodeError), connection:
+            tcp.keep_alive(connection)
+            connection.settimeout(SILENT_S)
+            records = bulk.Records(connection, self._code.token)
+            writer = bulk.Writer(records)
+            while True:
+                request = msgspec.msgpack.decode(records.receive(), type=list[Wanted])
+                if not request:
+                    writer.write(len(self._data.listing).to_bytes(8) + self._data.listing)
+                for wanted in request:
+                    self._send_file(wanted, writer)
+                writer.flush()
+
+    def _send_file(self, wanted: Wanted, writer: bulk.Writer) -> None:
+        size = self._data.files[wanted.index].size
+        source = self._data.sources[wanted.index]
+        if not (os.path.isfile(source) and os.path.getsize(source) == size):
+            writer.write(CHANGED.to_bytes(8))
+            return
+        with open(source, "rb") as file:
+            start = min(wanted.known, size)
+            if digest_of(pieces_of(file, start)) != wanted.digest:
+                start = 0
+            writer.write(start.to_bytes(8))
+
+            def sent() -> Iterator[bytes]:
+                for piece in pieces_of(file, size - start):
+                    writer.write(piece)
+                    yield piece
+
+            file.seek(0)
+            writer.write(digest_of(chain(pieces_of(file, start), sent())))

@@ -1,0 +1,117 @@
+"""Where a machine that joins keeps what it receives, and in which folder it runs the script."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from decent.config.overrides import as_settings
+from decent.errors import InputError
+from decent.files.writing import folder_lock, read_json, write_json
+from decent.inputs import credentials
+from decent.inputs.script import option_values, with_values
+from decent.launcher.friends import data
+from decent.launcher.friends.download import Download
+from decent.launcher.friends.invitation import Code
+from decent.launcher.friends.join import FoundRun
+
+SCRIPTS = Path("runs/scripts")
+"""has the source files of each offer, in a folder named by their digest"""
+RECEIVED = Path("runs/received")
+"""has a folder for each run that sends more than code"""
+
+
+class Workplace:
+    """The folders for the run with this `code`, whose script gets this machine's `own` arguments
+    too. The source files are stored at once, for reading.
+
+    A script runs in the current folder, where the user's data are. But if data or further settings
+    arrive, it has to find them at the same relative paths. Then it runs in their `folder`.
+    """
+
+    def __init__(self, code: Code, found: FoundRun, own: Sequence[str]) -> None:
+        self._code = code
+        self._found = found
+        self._offer = offer = found.offer
+        self._own = own
+        digest = hashlib.sha256(repr(sorted(offer.files.items())).encode()).hexdigest()
+        self.sources = (SCRIPTS / digest[:12]).resolve()
+        offer.store(self.sources)
+        self._theirs, self.secret_words = credentials.leave_out_hidden(found.terms.arguments)
+        replaced = {option for option, _ in option_values(own)} - {""}
+        self.shipments = [each for each in offer.data if each.option not in replaced]
+        lacks_settings = not all(map(os.path.isfile, offer.opened_settings))
+        self._is_apart = bool(self.shipments) or lacks_settings
+        self._home = (RECEIVED / replace(code, name=code.first_name).run).resolve()
+        self.folder = self._home / "project" if self._is_apart else self.sources
+        self.download = Download(
+            self.shipments, offer.data_digest, self.folder, self._home, offer.files
+        )
+
+    @property
+    def working_folder(self) -> Path | None:
+        """Where the script runs; None for the current folder."""
+        return self.folder if self._is_apart and self._offer.has_script else None
+
+    @property
+    def arguments(self) -> list[str]:
+        """All arguments of the script."""
+        theirs = self._offer.arguments_in(self.folder, self._theirs)
+        paths = {value for _, value in option_values(self._own) if os.path.exists(value)}
+        absolute = {each: os.path.abspath(each) for each in paths if self.working_folder}
+        return [*theirs, *with_values(self._own, absolute)]
+
+    @property
+    def settings(self) -> list[str]:
+        """KEY=VALUE for the options of a task that name received data."""
+        named = self._offer.data_of_task.items()
+        return as_settings({f"task.options.{key}": str(self.folder / name) for key, name in named})
+
+    def fill(self, tell: Callable[[str], None]) -> None:
+        """Bring all that the script needs into its folder, once the user has agreed. `tell` shows
+        the progress."""
+        if not self._is_apart:
+            return
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with folder_lock(self._home, wait=True):
+            self._remove_earlier()
+            self._offer.store(self.folder)
+            write_json(self._home / "placed.json", [*self._offer.files])
+            if self.shipments:
+                self.download.run(self._code, self._found.servers, tell)
+            links = []
+            for each in self._offer.requirements.data:
+                if data.is_valid_name(each.path.rstrip("/")):
+                    links += self._link(each.path.rstrip("/"))
+            write_json(self._home / "placed.json", [*self._offer.files, *links])
+
+    def _remove_earlier(self) -> None:
+        """Remove the source files and links of the last time, apart from files that stay."""
+        with suppress(OSError, InputError):
+            for name in read_json(self._home / "placed.json", list[str]):
+                if name not in self._offer.files or (self.folder / name).is_symlink():
+                    (self.folder / name).unlink(missing_ok=True)
+
+    def _link(self, name: str) -> list[str]:
+        """Let the script find the user's own data at this path. Return the links that were made."""
+        own = Path(name).absolute()
+        there = self.folder / name
+        is_in_link = any(each.is_symlink() for each in (there, *there.parents))
+        if is_in_link or not own.exists() or self.folder.is_relative_to(own):
+            return []
+        if any(each.has(name) for each in self.shipments):
+            return []
+        if there.is_dir() and own.is_dir():
+            return [link for each in os.listdir(own) for link in self._link(f"{name}/{each}")]
+        if there.exists():
+            return []
+        there.parent.mkdir(parents=True, exist_ok=True)
+        remedy = f"copy it to {there}"  # Windows allows links only in its developer mode
+        with InputError.about(f"the script cannot be given a link to {name}", remedy=remedy):
+            there.symlink_to(own, own.is_dir())
+        return [name]
