@@ -301,7 +301,9 @@ def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None
     for each in offer.data:
         lines.append(f"Others receive the data {each}.")
     if data.left_out:
-        lines.append(f"Hidden files and links are left out: {_list_names(data.left_out)}.")
+        lines.append(
+            f"These are left out, as hidden files, links or code: {_list_names(data.left_out)}."
+        )
     needs = offer.requirements
     paths = [*(each.path for each in needs.data), *filter(os.path.exists, needs.settings.values())]
     unsent = [path for path in dict.fromkeys(paths) if data.name_of(path) is None]

@@ -133,7 +133,7 @@ def in_arguments(arguments: Sequence[str]) -> list[str]:
 
 def hide(text: str, known: Sequence[str] = ()) -> str:
     """Return a text with `HIDDEN` in the place of the secrets that it has, or that are `known`."""
-    found = [text[each.start : each.end] for each in find(text, is_code=True)]
+    found = [text[each.start : each.end] for each in find(text)]
     return replace_known(text, [*known, *found])
 
 

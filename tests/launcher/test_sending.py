@@ -187,7 +187,9 @@ def test_links_and_hidden_files_stay_at_home(homes: Homes) -> None:
         (photos / name).symlink_to(target)
     (photos / ".git").mkdir()
     os.mkfifo(photos / "pipe")
+    (photos / "load.py").touch()
     listed = homes.listed()
+    assert listed.code == [photos / "load.py"]
     assert {each.name for each in listed.files} == {*FILES, "photos/in"}
     assert listed.left_out == [f"photos/{name}" for name in (".git", "dead", "out", "pipe", "up")]
 
@@ -254,6 +256,7 @@ def test_two_files_cannot_have_one_place(names: list[str]) -> None:
         File("photos/link/x", 0, 0),
         File("photos/link", 0, 0),
         File("photos/x", 2 * LARGE, 0),
+        File("photos/sitecustomize.py", 0, 0),
     ],
 )
 def test_a_hostile_sender_writes_nothing(homes: Homes, tmp_path: Path, file: File) -> None:

@@ -24,7 +24,9 @@ OUTSIDE = "_data"
 """the folder in which others receive data from outside the current one"""
 CHECKED_BYTES = 1 << 16
 """A text file up to this size is checked for secrets."""
-CHECKED_BY_NAMES = (*SETTINGS, ".py", ".sh", ".env")
+CHECKED_BY_NAMES = (*SETTINGS, ".sh", ".env")
+CODE = ".py", ".pyc", ".pyw", ".so", ".pyd"
+"""Such files are never data: a friend has to see them before they can be imported."""
 KEYS_OF_RUNS = RunFolder(Path()).invitation.name, RunFolder(Path()).relays.name
 NOT_ON_WINDOWS = re.compile(
     r'.*[<>:"|?*].*|.*[. ]|(?:con|prn|aux|nul|conin\$|conout\$|(?:com|lpt)[0-9¹²³]) *(?:\..*)?',
@@ -69,6 +71,8 @@ class Outgoing:
         self.files: list[File] = []
         self.sources: list[str] = []
         """where each of the files is on this machine"""
+        self.code: list[Path] = []
+        """Python files among them, which are sent as source files"""
         self.left_out: list[str] = []
         """hidden files, links that lead elsewhere, and the like"""
         self._names: dict[Path, str] = {}
@@ -106,8 +110,15 @@ class Outgoing:
         self._names[root] = name
         first = len(self.files)
         for source in self._walk(root, root.resolve()):
-            self._add_file(source)
+            if source.suffix == ".py" and source.resolve().is_relative_to(Path.cwd()):
+                self.code.append(source)
+            elif source.suffix.lower() in CODE:
+                self.left_out.append(str(self.name_of(source)))
+            else:
+                self._add_file(source)
         added = self.files[first:]
+        if not added and any(each.is_relative_to(root) for each in self.code):
+            return
         if not added:
             raise ConfigError(f"--send {shown} has no file to send", remedy="check the path")
         values = option_values(arguments)
@@ -140,7 +151,7 @@ class Outgoing:
         if content and (b"\0" not in content or content[:2] in (b"\xff\xfe", b"\xfe\xff")):
             text = text_files.decode(content) if b"\0" in content else content.decode("latin-1")
             if source.name.endswith(CHECKED_BY_NAMES):
-                check_no_secret(source, text, credentials.find(text, source.suffix == ".py"))
+                check_no_secret(source, text, credentials.find(text))
             else:
                 check_no_secret(source, text, credentials.find_by_form(text))
         self.files.append(File(name, status.st_size, min(max(0, int(status.st_mtime)), 2**33)))

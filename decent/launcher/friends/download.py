@@ -133,6 +133,8 @@ class Download:
             if file.name not in self._sources and any(s.has(file.name) for s in self._shipments)
         ]
         data.check_names([*self._sources, *(file.name for _, file in wanted)])
+        if any(file.name.lower().endswith(data.CODE) for _, file in wanted):
+            raise DamagedFile("this run sends code among its data, which you have not seen")
         is_more = sum(file.size for _, file in wanted) > self.size
         if is_more or len(wanted) > sum(each.files for each in self._shipments):
             raise DamagedFile("this run sends more data than you have agreed to")

@@ -156,6 +156,8 @@ class Offer(msgspec.Struct, frozen=True):
         words = config.script.arguments
         arguments = {path: project.add(Path(path)) for path in settings_files(words)}
         project.add_opened(opened)
+        for file in data.code if data else ():
+            project.add(file)
         offer = replace(
             terms or cls(min_workers=config.runtime.min_workers),
             files=project.files,

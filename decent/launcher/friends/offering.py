@@ -47,6 +47,7 @@ class Offering:
         self._upload: Upload | None = None
         self._files = RunFolder(Path())
         self._noted = 0  # the opened files that have been looked at
+        self._began_at = time.time()
         self._is_complete = False
         self._due_s = 0.0
         self._named: set[str] = set()  # files and folders of which the user has been told
@@ -107,7 +108,8 @@ class Offering:
         sources = {*self.offer.files}
         for file in map(Path, map(source_of, later)):
             name = data_name(file, sources) if file.is_relative_to(Path.cwd()) else None
-            if name and name not in self._named and file.is_file() and not self.data.name_of(file):
+            is_input = file.is_file() and file.stat().st_mtime < self._began_at
+            if name and name not in self._named and is_input and not self.data.name_of(file):
                 self._named.add(name)
                 print(
                     f"decent: warning: the script has read {name}, which others do not receive. If "

@@ -86,8 +86,9 @@ class Workplace:
                 self.download.run(self._code, self._found.servers, tell)
             links = []
             for each in self._offer.requirements.data:
-                if data.is_valid_name(each.path.rstrip("/")):
-                    links += self._link(each.path.rstrip("/"))
+                name = Path(each.path).as_posix()
+                if data.is_valid_name(name):
+                    links += self._link(name)
             write_json(self._home / "placed.json", [*self._offer.files, *links])
 
     def _remove_earlier(self) -> None:

@@ -13,12 +13,12 @@ ENDS = {"left": "o", "stopped": "s", "lost": "X", "failed": "v", "removed": "P"}
 """the markers of the ways in which a machine goes before the end"""
 
 
-def machines_section(run: Run) -> str:
+def machines_section(run: Run, says_work: bool = True) -> str:
     """Return the table of the machines; empty if the run has only one."""
     if not run.machines:
         return ""
     work = machines.describe_total_work(run.machines)
-    sentence = markup.html_paragraph(f"{work}.", "bold") if work else ""
+    sentence = markup.html_paragraph(f"{work}.", "bold") if work and says_work else ""
     return sentence + markup.html_table(machines.machines_table(run.machines))
 
 

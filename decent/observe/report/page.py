@@ -125,7 +125,7 @@ def _one_run(run: Run, first_plots: Sequence[Plot]) -> Iterator[str]:
     speed = sooner.describe(summary.get("sooner"), here)
     if speed:
         yield markup.html_paragraph(f"{speed[:1].upper()}{speed[1:]}.", "bold")
-    yield machines.machines_section(run)
+    yield machines.machines_section(run, says_work=not speed)
     if first_plots:
         yield markup.html_plots(first_plots)
     yield _audit_paragraph(run)
@@ -225,7 +225,8 @@ def _audit_paragraph(run: Run) -> str:
         return markup.html_paragraph(f"The audit is not possible: {error}", "yellow")
     details = summarise(report)
     if report.balanced and _is_continuous(run):  # its edges and sums mean nothing to its users
-        details = "; ".join(["audit passed", *report.unchecked])
+        workers = format_count(len(report.known), "worker")
+        details = "; ".join([f"audit passed: {workers}", *report.unchecked])
     result = f"is accounted for ({details})."
     models = "the models of this machine" if run.machines else "the models"
     if report.balanced:

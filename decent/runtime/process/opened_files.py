@@ -44,6 +44,6 @@ def observe(notes: Path) -> None:
             name, _, flags = arguments
             if isinstance(name, str | bytes | os.PathLike):
                 with suppress(OSError):  # the script must not fail for our notes
-                    note(os.fsdecode(name), bool(flags & os.O_TRUNC))
+                    note(os.fsdecode(name), bool(flags & (os.O_CREAT | os.O_WRONLY)))
 
     sys.addaudithook(on_event)
