@@ -313,10 +313,12 @@ def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None
         lines.append(f"  To send what they need, add: {printable(shell.quote(*words))}")
     for path in paths:
         if path not in unsent:
-            lines.append(f"Others have {path} as {data.name_of(path)}: give it as an argument.")
-    own = [each.module for each in needs.libraries if not each.pin]
+            lines.append(f"Others find {path} at {data.name_of(path)}. Pass it as an argument.")
+    own = [each.module for each in needs.libraries if not each.pin and each.module != "torch"]
     if own:
-        lines.append(f"Others have to install {_list_names(own)} themselves: no index has yours.")
+        lines.append(
+            f"Others have to install {_list_names(own)} themselves: yours is not from PyPI."
+        )
     secret = credentials.leave_out_hidden(arguments)[1]
     if secret:
         lines.append(f"This argument stays here: {printable(' '.join(secret))}")

@@ -249,14 +249,14 @@ def _find_latest(
         try:
             earlier = _earlier_folder(code, out)
             return code, _find(code, network, earlier, tell), earlier
-        except join.Succeeded as later:
+        except join.HasSuccessor as later:
             code = later.code
         if AGREED not in os.environ:
             click.echo("The model has changed, so this line leads to a new run now.\n", err=True)
         earlier = _earlier_folder(code, out)
         try:
             return code, _find(code, network, earlier, tell), earlier
-        except join.Succeeded:
+        except join.HasSuccessor:
             raise RuntimeFault("this line leads to two runs. Ask for a new one") from None
 
 

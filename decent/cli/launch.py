@@ -178,6 +178,8 @@ def launch(
         raise click.UsageError("--rendezvous needs --invite; `decent worker` also takes it")
     if (wait_for or data or maps_port is not None or given["machine"]) and not places:
         raise click.UsageError("--wait, --send, --[no-]port-mapping and --name need --invite")
+    if maps_port and rendezvous:
+        raise click.UsageError("--port-mapping is not used with --rendezvous: give only one")
     if (wait_for or 0) > (places or 0):
         raise click.UsageError(f"--wait {wait_for}, but --invite has places for only {places}")
     own = Options(**given)

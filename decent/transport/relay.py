@@ -86,8 +86,8 @@ def has_other_token(host: str, port: int, token: str) -> bool:
 
 
 def connect(relay: tuple[str, int], token: str, name: str) -> socket.socket | None:
-    """Return a connection, which blocks, to whoever waits at a relay under this name; None if that
-    fails."""
+    """Connect through a relay to the peer that waits there under `name`. Return a blocking socket,
+    or None if that fails."""
     connection = None
     with suppress(OSError, UnicodeError):
         connection = socket.create_connection((relay[0].strip("[]"), relay[1]), QUICK_S)

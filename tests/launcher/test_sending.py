@@ -235,6 +235,12 @@ def test_no_name_leads_out_of_the_folder(tmp_path: Path, name: str) -> None:
     assert not contents_of(tmp_path)
 
 
+def test_no_file_takes_the_place_of_the_folder(tmp_path: Path) -> None:
+    with pytest.raises(DamagedFile):
+        Offer({".": b""}).store(tmp_path / "friend")
+    assert not contents_of(tmp_path)
+
+
 @pytest.mark.parametrize("name", NOT_ON_WINDOWS)
 def test_names_that_windows_forbids_are_refused_there(name: str) -> None:
     data.check_names([f"photos/{name}", "photos/console.txt"], on_windows=False)

@@ -43,8 +43,11 @@ class File(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Shipment(msgspec.Struct, frozen=True):
-    """What one `--send` names: a file or a folder, which others receive as `name`. The script's
-    `option`, such as --data, names it too."""
+    """A file or folder that is given with `--send`, and its number of `files` and `size` in bytes.
+
+    `name` is its path on other machines. `option` is the script's option that has it as its value,
+    such as --data.
+    """
 
     name: str
     files: Size
@@ -84,7 +87,7 @@ class Outgoing:
 
     @property
     def digest(self) -> str:
-        """Identifies the list of files; empty if there are none."""
+        """The digest of the list of files, or an empty text if no files are sent."""
         return digest_of_listing(self.listing) if self.files else ""
 
     def name_of(self, path: str | Path) -> str | None:

@@ -169,7 +169,7 @@ class Entrance:
 
     @property
     def may_map_later(self) -> bool:
-        """Whether the router has a public address, and has not been asked for the port yet."""
+        """True if the port is not forwarded yet, and forwarding it would let friends in."""
         return self.mapping is None and self._has_public_router
 
     @property

@@ -47,7 +47,7 @@ class Environment:
 
     @property
     def exists(self) -> bool:
-        """Whether an earlier command has installed it."""
+        """True if an earlier `decent join` has installed all libraries into this environment."""
         return self._complete.exists() and self.python.exists()
 
     def install(self, tell: Callable[[str], None]) -> list[str]:

@@ -50,7 +50,7 @@ class FoundRun:
     servers: Sequence[Place] = ()
 
 
-class Succeeded(Exception):
+class HasSuccessor(Exception):
     """The line leads to a later run now, which has this `code`."""
 
     def __init__(self, code: Code) -> None:
@@ -66,8 +66,8 @@ def find_run(
     """Return the run of a code. It is looked for at the code's addresses, in the local `network`,
     and at the machines that are `known` from an earlier visit. `tell` shows what it waits for.
 
-    Raises NobodyThere; Succeeded; RuntimeFault if the run has ended; ConfigError if it has another
-    version of decent.
+    Raises NobodyThere; HasSuccessor; RuntimeFault if the run has ended; ConfigError if it has
+    another version of decent.
     """
     search = _Search(code, network, known)
     try:
@@ -142,7 +142,7 @@ class _Search:
                 self._asked.add(link.place)
                 code = successors.latest(self._code, link.place)
                 if code != self._code:
-                    raise Succeeded(code)
+                    raise HasSuccessor(code)
 
     def _starting_inviter(self) -> Member | None:
         """Return the machine that invites, if it is there and has not made its offer yet."""

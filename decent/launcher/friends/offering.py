@@ -1,4 +1,4 @@
-"""What only the machine that invites does: find out what others need, and serve its data.
+"""Completes the offer of the machine that invites, and starts the upload of its data.
 
 Import statements do not tell which files of settings a script opens, or which libraries a trainer
 loads. So the offer is complete only when the script has started here.
