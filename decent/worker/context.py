@@ -13,6 +13,7 @@ import numpy as np
 from decent.errors import RuntimeFault
 from decent.worker.bandwidth import TokenBucket
 from decent.worker.deferred import DeferredWork
+from decent.worker.handover import Handover
 from decent.worker.instrument import Instrument
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
@@ -69,6 +70,8 @@ class Limits:
     """whether the merge asks other workers before it leaves out a dead one (see `missed_peers`)"""
     waits_before_training: bool = True
     """whether a real worker that is ready may wait for others, so that its first step looks long"""
+    allows_for_delays: bool = True
+    """whether continuous means expect a larger change after more steps than were planned"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
     effort: float = 1.0
@@ -167,7 +170,7 @@ class Context:
     take_written: Callable[[range], bool] = lambda chunks: False
     """returns whether a script has written to these chunks, apart from optimizer steps, since the
     last call"""
-
+    handover: Handover = field(default_factory=Handover)
     set_lr_factor: Callable[[float], None] = lambda factor: None
     """is called inside the guard of the state, with the factor for the optimizer's learning rate"""
 

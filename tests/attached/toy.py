@@ -62,7 +62,8 @@ class Sums(torch.nn.Module):
         if self.training:
             note(read=i.tolist(), noise=torch.rand(()).item())
             time.sleep(self.pause_s * len(i))
-        return {"loss": torch.nn.functional.mse_loss(self.net(x), labels)}
+        device = self.net.weight.device
+        return {"loss": torch.nn.functional.mse_loss(self.net(x.to(device)), labels.to(device))}
 
 
 def note_loss(model):

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from attached.compare import Comparison
+from attached.scripts import Habits
 from finetune.conftest import TEXTS, base  # noqa: F401
+from real.runs import Project
 from safetensors.torch import load_file
+
+from .conftest import with_identical_gradients
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 both_devices = pytest.mark.parametrize("python", ["with float64", "without float64"], indirect=True)
@@ -98,11 +104,34 @@ save_file({name: each.cpu() for name, each in model.state_dict().items()}, f"{me
 def test_a_script_with_batch_norm_and_the_check(python: Python, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     launch = "launch -n 2 -o run --set runtime.checkpoint_every=50 train.py"
-    assert "right on strict:0" in python(COMMANDS, launch, "plan --check")
+    assert re.search("strict:0 +right", python(COMMANDS, launch, "plan --check"))
     merged = load_file(tmp_path / "run" / "merged.safetensors")
     for me in range(2):
         own = load_file(tmp_path / f"{me}.safetensors")
         assert [name for name in merged if not own[name].allclose(merged[name])] == []
+
+
+def test_identical_gradients_leave_the_rate_as_it_is(strict: Path, tmp_path: Path) -> None:
+    """The model is so large that only a quarter is copied in each step."""
+    for found in with_identical_gradients(strict, tmp_path, "strict", 500_000_000, 80, 0.1, 1024):
+        assert found["peak"] < 1.1
+
+
+def test_an_unchanged_script_does_the_job_that_it_does_alone(
+    strict: Path, project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(strict))
+    script = Habits().script().replace("toy.Sums()", 'toy.Sums().to("strict")')
+    both = Comparison(project, script)
+    both.run_alone()
+    with both.together.entered():
+        words = "launch", "-n", "2", "-o", project.run.folder, project.write(script)
+        subprocess.run([sys.executable, "-m", "decent", *words], check=True)
+    both.check_same_result()
+    both.check_divided(2)
+    both.check_saved_is_merged()
+    assert project.run.summary["notices"] == []
+    print("losses alone and together:", both.alone.noted("loss"), both.together.noted("loss"))
 
 
 def test_fine_tuning(python: Python, tmp_path: Path, base: Path) -> None:  # noqa: F811

@@ -68,18 +68,11 @@ LOW_PRECISION = """
 import time, torch, decent
 from pathlib import Path
 from decent.runtime.training import async_model_sync
-
-class Copies(async_model_sync.NoCopies):
-    '''As of a device whose memory is this one's.'''
-    def to_host(self, values, memory):
-        memory.copy_(values)
-        end_s = time.perf_counter() + 0.002
-        return async_model_sync.Copy(
-            memory, lambda: time.perf_counter() > end_s, lambda: time.sleep(0.002))
+from runtime.test_async_model_sync import DelayedCopies
 
 me = decent.world().me
 if me == 0:
-    async_model_sync.copies_for = lambda model, several: Copies()
+    async_model_sync.copies_for = lambda model, several: DelayedCopies(looks=3)
 model = torch.nn.Sequential(torch.nn.Linear(300, 200), torch.nn.Linear(200, 1)).bfloat16()
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
 with decent.Gossip(model, optimizer) as gossip:

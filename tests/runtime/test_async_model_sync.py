@@ -16,12 +16,13 @@ from torch import Tensor, nn
 from worker.common import examples
 
 from decent.errors import ModelError
+from decent.model.device_copies import Copies, HasArrived, NoCopies
 from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training import async_model_sync
-from decent.runtime.training.async_model_sync import AsyncModelSync, Copies, Copy, NoCopies
+from decent.runtime.training.async_model_sync import AsyncModelSync
 from decent.runtime.training.gossip import Gossip
 from decent.runtime.training.model_sync import ModelSync
 from runtime import test_training_scripts
@@ -30,42 +31,33 @@ from runtime.scripts import mix_sparsely, net
 DTYPES = [torch.float64, torch.float32, torch.bfloat16, torch.float16]
 
 
-class DelayedCopies:
-    """Copies that read their source only when they complete, which may be in any order.
+class DelayedCopies(NoCopies):
+    """Copies to the host that read their source only when they complete, which may be in any order.
 
     They complete when a test calls what is `pending`, or after `looks` at whether they have.
     """
 
-    def __init__(self, looks: int | None = None) -> None:
+    def __init__(self, looks: int = 2) -> None:
         self.pending: list[Callable[[], None]] = []
         self._looks = looks
 
-    def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
-        return torch.empty(size, dtype=dtype, device="cpu")
-
-    def to_host(self, values: Tensor, memory: Tensor) -> Copy:
-        return self._begin(values, memory)
-
-    def to_device(self, memory: Tensor, device: torch.device) -> Copy:
-        return self._begin(memory, torch.empty_like(memory))
-
-    def _begin(self, source: Tensor, target: Tensor) -> Copy:
-        target.fill_(torch.nan)
+    def to_host(self, values: Tensor, memory: Tensor) -> HasArrived:
+        memory.fill_(torch.nan)
         done: list[bool] = []
         looks = count(1)
 
         def copy() -> None:
             if not done:
+                memory.copy_(values)
                 done.append(True)
-                target.copy_(source)
 
-        def is_complete() -> bool:
+        def has_arrived() -> bool:
             if next(looks) == self._looks:
                 copy()
             return bool(done)
 
         self.pending.append(copy)
-        return Copy(target, is_complete, copy)
+        return has_arrived
 
 
 def synchronised(
@@ -92,7 +84,8 @@ def mixed(first: torch.dtype, second: torch.dtype) -> nn.Module:
     return model
 
 
-acts = st.sampled_from(["peer", "sparse", "script", "step", "step", "work"]) | st.integers(0, 5)
+NAMES = "peer", "sparse", "script", "optimizer", "step", "step", "work"
+acts = st.sampled_from(NAMES) | st.integers(0, 5)
 
 
 @examples(80)
@@ -135,12 +128,14 @@ def test_no_change_is_lost_on_the_way(
                     for each in model.parameters():
                         each *= 0.9
                 expected += to_vector(model) - before
+            elif act == "optimizer":
+                sync.after_optimizer(is_last=True)
             elif act == "step":
                 sync.step()
             elif isinstance(act, int):
                 for copy in copies.pending[act::3]:
                     copy()
-            elif not sync._arrived.empty():
+            elif not sync._sent.empty():
                 sync.synchronise_next()
         sync.sync()
         eps = float(np.finfo(vector.dtype).eps)
@@ -166,7 +161,7 @@ def test_copies_follow_the_messages(dtype: torch.dtype, monkeypatch: pytest.Monk
         for _ in range(steps):
             sync.step()
             shared.steps += 1
-            while not sync._arrived.empty():
+            while not sync._sent.empty():
                 sync.synchronise_next()
         return len(copies.pending)
 
@@ -189,6 +184,37 @@ def test_copies_follow_the_messages(dtype: torch.dtype, monkeypatch: pytest.Monk
     assert copies_in(10) > 0
     assert to_vector(model)[0] == pytest.approx(1.3, abs=0.01)
     assert copies_in(20) == 0
+
+
+@pytest.mark.parametrize(("max_sent", "interval"), [(100, 1), (50, 2), (1, 4)])
+@pytest.mark.parametrize("has_optimizer", [False, True])
+def test_values_go_both_ways_after_each_step_that_has_room_for_them(
+    max_sent: int, interval: int, has_optimizer: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The script adds 1 in each step, and a peer 1000. The communicator is told the interval."""
+    monkeypatch.setattr(async_model_sync, "BUCKET", 5)
+    monkeypatch.setattr(async_model_sync, "MAX_SENT", max_sent)
+    model = nn.ParameterList(torch.zeros(5) for _ in range(20))
+    shared = SharedState(1, 100, "float32", chunk=5)
+    shared.begin(0)
+    sync = synchronised(model, shared, every_step=False)
+    for step in range(1, 21):
+        for parameter in model:
+            parameter.data += 1
+        shared.planned_step = step
+        if has_optimizer:
+            sync.after_optimizer(is_last=True)
+        sync.step()
+        shared.count_step(0.0)
+        while not sync._sent.empty():
+            sync.synchronise_next()
+        np.testing.assert_array_equal(shared.state[0] % 1000, shared.copied.repeat(5))
+        assert shared.copied.min() > step - interval
+        assert to_vector(model).min() // 1000 >= step - 2 * interval
+        for chunk in range(20):
+            shared.earlier.before_change(chunk, MIXED)
+        shared.state[0] += 1000
+    assert shared.copy_delay == interval
 
 
 def test_changes_too_small_for_the_model_count_in_the_end() -> None:

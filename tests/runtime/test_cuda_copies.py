@@ -5,9 +5,11 @@ It says nothing about the time that a real GPU takes.
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,13 +18,16 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from decent.model.device_copies import StreamCopies
 from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training import async_model_sync
-from decent.runtime.training.async_model_sync import AsyncModelSync, CudaCopies
+from decent.runtime.training.async_model_sync import AsyncModelSync
 from runtime.scripts import net
+
+GPU = torch.device("cuda", 1)
 
 
 class Call(NamedTuple):
@@ -35,7 +40,7 @@ class Call(NamedTuple):
 
 
 class FakeStream:
-    """A queue of copies. They are made when an event behind them has to be complete."""
+    """A queue of copies. They are made when something has to wait for them."""
 
     def __init__(self, cuda: FakeCuda, device: Any) -> None:
         self.device = device
@@ -43,35 +48,20 @@ class FakeStream:
         self._cuda = cuda
 
     def wait_stream(self, other: FakeStream) -> None:
-        assert other is self._cuda.training
-        self._cuda.note("wait for training", self)
+        self._cuda.note("wait", self)
+        assert self._cuda.training in (self, other)
+        other.run()
+
+    def query(self) -> None:
+        self._cuda.note("query", self)
+
+    def synchronize(self) -> None:
+        self._cuda.note("synchronize", self)
+        self.run()
 
     def run(self) -> None:
         while self.queue:
             self.queue.pop(0)()
-
-
-class FakeEvent:
-    """An event that is complete when a script has asked twice."""
-
-    def __init__(self, cuda: FakeCuda, blocking: bool = False) -> None:
-        assert blocking, "waiting for such an event keeps a core busy"
-        self._cuda = cuda
-        self._asked = 0
-
-    def record(self, stream: FakeStream) -> None:
-        self._stream = stream
-
-    def query(self) -> bool:
-        self._cuda.note("query", self._stream)
-        self._asked += 1
-        if self._asked > 1:
-            self._stream.run()
-        return self._asked > 1
-
-    def synchronize(self) -> None:
-        self._cuda.note("synchronize", self._stream)
-        self._stream.run()
 
 
 class FakeCuda(TorchFunctionMode):
@@ -81,7 +71,8 @@ class FakeCuda(TorchFunctionMode):
         super().__init__()
         self.calls: list[Call] = []
         self.gpu: Any = "another"
-        self.training = self.current = FakeStream(self, torch.device("cpu"))
+        self.training = FakeStream(self, GPU)
+        self.current = self.training
         self.capturing = False
 
     def note(self, name: str, stream: FakeStream) -> None:
@@ -91,17 +82,20 @@ class FakeCuda(TorchFunctionMode):
     def install(self, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(torch.cuda, "is_initialized", lambda: True)
         patch.setattr(torch.cuda, "is_current_stream_capturing", lambda: self.capturing)
-        patch.setattr(torch.cuda, "Stream", lambda device: FakeStream(self, device))
-        patch.setattr(torch.cuda, "Event", lambda **options: FakeEvent(self, **options))
+        patch.setattr(torch.cuda, "Stream", lambda device: FakeStream(self, GPU))
         patch.setattr(torch.cuda, "current_stream", lambda device: self.current)
-        patch.setattr(torch.cuda, "stream", lambda stream: self._using(stream, stream.device))
+        patch.setattr(torch.cuda, "stream", self._using)
         patch.setattr(Tensor, "record_stream", lambda _, stream: self.note("record", stream))
-        patch.setattr(torch.cuda, "device", lambda device: self._using(self.current, device))
+        patch.setattr(Tensor, "is_cpu", False, raising=False)
+
+    def complete_copies(self) -> None:
+        for stream in {call.stream for call in self.calls}:
+            stream.run()
 
     @contextmanager
-    def _using(self, stream: FakeStream, gpu: Any) -> Iterator[None]:
+    def _using(self, stream: FakeStream) -> Iterator[None]:
         before = self.current, self.gpu
-        self.current, self.gpu = stream, gpu
+        self.current, self.gpu = stream, stream.device
         yield
         self.current, self.gpu = before
 
@@ -113,6 +107,8 @@ class FakeCuda(TorchFunctionMode):
         name = getattr(function, "__name__", "")
         if options.pop("pin_memory", False):
             self.note("pin", self.current)
+        if options.get("device") == GPU:
+            options["device"] = "cpu"
         if not options.pop("non_blocking", False):
             return function(*arguments, **options)
         self.note(name, self.current)
@@ -125,8 +121,18 @@ class FakeCuda(TorchFunctionMode):
         return target
 
 
+class CudaCopies(StreamCopies):
+    """Takes all parameters to be on the `GPU`."""
+
+    def __init__(self) -> None:
+        super().__init__(GPU)
+
+    def to_device(self, memory: Tensor, device: torch.device) -> Tensor:
+        return super().to_device(memory, GPU)
+
+
 def test_where_cuda_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Copies are on a stream of their own, and all calls in the thread that trains."""
+    """Copies are on streams of their own, and all calls in the thread that trains."""
     monkeypatch.setattr(async_model_sync, "BUCKET", 5)
     cuda = FakeCuda()
     cuda.install(monkeypatch)
@@ -148,6 +154,7 @@ def test_where_cuda_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
                         each += 0.5
                 expected += 0.5
             sync.step()
+            cuda.complete_copies()
         sync.sync()
         sync.close()
     np.testing.assert_allclose(vector, expected, rtol=1e-5)
@@ -156,17 +163,15 @@ def test_where_cuda_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     assert {call.thread for call in cuda.calls} == {threading.get_ident()}
     copies = [call for call in cuda.calls if call.name in ("copy_", "to")]
     assert {call.name for call in copies} == {"copy_", "to"}
-    [stream] = {call.stream for call in copies}
-    assert stream is not cuda.training
-    assert {call.gpu for call in cuda.calls if call.name == "synchronize"} == {stream.device}
+    assert cuda.training not in {call.stream for call in copies}
+    assert {call.gpu for call in cuda.calls if call.name == "synchronize"} == {GPU}
 
-    names = [call.name for call in cuda.calls]
-    for number, name in enumerate(names):
-        if name == "copy_":  # to the host: the values are complete, and their memory is kept
-            assert names[number - 1] == "wait for training"
-            assert cuda.calls[number + 1][:2] == ("record", stream)
-        if name == "to":
-            assert cuda.calls[number + 1][:2] == ("record", cuda.training)
+    # The values are complete before they are read, and their memory is kept until then.
+    names = " ".join(call.name for call in cuda.calls if call.name not in ("pin", "synchronize"))
+    assert re.fullmatch("(to record wait |wait copy_ copy_ query record )+", f"{names} ")
+    for before, call in pairwise(cuda.calls):
+        if call.name == "record":
+            assert call.stream is (cuda.training if before.name == "to" else before.stream)
 
 
 def test_a_step_that_a_graph_captures_calls_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,6 +187,7 @@ def test_a_step_that_a_graph_captures_calls_nothing(monkeypatch: pytest.MonkeyPa
         )
         sync.step()
         sync.step()
+        cuda.complete_copies()
         cuda.capturing = True
         sync.step()
         assert sync.synchronise_next()
@@ -206,7 +212,7 @@ def test_a_copy_reads_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
         with torch.no_grad():
             for each in model.parameters():
                 each.fill_(0)
-        sync._continue(wait=True)
+        cuda.complete_copies()
         sent: Tensor = sync._buckets[0].memory
         np.testing.assert_array_equal(sent.numpy(), before)
 

@@ -11,12 +11,13 @@ import pytest
 import torch
 from torch import nn
 
+from decent.model.device_copies import NoCopies
 from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training import async_model_sync
-from decent.runtime.training.async_model_sync import AsyncModelSync, NoCopies
+from decent.runtime.training.async_model_sync import AsyncModelSync
 from decent.runtime.training.model_sync import ModelSync
 from decent.runtime.training.optimizer_hooks import OptimizerHooks
 from runtime.scripts import net
@@ -68,7 +69,7 @@ class Training:
         self.sync.step()
         self.hooks.count_step()
         self.shared.count_step(0.0)
-        while isinstance(self.sync, AsyncModelSync) and not self.sync._arrived.empty():
+        while isinstance(self.sync, AsyncModelSync) and not self.sync._sent.empty():
             self.sync.synchronise_next()
 
 
@@ -173,7 +174,7 @@ def test_a_parameter_of_any_size_is_sent_while_training(
             parameter.data.fill_(step)
         sync.step()
         shared.count_step(0.0)
-        while not sync._arrived.empty():
+        while not sync._sent.empty():
             sync.synchronise_next()
     assert shared.state[0].min() >= 10
     assert sync.copied_step >= 9

@@ -38,6 +38,7 @@ from decent.topology import Link, family
 from decent.worker import Packet, Worker
 from decent.worker.continuous import history
 from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.handover import Handover
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
 
@@ -324,6 +325,38 @@ def test_huge_changes_stay_out_and_all_workers_name_their_origin(steps: int) -> 
     assert np.abs(means(c.workers[0]).common_model() - 1).mean() < 0.1
     for worker in c.workers.values():
         assert list(worker.context.stats.left_out) == ["1"]
+
+
+class Lumps(Handover):
+    """Steps that reach the worker only after some of them, as on a busy machine."""
+
+    def __init__(self, withheld: range) -> None:
+        self._withheld = withheld
+        self._pending = np.zeros(VALUES, np.float32)
+
+    def step(self, worker: Worker) -> None:
+        self._pending += 0.2
+        if worker.context.clock.steps + 1 not in self._withheld:
+            worker.slots.array[0] += self._pending
+            self._pending[:] = 0
+
+    def steps_in(self, chunks: range, done: int) -> int:
+        return self._withheld.start - 1 if done in self._withheld else done
+
+
+@examples(15)
+@given(n=st.integers(2, 3), first=st.integers(1, 20), count=st.integers(1, 90))
+def test_steps_that_arrive_all_at_once_are_not_taken_for_a_huge_one(
+    n: int, first: int, count: int
+) -> None:
+    lumps = [Lumps(range(first, first + count) if me == 1 else range(0)) for me in range(n)]
+    limits = replace(LIMITS, chunk=VALUES, merges_whole=True)
+    c = make(n, lambda worker: lumps[worker.me].step(worker), steps=120, limits=limits)
+    for me, worker in c.workers.items():
+        worker.context.handover = lumps[me]
+    np.testing.assert_allclose(merged(c), START + 0.2 * 120, atol=0.01)
+    for worker in c.workers.values():
+        assert not worker.context.stats.left_out
 
 
 def test_a_worker_that_diverges_slowly_is_left_out_when_the_others_have_calmed_down() -> None:

@@ -20,9 +20,10 @@ import math
 import numpy as np
 
 from decent.runtime.shared.earlier_values import DRIFTED, MIXED
-from decent.runtime.shared.shared_state import SharedState
+from decent.runtime.shared.shared_state import NEVER, SharedState
 from decent.worker import Worker
 from decent.worker.deferred import Busy
+from decent.worker.handover import Handover
 
 MAX_AGE = 1
 """local steps that the values in an exchange may lack"""
@@ -30,7 +31,7 @@ PAUSE = 2.0
 """a step that takes so many times as long as usual counts as a pause"""
 
 
-class Demand:
+class Demand(Handover):
     """Asks training, through the `shared` state, for the parameters that `worker` will use."""
 
     def __init__(self, worker: Worker, shared: SharedState) -> None:
@@ -45,6 +46,20 @@ class Demand:
         worker.context.before_use = self._before_use
         worker.context.set_lr_factor = shared.set_lr_factor
         worker.context.take_written = shared.take_written
+        worker.context.handover = self
+
+    @property
+    def interval(self) -> int:
+        return max(1, self._shared.copy_delay)
+
+    def steps_in(self, chunks: range, done: int) -> int:
+        copied = int(self._shared.copied[chunks.start : chunks.stop].min())
+        return done if copied == NEVER else copied
+
+    def is_under_way(self, chunks: range, step: int) -> bool:
+        part = slice(chunks.start, chunks.stop)
+        under_way = self._shared.under_way[part]
+        return bool(((self._shared.copied[part] < under_way) & (under_way <= step)).any())
 
     def plan(self) -> None:
         """Ask for the whole model at the end of the last step before its next planned use."""

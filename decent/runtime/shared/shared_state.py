@@ -89,7 +89,7 @@ class SharedState:
         chunks = -(-values // self.chunk)
         sums_start = PAGE + _whole_pages(16 * len(neighbours))
         chunks_start = sums_start + _whole_pages(8 * measured_chunks * PROBES)
-        self.start = chunks_start + _whole_pages(8 * 5 * chunks)
+        self.start = chunks_start + _whole_pages(8 * 6 * chunks)
         base_start = self.start + slots * values * np.dtype(dtype).itemsize
         size = base_start + values * np.dtype(dtype).itemsize
         self.fd = shared_memory.create(size) if fd is None else fd
@@ -103,8 +103,8 @@ class SharedState:
             memory, dtype, slots * values, offset=self.start
         ).reshape(slots, values)
         self.base: np.ndarray[Any, Any] = np.frombuffer(memory, dtype, values, offset=base_start)
-        by_chunk = np.frombuffer(memory, np.int64, 5 * chunks, offset=chunks_start)
-        by_chunk = by_chunk.reshape(5, chunks)
+        by_chunk = np.frombuffer(memory, np.int64, 6 * chunks, offset=chunks_start)
+        by_chunk = by_chunk.reshape(6, chunks)
         self.copied = by_chunk[0]
         """by chunk, the number of local steps whose effect row 0 has; written by training. NEVER if
         row 0 is always up to date"""
@@ -117,6 +117,9 @@ class SharedState:
         self.written = by_chunk[3]
         """by chunk, 1 if row 0 has values that the script has written apart from optimizer steps;
         set by training, and cleared by the communicator"""
+        self.under_way = by_chunk[5]
+        """by chunk, the number of steps in the latest values that a GPU has begun to copy to row 0;
+        written by training"""
         self.earlier = EarlierValues(
             self.state[0], self.base, self.chunk, self.changed, by_chunk[4], self.integers[6:7]
         )

@@ -111,7 +111,8 @@ class Replica:
 
     def start_again(self) -> None:
         """Measure the changes of this worker's steps from now on."""
-        self.screen.start_again(self.context.clock.steps)
+        chunks = range(self.common.chunks[-1].stop)
+        self.screen.start_again(self.context.handover.steps_in(chunks, self.context.clock.steps))
         self.version += 1
 
     def apply(self, entry: Entry, update: Sparse, own_weight: float | None = None) -> None:

@@ -6,6 +6,10 @@ applies the rules of `merge.screening` to itself and the latest reports of its p
 
 The difference to the common model is no measure for that: a slow link leaves more of it unsent.
 What counts is how it has changed since the worker last looked.
+
+On a busy machine that may be k times as many steps ago as planned. If these steps had one
+direction, the size of the change is √k times the usual one. So the worker is judged by a size that
+is so much smaller, and others are compared with the full one.
 """
 
 from __future__ import annotations
@@ -65,15 +69,21 @@ class Screen:
         self._recent_step = 0  # at which it was that large
         self._unsent = [Unsent(0) for _ in range(pieces)]
         self._held_at: int | None = None
+        self._full_size = 0.0  # of the change that was measured last
 
     def start_again(self, step: int) -> None:
         """Note that the worker's parameters equal the common model at this step."""
         self.holds = False
         self._unsent = [Unsent(step) for _ in self._unsent]
 
-    def measure(self, piece: int, difference: Array, norm: float, step: int, written: bool) -> None:
-        """Report on the `difference` to the common model, whose piece has this `norm`. `written`
-        says whether the script has written to it apart from optimizer steps."""
+    def measure(
+        self, piece: int, difference: Array, norm: float, step: int, written: bool, planned: float
+    ) -> None:
+        """Report on the `difference` to the common model, whose piece has this `norm`.
+
+        The difference has the local steps up to `step`, and so many were `planned` since the last
+        look. `written` says whether the script has written to it apart from optimizer steps.
+        """
         unsent = self._unsent[piece]
         sample = _sample_of(difference)
         estimate = _norm(sample - unsent.sample) * math.sqrt(difference.size / sample.size)
@@ -83,16 +93,20 @@ class Screen:
         if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator
             size = distance / math.sqrt(difference.size * steps)
             unsent.step = step
+        lateness = 1.0 if written else max(1.0, steps / planned)
+        self._full_size = size
+        usual = max(self.usual, size) if lateness > 1 else self.usual
+        size /= math.sqrt(lateness)
 
         degree = Degree.ORDINARY
         if distance * math.sqrt(max(1.0, FEW_STEPS / steps)) <= SLIGHT * norm:
             degree = Degree.SLIGHT
         elif self.dropped:
             degree = Degree.SUSPENDED
-        elif 0 < norm < distance or 0 < FAR * self.usual < size:
+        elif 0 < norm < distance / lateness or 0 < FAR * self.usual < size:
             degree = Degree.ABRUPT
         me = self.report.worker
-        self.report = Report(me, step, size, self.usual, degree, written, held_at=self._held_at)
+        self.report = Report(me, step, size, usual, degree, written, held_at=self._held_at)
 
     def note_unsent(self, piece: int, difference: Array) -> None:
         """Remember the difference that is left in a piece."""
@@ -125,8 +139,8 @@ class Screen:
         writers = sum(map(has_replaced_values, [own, *others]))
         if has_replaced_values(own) and 2 * writers > len(others) + 1:
             return Decision.REPLACE
-        self.usual = max(self.usual, own.change)
-        self.recent = max(self.recent, own.change)
+        self.usual = max(self.usual, self._full_size)
+        self.recent = max(self.recent, self._full_size)
         return Decision.SEND
 
 

@@ -2,7 +2,7 @@
 
 A *round* goes through the pieces of the model once, and sends one update for each. It begins after
 a local step, and is planned to take as long as a step. If steps are too short for that, or the
-model is too large, a round takes several steps.
+model is too large, a round takes several steps. So it does if values arrive from a GPU only rarely.
 
 After the last step, further rounds send what is left, for a limited time. A *flush* does the same
 after any step.
@@ -40,6 +40,8 @@ GRACE_S = 0.5
 READ_FILL = 0.2
 """the same while a peer reads the whole model, until `READ_S` after its latest request"""
 READ_S = 2.0
+ARRIVAL_S = 0.004
+"""the time between two looks at whether the values of a piece have arrived from a GPU"""
 
 # What a round costs a processor core, of which it is to take two thirds at most:
 WORKER_S = 0.005
@@ -238,6 +240,11 @@ class Sender:
         if self.done or not replica.complete:
             return
         round = self._round = self._round or self._begin_round()
+        chunks = replica.common.chunks[round.piece]
+        if self._context.handover.is_under_way(chunks, round.steps) and not self.ending:
+            self._free_s = self._context.now_s + ARRIVAL_S
+            round.began_s += ARRIVAL_S
+            return
         measured = self.measure(round.piece)
         if measured is None:
             return
@@ -254,8 +261,11 @@ class Sender:
         if not max(difference.max(), -difference.min()) < LARGEST * 2**16:
             self._context.fail_diverged()
             return None
-        written = self._context.take_written(replica.common.chunks[piece])
-        replica.screen.measure(piece, difference, norm, self._context.clock.steps, written)
+        context = self._context
+        chunks = replica.common.chunks[piece]
+        step = context.handover.steps_in(chunks, context.clock.steps)
+        planned = self._planned_steps if context.limits.allows_for_delays else math.inf
+        replica.screen.measure(piece, difference, norm, step, context.take_written(chunks), planned)
         return difference, norm
 
     def judge(self) -> bool:
@@ -387,7 +397,9 @@ class Sender:
         least_s = shortest_round_s(replica.slots.values, replica.workers) / self._allowed_effort
         step_s = context.clock.step_s or least_s
         # The time of a step is wrong for a while after a worker has jumped to the others' step.
-        steps = self._planned_steps = min(math.ceil(least_s / step_s), 2 * self._planned_steps)
+        steps = max(math.ceil(least_s / step_s), context.handover.interval)
+        steps = min(steps, 2 * self._planned_steps)
+        self._planned_steps = steps
         seconds = max(least_s, steps * step_s)
         if self._was_timed:  # one step that has included an evaluation says little about the next
             seconds = min(seconds, 1.5 * self.round_s)

@@ -114,6 +114,11 @@ Tensor& set_storage(Tensor& tensor, at::Storage storage, int64_t offset, Sizes s
   return tensor;
 }
 
+Tensor& set_whole_storage(Tensor& tensor, at::Storage storage) {
+  const int64_t size = storage.nbytes() / tensor.itemsize();
+  return set_storage(tensor, std::move(storage), 0, {size}, {1});
+}
+
 Tensor copy(const Tensor& source, const Tensor& target, bool) {
   if (target.numel() > 0) cpu_view(target).copy_(cpu_view(source));
   return target;
@@ -185,6 +190,7 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
   library.impl("empty_strided", ::empty_strided);
   library.impl("resize_", ::resize);
   library.impl("set_.source_Storage_storage_offset", ::set_storage);
+  library.impl("set_.source_Storage", ::set_whole_storage);
   library.impl("_copy_from", ::copy);
   library.impl("_copy_from_and_resize", ::resize_and_copy);
   library.impl("_local_scalar_dense", ::item);

@@ -1,0 +1,129 @@
+"""Copies between a GPU and the host, in parallel to what the GPU computes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from decent.system.resources import pinned_bytes
+
+HasArrived = Callable[[], bool]
+"""returns whether a copy to the host is complete. Any thread may call it"""
+
+
+class Copies(Protocol):
+    """Copies between a device and the host. Only the training thread calls these methods."""
+
+    def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
+        """Return host memory from and to which the other methods copy."""
+
+    def to_device(self, memory: Tensor, device: torch.device) -> Tensor:
+        """Return a copy of host memory on the device, for work that is queued from now on.
+
+        The memory must not change until a later `to_host` has arrived, or until `wait` returns.
+        """
+
+    def to_host(self, values: Tensor, memory: Tensor) -> HasArrived:
+        """Begin to copy `values` to host memory. They must not change any more."""
+
+    def wait(self) -> None:
+        """Wait until all copies are complete."""
+
+
+class NoCopies:
+    """For parameters that are in host memory already."""
+
+    def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
+        return torch.empty(size, dtype=dtype, device="cpu")
+
+    def to_device(self, memory: Tensor, device: torch.device) -> Tensor:
+        return memory.to(device)
+
+    def to_host(self, values: Tensor, memory: Tensor) -> HasArrived:
+        memory.copy_(values)
+        return lambda: True
+
+    def wait(self) -> None: ...
+
+
+def has_streams(device: torch.device) -> bool:
+    """Return whether `device` is an accelerator that can copy while it computes."""
+    return device.type != "cpu" and hasattr(torch.get_device_module(device), "Stream")
+
+
+class Lanes(NamedTuple):
+    """The streams of one GPU for the two directions, and the number 1 in its memory."""
+
+    to_device: Any
+    to_host: Any
+    one: Tensor
+
+
+class StreamCopies:
+    """Copies through pinned memory, on separate streams of GPUs like this `device`.
+
+    After the values, the GPU copies a 1 to a flag in host memory. So another thread can see that
+    they have arrived without a call of CUDA, which would break a graph that the script records.
+
+    Beyond the limit on pinned memory, ordinary memory is used, and training waits for those copies.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._backend = torch.get_device_module(device)
+        self._may_pin = pinned_bytes()
+        self._lanes: dict[torch.device, Lanes] = {}
+        self._flags: dict[int, Tensor] = {}  # by the address of the memory
+
+    def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
+        needed = 1 << (size * dtype.itemsize - 1).bit_length()  # torch rounds it up
+        if needed <= self._may_pin:
+            self._may_pin -= needed
+            try:
+                return torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
+            except RuntimeError:  # the system allows less
+                self._may_pin = 0
+        return torch.empty(size, dtype=dtype, device="cpu")
+
+    def to_device(self, memory: Tensor, device: torch.device) -> Tensor:
+        if device.type == "cpu":
+            return memory
+        stream = self._lanes_of(device).to_device
+        computing = self._backend.current_stream(device)
+        with self._backend.stream(stream):
+            values = memory.to(device, non_blocking=True)
+        values.record_stream(computing)  # so that their memory is not used again too early
+        computing.wait_stream(stream)
+        return values
+
+    def to_host(self, values: Tensor, memory: Tensor) -> HasArrived:
+        if values.is_cpu:
+            return NoCopies().to_host(values, memory)
+        _, stream, one = self._lanes_of(values.device)
+        if memory.data_ptr() not in self._flags:
+            with torch.inference_mode(False):  # otherwise it could never be changed
+                self._flags[memory.data_ptr()] = self.host_memory(1, one.dtype)
+        flag = self._flags[memory.data_ptr()].zero_()
+        stream.wait_stream(self._backend.current_stream(values.device))
+        with self._backend.stream(stream):
+            memory.copy_(values, non_blocking=True)
+            flag.copy_(one, non_blocking=True)
+            stream.query()  # Windows holds work back until somebody asks for it
+        values.record_stream(stream)
+        seen = flag.numpy()
+        return lambda: bool(seen[0])
+
+    def wait(self) -> None:
+        for lanes in self._lanes.values():
+            for stream in (lanes.to_device, lanes.to_host):
+                with self._backend.stream(stream):  # otherwise another GPU might get a context
+                    stream.synchronize()
+
+    def _lanes_of(self, device: torch.device) -> Lanes:
+        if device not in self._lanes:
+            one = torch.ones(1, dtype=torch.int32, device=device)
+            new_stream = self._backend.Stream
+            self._lanes[device] = Lanes(new_stream(device), new_stream(device), one)
+        return self._lanes[device]

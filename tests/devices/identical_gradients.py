@@ -1,0 +1,58 @@
+"""A script for two workers whose gradients are equal, and of which one is a fifth slower.
+
+    identical_gradients.py DEVICE VALUES STEPS STEP_S SHRINK
+
+SHRINK divides the sizes of the model and of its buckets. It prints what `measure_copies` shows.
+"""
+
+import json
+import statistics
+import sys
+import time
+
+import torch
+
+import decent
+from decent.runtime.training import async_model_sync
+
+device = sys.argv[1]
+values, steps, step_s, shrink = map(json.loads, sys.argv[2:])
+async_model_sync.BUCKET //= shrink
+async_model_sync.MAX_SENT //= shrink
+torch.manual_seed(0)
+size = values // shrink // 40
+model = torch.nn.ParameterList(torch.randn(size) for _ in range(40)).to(device)
+direction = (1e-3 * torch.randn(size).sign()).to(device)
+
+
+class Adam(torch.optim.Adam):
+    """Makes the steps that Adam makes for a constant gradient, with less work."""
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in model:
+            parameter.add_(direction)
+
+
+optimizer = Adam(model.parameters())
+factors = []
+arrivals = set()
+step_s *= 1 + 0.2 * decent.world().me
+with decent.Gossip(model, optimizer, steps=steps) as gossip:
+    session = gossip._session
+    end_s = time.perf_counter()
+    for _ in range(steps):
+        end_s = max(end_s + step_s, time.perf_counter() + step_s / 2)
+        time.sleep(end_s - time.perf_counter())
+        arrivals |= set(enumerate(session._shared.copied.tolist()))
+        optimizer.step()
+        gossip.step()
+        factors.append(session.lr_factor)
+    waited_s = torch.strict.current_stream().waited_s if device == "strict" else 0.0
+found = {
+    "interval": steps * len(session._shared.copied) / len(arrivals),
+    "waited_ms": 1e3 * waited_s / steps,
+    "factor": statistics.mean(factors[steps // 2 :]),
+    "peak": max(factors),
+}
+print("said", json.dumps({"found": found}))
