@@ -41,7 +41,7 @@ def main() -> None:
 
     \b
       decent launch digits -n 4    train an example with 4 workers on this machine
-      decent launch -n 4 train.py  train with your own script
+      decent launch train.py       train with your own script
     """
 
 

@@ -124,7 +124,7 @@ def launch_with_places(
     from decent.launcher.friends.invitation import Offer
     from decent.launcher.friends.offering import Offering
 
-    workers = own.workers or 1
+    workers = run.with_default_workers(target, own, script).workers or 1
     terms = Offer(
         min_workers=own.min_workers or 1,
         workers=workers,

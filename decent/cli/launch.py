@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 SCRIPT_ARGUMENTS = "decent.script_arguments"
 COMMAND_LINE = "decent.command_line"
 """keys of `ctx.meta`: the script's arguments; all words, divided into ours and the script's"""
+ONE_WORKER = (
+    "one worker, because this machine has no second GPU. To end sooner, add --invite 1 for another "
+    "machine, or -n 2 for two workers on the processor"
+)
 LAUNCHER_ONLY = ("--hosts", "--engine", "-n", "--workers", "--until")
 """options with a value that are not passed on to `decent worker` on other machines"""
 
@@ -145,13 +149,14 @@ def launch(
     Give the name of an included configuration, a configuration file, or a script or command that
     trains, or combine them in this order. A script needs no change if it uses an optimizer of
     torch. By default the task is `digits`, and all workers average together. Options go before the
-    script; everything after it is passed to the script.
+    script; everything after it is passed to the script. Without -n, a script gets one worker for
+    each GPU, or one worker.
 
     \b
       decent launch
       decent launch digits -n 4 --set topology.rate=0.1 --compare
-      decent launch -n 4 train.py --epochs 3
-      decent launch -n 2 trl sft --config sft.yaml
+      decent launch train.py --epochs 3
+      decent launch trl sft --config sft.yaml
       decent launch -n 4 --averaging pairs train.py
       decent launch run.toml -m package.train --epochs 3
       decent launch --resume runs/digits-20260101-120000
@@ -201,6 +206,10 @@ def launch(
     start: Engine = launch
     if resume is None:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
+        if not engine and own.workers is None:
+            own = run.with_default_workers(target, own, script)
+            if own.workers == 1:
+                click.echo(ONE_WORKER, err=True)
         plan = run.make_plan(target, own, script, scripts=True)
     elif targets or module:
         raise click.UsageError("--resume uses the configuration of that run: give no other")

@@ -35,8 +35,8 @@ SCRIPT_STEPS = 1000
 @click.option(
     "--check",
     is_flag=True,
-    help="Check this machine instead: software, processor, GPUs, memory, disk and network. With "
-    "a GPU, two workers average known values on it. Exits with 1 if the run would fail.",
+    help="Check this machine instead: software, processor, GPUs, memory, disk and network. Two "
+    "workers train a small model on each GPU. Exits with 1 if the run would fail.",
 )
 @options.place_option(help="With --check: numbers of the workers on this machine.  [all]")
 @options.interface

@@ -19,6 +19,7 @@ from signal import SIGINT
 import click
 from rich.console import Console
 
+from decent import config as configs
 from decent import execution, observe
 from decent.cli.options import Options, Target, print_result
 from decent.errors import describe_exception
@@ -27,6 +28,7 @@ from decent.files.records import Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import NONE, Script
 from decent.launcher import resume as resuming
+from decent.launcher.capacity import workers_for_cards
 from decent.observe.adapter import render_answers
 from decent.observe.console import DisplayGuard, make_console
 from decent.system import shell
@@ -65,6 +67,17 @@ def make_plan(
     if options.compare:
         execution.check_comparable(plan.config)
     return plan
+
+
+def with_default_workers(target: Target, options: Options, script: Script) -> Options:
+    """Return the `options` with one worker for each GPU of this machine, or with one. That is for
+    a script whose configuration names neither the number of workers nor their graph."""
+    if options.workers is not None or not script.is_set:
+        return options
+    config = configs.load(target, options.overrides(), script)
+    if config.workers is not None or "topology.name" not in config.defaulted:
+        return options
+    return replace(options, workers=workers_for_cards(config.runtime.gpus_per_worker))
 
 
 def plan_to_take_part(

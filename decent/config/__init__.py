@@ -306,7 +306,8 @@ class Config(Strict, frozen=True):
     seed: Whole = 0
     """Seed for all random numbers."""
     workers: Annotated[int, Meta(ge=1, le=10_000_000)] | None = None
-    """Number of workers. If it is not set: as many as the topology's file has, or 8."""
+    """Number of workers. If it is not set: as many as the topology's file has, or 8. For a script,
+    `decent launch` starts one for each GPU, or one, unless you name a graph."""
     steps: Whole = 1000
     """Number of training steps of the fastest worker."""
     batch_size: Count = 16

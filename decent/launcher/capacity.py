@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from decent.errors import ConfigError
-from decent.system import resources
+import warnings
+
+from decent.errors import ConfigError, InputWarning
+from decent.system import cards, resources
 
 TRAINING_MB = 50
 COMMUNICATOR_MB = 25
@@ -32,6 +34,24 @@ def starting_s(workers: int) -> float:
     """Return how long after the first of so many workers the last one may be ready. The others have
     to wait for it in addition to `runtime.start_s`."""
     return START_EACH_S * (workers - 1) / resources.cores()
+
+
+def workers_for_cards(gpus_per_worker: int = 1) -> int:
+    """Return how many workers of a script this machine runs by default."""
+    return max(1, len(cards.visible()) // gpus_per_worker)
+
+
+def warn_of_shared_cards(workers: int, gpus_per_worker: int) -> None:
+    """Warn if this machine has GPUs, but too few for so many workers of a script."""
+    count = len(cards.visible())
+    if 0 < count < workers * gpus_per_worker and workers > 1:
+        warnings.warn(
+            f"{workers} workers share {count} {'GPU' if count == 1 else 'GPUs'} on this machine. "
+            "If the script trains there, each loads the model, and the run is hardly faster. Then "
+            f"use -n {workers_for_cards(gpus_per_worker)}, and --invite for other machines",
+            InputWarning,
+            stacklevel=2,
+        )
 
 
 def check_capacity(workers: int, neighbours: int, apart: bool = False) -> None:

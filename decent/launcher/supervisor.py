@@ -24,7 +24,7 @@ from decent.files.writing import folder_lock, remove_incomplete_files, write_sto
 from decent.inputs import credentials
 from decent.inputs.script import Script
 from decent.launcher import secret_arguments
-from decent.launcher.capacity import check_capacity, starting_s
+from decent.launcher.capacity import check_capacity, starting_s, warn_of_shared_cards
 from decent.launcher.resume import Run, check_not_simulated
 from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess
 from decent.merge import sets
@@ -98,6 +98,8 @@ def launch(
     workers = here or range(topology.n)
     most_neighbours = max(len(topology.neighbours(worker)) for worker in workers)
     check_capacity(len(workers), most_neighbours, config.apart)
+    if config.script.is_set:
+        warn_of_shared_cards(len(workers), config.runtime.gpus_per_worker)
     if topology.n > 1:
         for worker in workers:
             find_key_file(config, topology, worker)  # raises ConfigError if it is missing

@@ -216,20 +216,6 @@ def test_local_ranks_are_those_of_the_machine(monkeypatch: pytest.MonkeyPatch) -
     assert local == {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
 
 
-@pytest.mark.parametrize(
-    ("gpus", "visible", "expected"),
-    [(4, None, "1"), (4, "4,5,6,7", "5"), (2, None, "1"), (1, None, None), (0, None, None)],
-)
-def test_trainers_see_a_gpu_of_their_own(
-    monkeypatch: pytest.MonkeyPatch, gpus: int, visible: str | None, expected: str | None
-) -> None:
-    """If there are as many as workers on this machine, which are two here."""
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
-    monkeypatch.setattr(os, "environ", {environment.VISIBLE: visible} if visible else {})
-    environment.show_own_gpu(1, 2)
-    assert os.environ.get(environment.VISIBLE) == expected
-
-
 def test_the_environment_is_as_under_torchrun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,10 +5,10 @@ false, its number in the variables of torchrun. Some libraries take these as an 
 process group, in which all workers would average their gradients at every step (Accelerate, and so
 the Trainer of Transformers), or log at the first rank only (Lightning). They also use all GPUs that
 they see, or always the first. So when such a library is imported, the variables are removed, and
-each worker sees a GPU of its own if there are enough.
+each worker sees only its own GPU. Until then, a script with a Gossip may choose one by its rank.
 
-A script without a Gossip has to do what it does alone. So it gets these variables only if it needs
-them, and not if it looks whether torchrun has started it.
+A script without a Gossip has to do what it does alone. So it sees only its own GPU from the start.
+It gets the variables only if it needs them, and not if it looks whether torchrun has started it.
 """
 
 from __future__ import annotations
@@ -21,14 +21,12 @@ from importlib.abc import MetaPathFinder
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from decent.inputs.script import IN_WORKER
 from decent.runtime.world import World
+from decent.system import cards
 
 LIBRARIES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
-VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def set_environment(world: World, is_attached: bool = False) -> None:
@@ -113,11 +111,8 @@ def _hide_ranks(variables: Mapping[str, str], library: str) -> None:
 
 
 def show_own_gpu(worker: int, workers: int) -> bool:
-    """Let this process see one GPU, if this machine has one for each of its `workers`. Return
-    whether it has."""
-    count = torch.cuda.device_count()
-    if workers < 2 or count < workers or torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+    """Let this process see only the GPU of `worker`, one of so many on its machine. Return whether
+    it does. A single worker keeps all GPUs that were chosen for it."""
+    if workers == 1 and cards.are_chosen():
         return False
-    seen = os.environ.get(VISIBLE) or ",".join(map(str, range(count)))
-    os.environ[VISIBLE] = seen.split(",")[worker]
-    return True
+    return cards.show_only(worker)

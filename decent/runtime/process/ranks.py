@@ -13,12 +13,12 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-import torch
 from torch.multiprocessing.spawn import ProcessContext, ProcessException, spawn
 
 from decent.runtime.shared.assignment import Assignment
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.world import World
+from decent.system import cards
 
 Main = Callable[[int, Assignment], None]
 POLL_S = 1.0
@@ -33,9 +33,8 @@ def other_ranks(world: World, main: Main) -> Iterator[None]:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    os.environ.update(
-        {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), **_gpu_variables(world)}
-    )
+    os.environ.update({"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)})
+    cards.show_only((world.here or range(world.n)).index(world.me), world.ranks)
     assignment: Assignment = {
         "me": world.me,
         "n": world.n,
@@ -75,14 +74,3 @@ def _end_if_a_rank_fails(world: World, others: ProcessContext, ended: threading.
         print(text, flush=True)
         world.report({"error": ("", text)})
         os._exit(FAILED)
-
-
-def _gpu_variables(world: World) -> dict[str, str]:
-    """Return the environment variable that gives this worker its GPUs, if there are enough."""
-    count = torch.cuda.device_count()
-    if count < world.ranks:
-        return {}
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(count)))
-    first = world.me * world.ranks % (count - count % world.ranks)
-    own = visible.split(",")[first : first + world.ranks]
-    return {"CUDA_VISIBLE_DEVICES": ",".join(own)}

@@ -1,0 +1,68 @@
+"""The GPUs of NVIDIA and AMD in this machine, found without torch.
+
+Once a process has asked torch about them, it can no longer choose which of them it sees.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from contextlib import suppress
+from functools import cache
+from itertools import takewhile
+from pathlib import Path
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+VISIBLE_FOR_AMD = "HIP_VISIBLE_DEVICES"
+"""has priority if it is set"""
+AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
+ANSWER_S = 20.0
+"""A driver that has to wake several cards takes some seconds."""
+
+
+def _variable() -> str:
+    return VISIBLE_FOR_AMD if VISIBLE_FOR_AMD in os.environ else VISIBLE
+
+
+def are_chosen() -> bool:
+    """Return whether the user or a job scheduler has said which cards to use."""
+    return _variable() in os.environ
+
+
+def visible() -> list[str]:
+    """Return the cards that this process may use, by their names in `VISIBLE`."""
+    if not are_chosen():
+        return [str(number) for number in range(_count_nvidia() or _count_amd())]
+    names = (each.strip() for each in os.environ[_variable()].split(","))
+    return [*takewhile(re.compile(r"\d+|(GPU|MIG)-.+").fullmatch, names)]  # as CUDA reads it
+
+
+def show_only(worker: int, count: int = 1) -> bool:
+    """Let this process see only the `count` cards of the `worker` with this number on its machine.
+    If there are too few, workers share them. Return false if there are none."""
+    names = visible()
+    groups = len(names) // count
+    if groups:
+        first = worker % groups * count
+        os.environ[_variable()] = ",".join(names[first : first + count])
+    return bool(groups)
+
+
+@cache
+def _count_nvidia() -> int:
+    program = shutil.which("nvidia-smi")
+    if program is not None:
+        with suppress(OSError, subprocess.SubprocessError):
+            answer = subprocess.run([program, "-L"], capture_output=True, timeout=ANSWER_S)
+            return len(re.findall(rb"^GPU \d+:", answer.stdout, re.MULTILINE))
+    return 0
+
+
+def _count_amd() -> int:
+    count = 0
+    for node in AMD_NODES.glob("*/properties"):
+        with suppress(OSError):  # a container may not read those of other cards
+            count += bool(re.search(rb"^simd_count [1-9]", node.read_bytes(), re.MULTILINE))
+    return count

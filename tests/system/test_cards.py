@@ -1,0 +1,104 @@
+"""Which GPUs a worker sees. A stand-in for nvidia-smi lists them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from cli.conftest import decent
+
+from decent.runtime.process.environment import show_own_gpu
+from decent.system import cards
+
+Install = Callable[[int], None]
+
+
+@pytest.fixture
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install]:
+    """Gives this machine so many cards."""
+
+    def install(count: int) -> None:
+        lines = [f"GPU {k}: NVIDIA GeForce RTX 3090 (UUID: GPU-5d1c-{k})" for k in range(count)]
+        program = tmp_path / "nvidia-smi"
+        program.write_text("#!/bin/sh\necho '" + ("\n".join(lines) or "No devices found.") + "'")
+        program.chmod(0o755)
+        cards._count_nvidia.cache_clear()
+
+    monkeypatch.setattr(cards, "AMD_NODES", tmp_path / "nodes")
+    monkeypatch.chdir(tmp_path)
+    with patch.dict(os.environ, PATH=f"{tmp_path}{os.pathsep}{os.environ['PATH']}"):
+        os.environ.pop(cards.VISIBLE, None)
+        yield install
+    cards._count_nvidia.cache_clear()
+
+
+@pytest.mark.parametrize(
+    ("count", "chosen", "worker", "workers", "seen"),
+    [
+        (4, None, 1, 2, "1"),
+        (4, "3, 1,2", 1, 2, "1"),
+        (4, "GPU-5d1c-2,GPU-5d1c-3", 1, 2, "GPU-5d1c-3"),
+        (4, "2,-1,3", 1, 2, "2"),
+        (4, "", 1, 2, ""),
+        (2, None, 2, 3, "0"),
+        (2, None, 0, 1, "0"),
+        (2, "0,1", 0, 1, "0,1"),
+        (0, None, 1, 2, None),
+    ],
+)
+def test_the_card_of_a_worker(
+    install: Install, count: int, chosen: str | None, worker: int, workers: int, seen: str | None
+) -> None:
+    install(count)
+    if chosen is not None:
+        os.environ[cards.VISIBLE] = chosen
+    show_own_gpu(worker, workers)
+    assert os.environ.get(cards.VISIBLE) == seen
+
+
+def test_a_worker_with_several_processes_gets_several_cards(install: Install) -> None:
+    install(5)
+    cards.show_only(1, count=2)
+    assert os.environ[cards.VISIBLE] == "2,3"
+
+
+def test_cards_of_amd_are_counted_without_the_processor(install: Install) -> None:
+    install(0)
+    for node, units in enumerate((0, 192, 192)):
+        (cards.AMD_NODES / str(node)).mkdir(parents=True)
+        text = f"cpu_cores_count {0 if units else 16}\nsimd_count {units}\n"
+        (cards.AMD_NODES / str(node) / "properties").write_text(text)
+    assert cards.visible() == ["0", "1"]
+
+
+SCRIPT = """
+import os
+print("cards:", os.environ.get("CUDA_VISIBLE_DEVICES"))
+import torch
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for x in torch.utils.data.DataLoader(torch.randn(64, 2), 8):
+    model(x).square().mean().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("count", "options", "seen"),
+    [(2, [], ["0", "1"]), (0, [], ["None"]), (1, ["-n", "2"], ["0", "0"])],
+)
+def test_a_script_has_its_card_before_its_first_line(
+    install: Install, count: int, options: list[str], seen: list[str]
+) -> None:
+    install(count)
+    Path("train.py").write_text(SCRIPT)
+    done = decent("launch", "-o", "run", *options, "train.py")
+    assert done.exit_code == 0, done.output
+    logs = sorted(Path("run/workers").glob("*/log.txt"))
+    assert re.findall("^cards: (.*)", "".join(map(Path.read_text, logs)), re.MULTILINE) == seen
+    assert ("2 workers share 1 GPU" in done.output) == bool(options)
