@@ -13,6 +13,7 @@ ANSWERS = "answers.json"
 """what a language model answers before and after its fine-tuning"""
 ADAPTER_CONFIG = "adapter_config.json"
 """an adapter and its description, by the names that peft gives them"""
+DIFFUSERS_ADAPTER = "pytorch_lora_weights.safetensors"
 
 
 class RunFolder:

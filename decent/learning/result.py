@@ -13,7 +13,7 @@ a name made from its set (see `decent.merge.sets`), and never replaces one of mo
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -41,6 +41,8 @@ AMONG = "decent.among"
 """metadata of a merged model: the ids of its workers"""
 ADAPTERS = "decent.adapters"
 """metadata: how adapters were merged, unless the model has the means of their factors"""
+LARGE_BASE = 100e6
+"""bytes of frozen parameters that are not stored for a script which saves its own result"""
 
 
 class ResultWriter:
@@ -55,13 +57,15 @@ class ResultWriter:
         parameters: Sequence[nn.Parameter] = (),
         here: Sequence[int] = (),
         frozen: FrozenParameters | None = None,
+        is_attached: bool = False,
     ) -> None:
         """`folder` is the run's folder; if it is None, nothing is written.
 
         `planned` is the number of steps, and `metrics` are measures of this worker's own model so
         far. `parameters` are those of the flat vector, in order; by default the model's learnable
         ones. `here` are the workers that use this folder, by default all. This worker's own model
-        is saved without the `frozen` parameters.
+        is saved without the `frozen` parameters. If decent `is_attached` to a script, that saves
+        its own result, so the merged model need not be complete either.
         """
         self.ended = "training"
         self.among: list[int] = []
@@ -70,6 +74,7 @@ class ResultWriter:
         self._parameters = parameters
         self._here = here
         self._frozen = frozen
+        self._is_attached = is_attached
         self._metrics = {} if metrics is None else metrics
         self._merged_metrics: dict[str, float] = {}
         self._result: WorkerResult = {"id": me, "planned": planned}
@@ -179,11 +184,20 @@ class ResultWriter:
                 metadata = self._parameter_order_metadata(model)
                 if factors_off is not None and factors_off > NEGLIGIBLE:
                     metadata[ADAPTERS] = "mean of their changes"
-                save = partial(save_merged_model, self._folder, model, self.among, metadata)
+                base = self._base_to_leave_out(model)
+                save = partial(save_merged_model, self._folder, model, self.among, metadata, base)
                 if self._save_in_place_of_own_model(save):
                     self._unwritten.add(str(self._own_model))
                     self.note(saved=False)
         return report
+
+    def _base_to_leave_out(self, model: nn.Module) -> Collection[str]:
+        """Return the frozen parameters that the merged model's file can do without."""
+        if self._frozen is None or not self._is_attached:
+            return ()
+        base = self._frozen.unchanged()
+        is_large = sum(each.nbytes for each in base.values()) > LARGE_BASE
+        return base.keys() if is_large or peft_models.find_peft_model(model) is not None else ()
 
     def _save_in_place_of_own_model(self, save: Callable[[], object]) -> bool:
         """Call `save`, which writes a model. If the disk is full, remove this worker's own model,
@@ -249,12 +263,16 @@ class ResultWriter:
 
 
 def save_merged_model(
-    folder: Path, model: nn.Module, among: list[int], metadata: Mapping[str, str] | None = None
+    folder: Path,
+    model: nn.Module,
+    among: list[int],
+    metadata: Mapping[str, str] | None = None,
+    without: Collection[str] = (),
 ) -> Path:
     """Save the merged `model` of the workers `among` in the run's folder, and return its path.
 
     A model with an adapter of peft is saved as peft does, too, and one of transformers or diffusers
-    for `from_pretrained`.
+    for `from_pretrained`, unless it is saved `without` some parameters.
     """
     files = RunFolder(folder)
     own = folder / sets.result_file_name(among)
@@ -264,8 +282,8 @@ def save_merged_model(
     peft_model = peft_models.find_peft_model(model)
     with lock:
         texts = {**(metadata or {}), AMONG: json.dumps(among)}
-        if peft_model is None:
-            save_run_model(own, model, texts)
+        if peft_model is None or without:
+            save_run_model(own, model, texts, without)
         else:
             _save_with_adapter(own, peft_model, model, texts)
         existing = read_merged_among(folder)
@@ -276,7 +294,7 @@ def save_merged_model(
         merged = _rename_with_digest(own, files.merged)
         if peft_model is not None:
             peft_models.save_adapter(folder, peft_model)
-        else:
+        elif not without:
             save_as_pretrained(folder / PRETRAINED, model, merged)
         return merged
 

@@ -29,6 +29,7 @@ from torch import Tensor, nn
 
 from decent.config import MergeTable
 from decent.errors import ModelError
+from decent.model.frozen import packed_names
 from decent.model.memory import digest_tensors
 from decent.model.modules import plain_name
 from decent.model.norms import (
@@ -107,15 +108,17 @@ def tensors_by_kind(model: nn.Module) -> dict[str, Tensors]:
     return found
 
 
-def averaged_tensors(model: nn.Module, table: MergeTable) -> Tensors:
-    """Return the tensors of `model` that are averaged over the workers."""
+def averaged_tensors(model: nn.Module, table: MergeTable, without: Collection[str] = ()) -> Tensors:
+    """Return the tensors of `model` that are averaged over the workers, `without` those of these
+    plain names."""
     kinds = tensors_by_kind(model)
     found: Tensors = {}
     if table.norm_statistics != "local":
         found |= kinds[NORMS]
     if table.buffers != "local":
         found |= kinds[BUFFERS] | kinds[FROZEN]
-    return found
+    left_out = {*without, *packed_names(model)}
+    return {name: each for name, each in found.items() if plain_name(model, name) not in left_out}
 
 
 def describe_tensors(model: nn.Module, table: MergeTable) -> dict[str, str]:
@@ -188,12 +191,14 @@ class Replica(NamedTuple):
     """A worker's model, which has the merged parameters already, and the worker's weight.
 
     Norm statistics are measured on `batches`, if given, with `forward` (see `norms.recalibrate`).
+    The parameters with the plain names in `base` are still those with which all workers began.
     """
 
     model: nn.Module
     weight: float = 1.0
     batches: Iterable[Any] | None = None
     forward: Callable[[nn.Module, Any], object] | None = None
+    base: Collection[str] = ()
 
 
 def merge_buffers(
@@ -205,7 +210,7 @@ def merge_buffers(
     `mean(vectors, weights)` takes their vectors to the mean over all workers, all of which call it
     in the same order. Returns a `policy_report`.
     """
-    averaged = [averaged_tensors(replica.model, table) for replica in replicas]
+    averaged = [averaged_tensors(each.model, table, each.base) for each in replicas]
     first = replicas[0]
     measured = (
         table.norm_statistics == "recalibrate"

@@ -1,14 +1,17 @@
 """Parameters that training does not change, such as the base of an adapter.
 
-They may be far larger than the rest of a model. So they are in the merged model, and not in each
-worker's model and checkpoints as well.
+They may be far larger than the rest of a model. So they are never sent, and are not in each
+worker's model and checkpoints. The merged model has them if they are small enough.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
+import torch
 from torch import Tensor, nn
 
-from decent.model.memory import local_part
+from decent.model.memory import has_values, local_part
 from decent.model.modules import plain_name
 
 SMALL = 1 << 16
@@ -43,7 +46,27 @@ class FrozenParameters:
         }
 
 
+def packed_names(model: nn.Module) -> list[str]:
+    """Return the plain names of the frozen parameters that are quantised or offloaded. Each worker
+    may store them in its own way, so they cannot be compared."""
+    return [
+        plain_name(model, name)
+        for name, each in model.named_parameters(remove_duplicate=False)
+        if not each.requires_grad and (each.itemsize == 1 or not has_values(local_part(each)))
+    ]
+
+
+def is_part(name: str, of: Collection[str]) -> bool:
+    """Tell whether a tensor belongs to one of these parameters. If one is quantised, its scales and
+    the like have its name with further parts."""
+    while name and name not in of:
+        name = name.rpartition(".")[0]
+    return bool(name)
+
+
 def _sample_values(parameter: Tensor) -> Tensor:
     """Return a copy of some values, spread over the whole parameter."""
+    if not has_values(parameter):
+        return torch.empty(0)
     flat = parameter.detach().flatten()  # a view, unless it is transposed or the like
     return flat[:: max(1, flat.numel() // SAMPLE)].cpu().clone()

@@ -27,6 +27,15 @@ def is_sharded(tensor: Tensor) -> bool:
     return local_part(tensor) is not tensor
 
 
+def has_values(tensor: Tensor) -> bool:
+    """Return whether the values of `tensor` are in memory of its own. Those of an offloaded weight
+    are not, nor those of some kinds of quantised ones."""
+    try:
+        return not tensor.is_meta and (tensor.numel() == 0 or tensor.data_ptr() != 0)
+    except RuntimeError:
+        return False
+
+
 def digest_tensors(*tensors: Tensor) -> bytes:
     """Return a digest of the bits of these tensors, 16 bytes."""
     flat = (tensor.detach().cpu().contiguous().reshape(-1) for tensor in tensors)

@@ -28,7 +28,14 @@ from decent import formats
 from decent.errors import ModelError
 from decent.files import digests
 from decent.files.writing import replacing
-from decent.model.memory import local_part, memory_view, overlapping_pairs, overlaps_itself
+from decent.model.frozen import is_part
+from decent.model.memory import (
+    has_values,
+    local_part,
+    memory_view,
+    overlapping_pairs,
+    overlaps_itself,
+)
 from decent.model.modules import plain_name
 from decent.model.vector import learnable
 
@@ -54,7 +61,7 @@ def save_model(
     not restore the others unchanged, see `check_savable`.
     """
     state = {
-        name: tensor for name, tensor in check_savable(model).items() if not _is_part(name, without)
+        name: tensor for name, tensor in check_savable(model).items() if not is_part(name, without)
     }
     names: dict[tuple[object, ...], str] = {}
     aliases: dict[str, str] = {}
@@ -76,12 +83,6 @@ def save_model(
             sort_header(temporary)
         except SafetensorError as error:  # the tensors were checked, so writing has failed
             raise _as_os_error(error, path) from None
-
-
-def _is_part(name: str, of: Collection[str]) -> bool:
-    """Tell whether a tensor belongs to one of these parameters. If one is quantised, its scales and
-    the like have its name with a further part."""
-    return name in of or any(name.startswith(f"{each}.") for each in of)
 
 
 def _as_os_error(error: SafetensorError, path: Path) -> OSError:
@@ -133,9 +134,17 @@ def check_savable(model: nn.Module) -> dict[str, Tensor]:
 
     Raises ModelError if the file could not restore the model unchanged: state that is not a tensor,
     tensors that safetensors cannot store, tensors that partly share memory, missing parameters.
+    Frozen parameters that are offloaded, or quantised by a subclass of Tensor, are left out.
     """
     state: dict[str, Tensor] = {}
+    elsewhere = {
+        plain_name(model, name)
+        for name, each in model.named_parameters(remove_duplicate=False)
+        if not each.requires_grad and not is_lazy(each) and not has_values(local_part(each))
+    }
     for name, value in model.state_dict().items():
+        if is_part(plain_name(model, name), elsewhere):
+            continue
         own = local_part(value) if isinstance(value, Tensor) else value
         _check_storable(name, own)
         state[plain_name(model, name)] = own
@@ -147,7 +156,8 @@ def check_savable(model: nn.Module) -> dict[str, Tensor]:
             )
     views = {memory_view(tensor) for tensor in state.values()}
     for name, parameter in model.named_parameters():  # a model's own state_dict() may omit some
-        if plain_name(model, name) not in state and memory_view(parameter) not in views:
+        plain = plain_name(model, name)
+        if plain not in state and plain not in elsewhere and memory_view(parameter) not in views:
             raise ModelError(
                 f"the model's state_dict() leaves out parameter {name}",
                 remedy="do not override state_dict(); remove tensors from the saved file instead",
@@ -192,11 +202,7 @@ def _why_not_storable(tensor: Tensor) -> str:
         return str(tensor.dtype).removeprefix("torch.")
     if tensor.device.type == "meta":
         return "on the meta device, without values"
-    try:
-        has_memory = tensor.numel() == 0 or tensor.data_ptr() != 0
-    except RuntimeError:
-        has_memory = False
-    return "" if has_memory else f"a {type(tensor).__name__} without memory of its own"
+    return "" if has_values(tensor) else f"a {type(tensor).__name__} without memory of its own"
 
 
 def load_state(path: Path) -> dict[str, Tensor]:

@@ -15,7 +15,7 @@ from typing import Any
 from torch import nn
 
 from decent.errors import describe_exception
-from decent.files.run_folder import ADAPTER, ADAPTER_CONFIG
+from decent.files.run_folder import ADAPTER, ADAPTER_CONFIG, DIFFUSERS_ADAPTER
 from decent.files.writing import write_atomic
 from decent.model.model_file import sort_header
 from decent.model.vector import learnable
@@ -29,7 +29,8 @@ def find_peft_model(model: nn.Module) -> Any | None:
 def base_name(peft_model: Any) -> str:
     """Return the name or path from which the base was loaded; empty if it was not."""
     base = peft_model.get_base_model() if hasattr(peft_model, "get_base_model") else peft_model
-    return str(getattr(base, "name_or_path", "") or "")
+    in_diffusers = getattr(getattr(base, "config", None), "_name_or_path", "")
+    return str(getattr(base, "name_or_path", "") or in_diffusers or "")
 
 
 def apply_adapter(peft_model: Any) -> nn.Module | None:
@@ -50,23 +51,31 @@ def save_adapter(folder: Path, peft_model: Any) -> None:
     own, as always with peft. Raises OSError also if peft fails, because the merged model is saved
     by then, and other workers wait for this one.
     """
-    if hasattr(peft_model, "save_lora_adapter"):  # of diffusers, which would save all its weights
-        return
     trained = {part for name in learnable(peft_model) for part in name.split(".")}
     selected = [name for name in peft_model.peft_config if name in trained]
     options = {"selected_adapters": selected} if hasattr(peft_model, "merge_and_unload") else {}
     with tempfile.TemporaryDirectory(dir=folder) as temporary:
         try:
-            peft_model.save_pretrained(temporary, **options)
+            if _is_of_diffusers(peft_model):  # its save_pretrained would write the base
+                for name in selected:
+                    peft_model.save_lora_adapter(Path(temporary, name), name)
+            else:
+                peft_model.save_pretrained(temporary, **options)
         except Exception as error:
             message = f"peft could not save the adapter: {describe_exception(error)}"
             raise OSError(errno.EIO, message) from error
-        for config in sorted(Path(temporary).rglob(ADAPTER_CONFIG)):
-            target = folder / config.parent.relative_to(temporary)
+        for weights in sorted(Path(temporary).rglob("*.safetensors")):
+            if weights.name not in (ADAPTER, DIFFUSERS_ADAPTER):
+                continue
+            target = folder / weights.parent.relative_to(temporary)
             if len(selected) == 1:
                 target = folder
             target.mkdir(exist_ok=True)
-            weights = config.with_name(ADAPTER)
             sort_header(weights)
-            write_atomic(target / ADAPTER, weights.read_bytes())
-            write_atomic(target / ADAPTER_CONFIG, config.read_bytes())
+            for file in (weights, *weights.parent.glob(ADAPTER_CONFIG)):
+                write_atomic(target / file.name, file.read_bytes())
+
+
+def _is_of_diffusers(peft_model: Any) -> bool:
+    """Return whether this is a model of diffusers itself, and not peft's wrapper around one."""
+    return hasattr(type(peft_model), "save_lora_adapter")

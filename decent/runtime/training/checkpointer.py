@@ -30,8 +30,9 @@ from decent.files import digests
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.files.writing import replacing_durably
+from decent.model.frozen import is_part
 from decent.model.inventory import Inventory
-from decent.model.memory import digest_tensors
+from decent.model.memory import digest_tensors, has_values
 from decent.model.modules import plain_name
 from decent.runtime.shared.checkpoint_files import (
     ALL_BYTES,
@@ -184,7 +185,8 @@ class Checkpointer:
         """Return the digests of the large parameters that do not change."""
         unchanged = self._frozen.unchanged()
         for name in unchanged.keys() - self._frozen_digests.keys():
-            self._frozen_digests[name] = digest_tensors(unchanged[name]).hex()
+            tensor = unchanged[name]
+            self._frozen_digests[name] = digest_tensors(tensor).hex() if has_values(tensor) else ""
         return {name: self._frozen_digests[name] for name in unchanged}
 
     def keep(self, objects: dict[str, Stateful]) -> None:
@@ -281,7 +283,7 @@ class Checkpointer:
             name: value
             for name, value in self._model.state_dict(keep_vars=True).items()
             if not (joined and isinstance(value, Tensor) and value.requires_grad)
-            and plain_name(self._model, name) not in frozen
+            and not is_part(plain_name(self._model, name), frozen)
         }
         optimizers = [each.state_dict() for each in self._optimizers]
         return {

@@ -10,6 +10,7 @@ Worker 0 publishes a description of its initial model, which the other workers c
   such as random features, are published too, and replace those that differ. If a large one differs,
   such as the frozen base of an adapter, the workers have loaded different files: that is an error.
   In another precision, such as float16 for bfloat16, a sample of its values has to be nearly equal.
+  Weights that one of the two has quantised or offloaded are not compared.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
 from decent.learning.disagreement import Setup, compare_setups
 from decent.model import buffers
+from decent.model.frozen import packed_names
 from decent.model.inventory import Inventory
 from decent.model.memory import digest_tensors, local_part
 from decent.model.modules import plain_name
@@ -67,6 +69,8 @@ class FirstModel(TypedDict):
     """missing in files of earlier releases"""
     step: NotRequired[int]
     """see `World.first_step`"""
+    packed: NotRequired[list[str]]
+    """see `frozen.packed_names`"""
 
 
 class Comparison(NamedTuple):
@@ -101,6 +105,7 @@ def compare_with_first(
     if world.me == 0 and not world.rejoins:
         fixed = _describe_fixed_tensors(model, world)
         own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
+        own["packed"] = packed_names(model)
         write_stored(path, {**own, "setup": setup, "step": world.first_step})
         return Comparison()
     if world.rejoins:
@@ -109,12 +114,23 @@ def compare_with_first(
         first = _wait_for_first(world.folder, world, meanwhile)
     if first is None:
         return Comparison()
-    _check_same_model(own_model, first["model"], world.me)
+    packed = {*packed_names(model), *first.get("packed", ())}
+    own_model = _without(own_model, packed)
+    _check_same_model(own_model, _without(first["model"], packed), world.me)
     rounded = {name for name, kind in own_model.items() if kind != first["model"][name]}
     _copy_fixed(model, world, first["fixed"], rounded)
     keeps = first["parameters"] == own_parameters or world.first_step > first.get("step", 0)
     adopts = is_script and world.config.init == "common" and not keeps and not world.rejoins
     return Comparison(adopts, [*compare_setups(setup, first.get("setup", setup), world.me)])
+
+
+def _without(described: dict[str, str], packed: set[str]) -> dict[str, str]:
+    """Leave the `packed` parameters out of a model's description, unless they are learnable."""
+    return {
+        name: kind
+        for name, kind in described.items()
+        if name not in packed or kind.startswith("learnable")
+    }
 
 
 def _fixed_tensors(model: nn.Module, world: World) -> dict[str, Tensor]:
@@ -171,7 +187,7 @@ def _copy_fixed(
     """
     copied = []
     for name, tensor in _fixed_tensors(model, world).items():
-        if digest_tensors(tensor).hex() == first[name]["digest"]:
+        if name not in first or digest_tensors(tensor).hex() == first[name]["digest"]:
             continue
         if name in rounded and _is_rounded_copy(tensor, first[name]):
             continue

@@ -176,6 +176,7 @@ class Gossip:
         )
         self._progress.begin(self._checkpointer.steps, self._checkpointer.steps)
         self._learnable = [*inventory.learnable.values()]
+        self._frozen = inventory.stored_once
         self._result = ResultWriter(
             world.me,
             world.folder,
@@ -183,7 +184,8 @@ class Gossip:
             self._checkpointer.measured,
             self._learnable,
             world.here,
-            inventory.stored_once,
+            self._frozen,
+            world.is_attached,
         )
         self._metrics = Metrics(self._checkpointer.journal, planned, tracker.of(world))
         uses_process_group = not self._apart and self._workers == 1 and world.ranks == 1
@@ -562,7 +564,8 @@ class Gossip:
             if not self._apart:
                 if self.world.ranks > 1:
                     batches = None
-                replica = Replica(model, weight, batches, forward)
+                base = self._frozen.unchanged().keys()
+                replica = Replica(model, weight, batches, forward, base)
                 self._result.finish_merge(
                     [replica],
                     self.world.config.merge,
