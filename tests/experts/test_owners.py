@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +19,7 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from decent.cli import main
 from decent.errors import ConfigError, InputWarning, ModelError
@@ -26,7 +28,8 @@ from decent.experts.owners import adapters, ensemble, unfinished
 from decent.experts.owners.base import Base, Size, join_inputs
 from decent.experts.owners.learning import Lesson, learn
 from decent.experts.owners.mixture import Mixture, adapter_name
-from decent.experts.owners.pictures import bucket_sizes, nearest_size
+from decent.experts.owners.pictures import bucket_sizes, nearest_size, read_pictures
+from decent.system import files
 from experts import small_pipelines
 
 KINDS = [*small_pipelines.MAKERS]
@@ -137,7 +140,6 @@ def test_diffusers_loads_an_expert_and_draws_the_same(saved: Saved, kind: str) -
 @pytest.mark.parametrize("form", ["diffusers", "with settings", "kohya"])
 def test_an_adapter_of_other_scripts_is_an_expert(saved: Saved, form: str) -> None:
     from diffusers import utils
-    from safetensors.torch import save_file
 
     pipeline = small_pipelines.make("stable_diffusion")
     config = peft.LoraConfig(r=2, lora_alpha=6, target_modules=["to_q", "to_out.0"])
@@ -165,6 +167,140 @@ def test_an_adapter_of_other_scripts_is_an_expert(saved: Saved, form: str) -> No
     Path("theirs/README.md").write_text("---\nbase_model: owner/other\n---\n")
     with pytest.raises(ModelError, match="theirs was trained on owner/other"):
         by_decent("theirs", saved("stable_diffusion"))
+
+
+@pytest.mark.filterwarnings("ignore:.*does not name its base")
+@pytest.mark.parametrize("axis", [0, 1], ids=["outputs", "inputs"])
+@pytest.mark.parametrize(
+    ("kind", "layers"),
+    [
+        ("stable_diffusion", {"mid_block.attentions.0.proj_in", "mid_block.resnets.0.conv1"}),
+        ("stable_diffusion", {"mid_block.attentions.0.transformer_blocks.0.attn2.to_out.0"}),
+        ("xl", {"mid_block.attentions.0.transformer_blocks.0.attn1.to_v"}),
+    ],
+)
+def test_a_dora_of_kohya_draws_what_its_merged_weights_draw(
+    saved: Saved, kind: str, layers: set[str], axis: int
+) -> None:
+    pipeline = small_pipelines.make(kind)
+    before = by_diffusers(pipeline)
+    tensors = {}
+    for layer in layers:
+        weight = pipeline.unet.get_submodule(layer).weight.data
+        down = torch.randn(2, *weight.shape[1:]) / 4
+        up = torch.randn(len(weight), 2, *[1] * (weight.dim() - 2))
+        weight += (up.flatten(1) @ down.flatten(1)).view(weight.shape) / 2
+        others = [each for each in range(weight.dim()) if each != axis]
+        norms = torch.linalg.vector_norm(weight, dim=others, keepdim=True)
+        scale = 1 + 4 * torch.rand_like(norms)
+        weight *= scale / norms
+        own = {"lora_down.weight": down, "lora_up.weight": up, "alpha": torch.tensor(1.0)}
+        name = f"lora_unet_{layer.replace('.', '_')}"
+        tensors |= {f"{name}.{k}": each for k, each in (own | {"dora_scale": scale}).items()}
+    Path("theirs").mkdir()
+    save_file(tensors, "theirs/style.safetensors")
+    assert not torch.allclose(by_diffusers(pipeline), before, atol=0.005)
+    assert_alike(by_decent("theirs", saved(kind)), by_diffusers(pipeline))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_expert_of_a_base_in_4_bits_fits_the_whole_base(saved: Saved, kind: str) -> None:
+    base = Base(saved(kind), precision="4bit")
+    assert torch.uint8 in {each.dtype for each in base.denoiser.parameters()}
+    learn(photos("photos", "red"), base, Path("anna"), Lesson(3, 2, 0.1, side=16))
+    mixtures = [
+        ensemble.open_mixture(Path("anna"), Base(saved(kind), precision=precision))
+        for precision in ("4bit", "float32")
+    ]
+    x = mixtures[1].base.encode(torch.rand(1, 3, 16, 16))
+    inputs = mixtures[1].base.inputs_for("a cat", SIZE)
+    with torch.no_grad():
+        small, whole = (each.denoise_with(0, x, torch.tensor([500.0]), inputs) for each in mixtures)
+    assert (small - whole).norm() < 0.2 * whole.norm()
+
+
+def test_float16_learns_what_float32_learns_from_tiny_gradients(saved: Saved) -> None:
+    """The loss of large pictures is divided by as much as it is here by the size of a batch."""
+    source = photos("photos", "red")
+    learned = []
+    for precision in ("float32", "float16"):
+        base = Base(saved("ddpm"), precision=precision)
+        learn(source, base, Path(precision), Lesson(steps=3, batch_size=4096))
+        tensors = load_file(Path(precision, adapters.WEIGHTS))
+        learned.append(torch.cat([each.flatten() for k, each in tensors.items() if "_B" in k]))
+    assert (learned[1] - learned[0]).norm() < 0.1 * learned[0].norm()
+
+
+def test_the_base_may_be_one_file(saved: Saved) -> None:
+    shutil.copytree(saved("flux"), "tuned")
+    pipeline = small_pipelines.make("flux")
+    pipeline.transformer = small_pipelines.make("flux", seed=1).transformer
+    save_file(pipeline.transformer.state_dict(), "tuned.safetensors")
+    base = Base("tuned.safetensors")
+    adapters.add_new(base, 2)
+    adapters.save_trained(base, Path("anna"), adapters.Card(base.name, base.fingerprint))
+    assert_alike(by_decent("anna", ensemble.name_of_base(Path("anna"))), by_diffusers(pipeline))
+
+    for name, message in {"a.ckpt": "opens no pickles", "a.safetensors": "Download it"}.items():
+        Path(name).write_text("<html>")
+        with pytest.raises(ConfigError, match=message):
+            Base(name)
+
+
+@pytest.mark.parametrize("channels", [1, 3])
+@pytest.mark.parametrize("mode", ["L", "RGB"])
+def test_pictures_and_models_may_be_grey(channels: int, mode: str) -> None:
+    pipeline = small_pipelines.make("ddpm")
+    config = dict(pipeline.unet.config, in_channels=channels, out_channels=channels)
+    config["_use_default_values"] = []
+    type(pipeline)(pipeline.unet.from_config(config), pipeline.scheduler).save_pretrained("base")
+    picture = Image.new("RGB", (16, 16), "blue").convert(mode)
+    Path("photos").mkdir()
+    picture.save("photos/0.png")
+    [bucket] = read_pictures("photos", Base("base"), 16, "", lambda *_, **__: None)
+    expected = np.atleast_1d(picture.convert("L" if channels == 1 else "RGB").getpixel((0, 0)))
+    np.testing.assert_allclose(bucket.latents[0][:, 0, 0], expected / 127.5 - 1, atol=0.01)
+    decent("learn", "photos", "--base", "base", "-o", "anna", "--steps", "1")
+    for out in ("grid.png", "drawn/"):
+        decent("sample", "anna", "-n", "2", "--steps", "2", "-o", out)
+    assert Image.open(next(Path("drawn").glob("*.png"))).size == (16, 16)
+
+
+def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Saved) -> None:
+    def write_expert(name: str, pictures: int) -> Path:
+        base = Base(saved("ddpm"))
+        adapters.add_new(base, 2)
+        adapters.save_trained(
+            base, Path(name), adapters.Card(base.name, base.fingerprint, pictures)
+        )
+        return Path(name)
+
+    def failing_at(number: int, calls: list[object], function: Any) -> Any:
+        def call(*arguments: Any, **options: Any) -> Any:
+            calls.append(function)
+            if len(calls) >= number:  # nothing more happens, as after a loss of power
+                raise KeyboardInterrupt
+            return function(*arguments, **options)
+
+        return call
+
+    old = [write_expert("anna", 1), write_expert("ben", 1)]
+    ensemble.combine(Path("old"), Base(saved("ddpm")), old, lesson=QUICK)
+    new = [write_expert("anna", 3), write_expert("carl", 1)]
+    found = []
+    for number in count(1):
+        folder = Path(shutil.copytree("old", f"try-{number}"))
+        calls: list[object] = []
+        with pytest.MonkeyPatch.context() as patch, suppress(KeyboardInterrupt):
+            for module, name in ((files, "replace"), (shutil, "rmtree")):
+                patch.setattr(module, name, failing_at(number, calls, getattr(module, name)))
+            ensemble.combine(folder, Base(saved("ddpm")), new, ["ben"], QUICK)
+        mixture = ensemble.open_mixture(folder, Base(saved("ddpm")))
+        found.append((*mixture.names, *mixture.shares.tolist()))
+        if len(calls) < number:
+            break
+    assert {*found} == {("anna", "ben", 0.5, 0.5), ("anna", "carl", 0.75, 0.25)}
+    assert found == sorted(found)
 
 
 @pytest.mark.filterwarnings("ignore:Already found")

@@ -19,12 +19,13 @@ if TYPE_CHECKING:
 base_option = click.option(
     "--base",
     metavar="MODEL",
-    help="Folder or name of the owners' pretrained model.  [the one that the experts name]",
+    help="Folder, file or name of the owners' pretrained model.  [the one that the experts name]",
 )
 precision_option = click.option(
     "--precision",
-    type=click.Choice(["float32", "bfloat16"]),
-    help="Precision of the pretrained model.  [bfloat16 on a GPU that has it, else float32]",
+    type=click.Choice(["float32", "bfloat16", "float16", "4bit"]),
+    help="Precision of the pretrained model. 4bit needs bitsandbytes.  "
+    "[bfloat16 on a GPU that has it, else float32]",
 )
 
 
@@ -39,7 +40,10 @@ def _load_base(name: str, device: str | None, precision: str | None) -> Base:
 @click.command(short_help="Train your own expert of a pretrained model.")
 @click.argument("pictures", metavar="PICTURES")
 @click.option(
-    "--base", required=True, metavar="MODEL", help="Folder or name of a pipeline of diffusers."
+    "--base",
+    required=True,
+    metavar="MODEL",
+    help="Folder or name of a pipeline of diffusers, or one .safetensors file.",
 )
 @click.option("-o", "--out", type=FILE, required=True, metavar="DIR", help="New folder to write.")
 @click.option(
@@ -137,7 +141,8 @@ def combine(
     from decent.files.outputs import new_folder
     from decent.observe.console import make_console
 
-    with new_folder(out, "", continues=os.path.isfile(out / ensemble.FILE)) as folder:
+    is_begun = os.path.isfile(out / ensemble.FILE) or os.path.isdir(out / ensemble.NEW)
+    with new_folder(out, "", continues=is_begun) as folder:
         for each in experts:
             adapters.find_weights(each)
         model = _load_base(base or ensemble.name_of_base(out, experts), device, precision)

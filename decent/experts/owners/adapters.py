@@ -21,12 +21,14 @@ from safetensors.torch import load_file, save
 
 from decent.errors import InputWarning, ModelError
 from decent.experts.extras import import_extra
+from decent.experts.owners import dora
 from decent.experts.owners.base import Base, are_same_weights
+from decent.files.run_folder import DIFFUSERS_ADAPTER
 from decent.files.text_files import printable
 from decent.files.writing import read_stored, write_atomic, write_stored
 
 CARD = "expert.json"
-WEIGHTS = "pytorch_lora_weights.safetensors"
+WEIGHTS = DIFFUSERS_ADAPTER
 SETTINGS = "lora_adapter_metadata"
 """the key under which diffusers stores rank and α in the file's header"""
 ATTENTION = ("to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_v_proj")
@@ -148,7 +150,11 @@ def load(base: Base, file: Path, name: str) -> None:
     if not isinstance(denoiser, loader):  # as the models without texts
         denoiser.__class__ = type(type(denoiser).__name__, (type(denoiser), loader), {})
     with ModelError.about(file, remedy=f"give a LoRA adapter for {base.name}"):
-        tensors, alphas, settings = _read_tensors(base, file)
+        stored = load_file(file)
+        with safe_open(file, "pt") as opened:
+            settings = json.loads((opened.metadata() or {}).get(SETTINGS, "null"))
+        scales = dora.scales_as_adapter(stored)
+        tensors, alphas = _translate(base, stored)
         own = {key for key in tensors if key.startswith(f"{base.part}.")}
         _check_layers(base, own)
         with warnings.catch_warnings():
@@ -156,6 +162,8 @@ def load(base: Base, file: Path, name: str) -> None:
             denoiser.load_lora_adapter(
                 tensors, base.part, adapter_name=name, network_alphas=alphas, metadata=settings
             )
+        if scales:
+            _set_gains(base, name, _translate(base, scales)[0])
     denoiser.requires_grad_(False).eval()
     others = sorted({key.partition(".")[0] for key in tensors.keys() - own})
     if others:
@@ -165,19 +173,32 @@ def load(base: Base, file: Path, name: str) -> None:
         warnings.warn(message, InputWarning, stacklevel=2)
 
 
-def _read_tensors(base: Base, file: Path) -> tuple[dict[str, Any], Any, Any]:
-    """Return the tensors of an adapter by diffusers' names, their α, and their settings."""
-    tensors = load_file(file)
-    with safe_open(file, "pt") as opened:
-        settings = json.loads((opened.metadata() or {}).get(SETTINGS, "null"))
+def _set_gains(base: Base, name: str, scales: dict[str, Any]) -> None:
+    """Make the adapter `name` a DoRA. The `scales` are those of `dora.scales_as_adapter`."""
+    for key, scale in scales.items():
+        if key.startswith(f"{base.part}.") and scale.any():
+            layer, factor = _split_key(base, key)
+            is_for_inputs = factor.startswith(("down", "A"))
+            dora.set_gain(base.denoiser.get_submodule(layer), name, scale, is_for_inputs)
+
+
+def _translate(base: Base, tensors: dict[str, Any]) -> tuple[dict[str, Any], Any]:
+    """Return the tensors of an adapter by diffusers' names, and their α."""
     if not base.has_text:
-        return tensors, None, settings
+        return tensors, None
     options = {"return_alphas": True} if "Flux" in type(base.pipeline).__name__ else {}
     if base.part == "unet":
         options["unet_config"] = base.denoiser.config
     converted = base.pipeline.lora_state_dict(tensors, **options)
     tensors, alphas = converted if isinstance(converted, tuple) else (converted, None)
-    return tensors, alphas or None, settings
+    return tensors, alphas or None
+
+
+def _split_key(base: Base, key: str) -> tuple[str, str]:
+    """Return the layer of an adapter's tensor, and the rest of its name, such as "A.weight"."""
+    layer, *factor = re.split(r"[._]lora[._]", key.removeprefix(f"{base.part}."))
+    layer = re.sub(r"\.processor\.(to_out)$", r".\1.0", layer).replace(".processor", "")
+    return layer, "".join(factor)
 
 
 def _check_layers(base: Base, keys: set[str]) -> None:
@@ -186,7 +207,6 @@ def _check_layers(base: Base, keys: set[str]) -> None:
         raise ValueError(f"it has no adapter for a {base.part}")
     layers = {name for name, _ in base.denoiser.named_modules()}
     for key in sorted(keys):
-        layer, *factor = re.split(r"[._]lora[._]", key.removeprefix(f"{base.part}."))
-        layer = re.sub(r"\.processor\.(to_out)$", r".\1.0", layer).replace(".processor", "")
+        layer, factor = _split_key(base, key)
         if not factor or layer not in layers:
             raise ValueError(f"the base has no layer for its tensor {printable(key)}")

@@ -5,33 +5,21 @@ from __future__ import annotations
 import gc
 import inspect
 import math
-import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from decent.errors import ConfigError
-from decent.experts.extras import check_model_path, import_extra
+from decent.experts.owners.loading import import_diffusers, load_pipeline, quantise
 from decent.model.devices import find_device, inference_dtype
 
-PIPELINES = (
-    "DDPMPipeline",
-    "DDIMPipeline",
-    "StableDiffusionPipeline",
-    "StableDiffusionXLPipeline",
-    "StableDiffusion3Pipeline",
-    "FluxPipeline",
-)
-"""those whose conventions the tests compare with diffusers"""
-LIBRARIES = (None, "diffusers", "transformers", "stable_diffusion")
-"""where the parts of a pipeline may come from; anything else is code in its folder"""
 SHARED_INPUTS = ("img_ids", "txt_ids")
 """inputs of a denoiser that have no row for each picture"""
+LUMINANCE = 0.299, 0.587, 0.114
+"""of red, green and blue, as in Pillow"""
 FINGERPRINT = 256
 """weights that tell models apart"""
 Inputs = dict[str, Any]
@@ -64,29 +52,33 @@ def _stop(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
 
 
 class Base:
-    """The pipeline in the folder `name`, or with this name on the hub, on a device. `precision` is
-    that of its weights: "float32", "bfloat16", "float16", or "auto" for the device's best.
+    """The pipeline in the folder or file `name`, or with this name on the hub, on a device.
 
-    Raises ConfigError if it cannot be loaded, or is not one of the `PIPELINES`.
+    `precision` is that of its weights: "float32", "bfloat16", "float16", or "auto" for the device's
+    best. "4bit" is like "auto", with a quantised denoiser. Raises ConfigError like `load_pipeline`.
     """
 
     def __init__(self, name: str, device: str = "cpu", precision: str = "auto") -> None:
-        self.name = str(Path(name).resolve()) if Path(name).is_dir() else name
+        self.name = str(Path(name).resolve()) if Path(name).exists() else name
         self.device = find_device(device)
-        self.dtype = (
-            inference_dtype(self.device) if precision == "auto" else getattr(torch, precision)
-        )
-        self.pipeline = _load_pipeline(self.name, self.dtype)
+        self.dtype = inference_dtype(self.device)
+        if precision not in ("auto", "4bit"):
+            self.dtype = getattr(torch, precision)
+        self.pipeline = load_pipeline(self.name, self.dtype)
         self.part = "unet" if hasattr(self.pipeline, "unet") else "transformer"
         self.denoiser: Any = getattr(self.pipeline, self.part).requires_grad_(False)
         self.fingerprint = _fingerprint(self.denoiser)
+        if precision == "4bit":
+            quantise(self.denoiser, self.device)
         self.has_text = hasattr(self.pipeline, "encode_prompt")
         self._is_packed = type(self.pipeline).__name__ == "FluxPipeline"
         self._factor = getattr(self.pipeline, "vae_scale_factor", 1)
         self._own_scheduler = self.pipeline.scheduler
         self._schedule = None  # of a model that was not trained by flow matching
         if "FlowMatch" not in type(self._own_scheduler).__name__:
-            self._schedule = _diffusers().DDPMScheduler.from_config(self._own_scheduler.config)
+            self._schedule = import_diffusers().DDPMScheduler.from_config(
+                self._own_scheduler.config
+            )
         if self.has_text and self.device.type != "cpu":  # each part is there while it is used
             self.pipeline.enable_model_cpu_offload(device=self.device)
         else:
@@ -116,10 +108,13 @@ class Base:
 
     @torch.no_grad()
     def encode(self, pictures: Tensor) -> Tensor:
-        """Return the latents of pictures [N, 3, H, W] from −1 to 1, on the CPU."""
+        """Return the latents of pictures [N, 3 or 1, H, W] from −1 to 1, on the CPU."""
         vae = getattr(self.pipeline, "vae", None)
+        pictures = pictures.expand(-1, 3, -1, -1)
+        if (self.denoiser if vae is None else vae).config.in_channels == 1:
+            pictures = torch.einsum("nchw,c->nhw", pictures, torch.tensor(LUMINANCE))[:, None]
         if vae is None:
-            return pictures[:, : self.denoiser.config.in_channels]
+            return pictures
         if vae.dtype == torch.float16 and vae.config.get("force_upcast"):  # it would overflow
             vae.float()
         latents = vae.encode(pictures.to(self.device, vae.dtype)).latent_dist.mode().float()
@@ -260,7 +255,9 @@ class Base:
         pipeline = self.pipeline
         pipeline.scheduler = self._own_scheduler
         if ddim:
-            pipeline.scheduler = _diffusers().DDIMScheduler.from_config(self._own_scheduler.config)
+            pipeline.scheduler = import_diffusers().DDIMScheduler.from_config(
+                self._own_scheduler.config
+            )
         if (
             not self.has_text
         ):  # its pipeline would compute the steps in the precision of the weights
@@ -270,7 +267,8 @@ class Base:
             drawn = pipeline(**options).images
         if isinstance(drawn, Tensor):
             return self._unpacked(drawn, size).float().cpu()
-        return torch.from_numpy(drawn).permute(0, 3, 1, 2).float() * 2 - 1
+        pictures = torch.from_numpy(drawn).permute(0, 3, 1, 2).float() * 2 - 1
+        return pictures.expand(-1, 3, -1, -1) if decoded else pictures
 
 
 class _Output(NamedTuple):
@@ -327,38 +325,3 @@ def _fingerprint(model: torch.nn.Module) -> list[float]:
     weights = [each for _, each in sorted(model.named_parameters()) if each.dim() > 1]
     chosen = weights[:: -(-len(weights) // FINGERPRINT)]
     return [float(f"{each.flatten()[each.numel() // 2].item():.5g}") for each in chosen]
-
-
-def _diffusers() -> Any:
-    return import_extra("diffusers", "an expert of a pretrained model")
-
-
-def _load_pipeline(name: str, dtype: torch.dtype) -> Any:
-    library = _diffusers()
-    for each in (library, import_extra("transformers", name, "diffusers")):
-        each.utils.logging.disable_progress_bar()
-        each.utils.logging.set_verbosity_error()
-    remedy = "give a folder that save_pretrained of a pipeline has written, or its name on the hub"
-    # The libraries warn of their own deprecated arguments.
-    with ConfigError.about(f"the base {name}", remedy=remedy), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        check_model_path(name)
-        index = library.DiffusionPipeline.load_config(name)
-        kind = index.get("_class_name")
-        if kind not in PIPELINES:
-            raise ConfigError(
-                f"{name} is a {kind}, whose timesteps and predictions decent does not know",
-                remedy=f"choose a model for one of {', '.join(PIPELINES)}",
-            )
-        for part, value in index.items():
-            is_part = isinstance(value, list) and not part.startswith("_")
-            if is_part and (value[0] not in LIBRARIES or any(Path(name, part).glob("*.py"))):
-                raise ConfigError(f"the {part} of {name} has code of its own, which is never run")
-        absent = {part: None for part, value in index.items() if value == [None, None]}
-        load = partial(getattr(library, kind).from_pretrained, name, use_safetensors=True, **absent)
-        try:
-            return load(torch_dtype=dtype)
-        except OSError:
-            with suppress(OSError, ValueError):  # some models have only these weights
-                return load(torch_dtype=dtype, variant="fp16")
-            raise

@@ -4,8 +4,10 @@
     router.safetensors
     experts/NAME/         a copy of each expert's folder, and the examples that it has drawn
 
-ensemble.json is written last. Only adapters in safetensors and cards in JSON are read of an owner's
-folder.
+A change is first written to .new/, with its ensemble.json last. Only then is anything replaced, and
+if that is interrupted, the next reader completes it.
+
+Only adapters in safetensors and cards in JSON are read of an owner's folder.
 """
 
 from __future__ import annotations
@@ -16,7 +18,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PureWindowsPath
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
@@ -33,10 +34,12 @@ from decent.experts.owners.router import Examples, Router, caption_vectors, trai
 from decent.files import digests
 from decent.files.text_files import normalise_text, printable
 from decent.files.writing import read_stored, write_atomic, write_stored
+from decent.system import files
 
 FILE = "ensemble.json"
 ROUTER = "router.safetensors"
 EXPERTS = "experts"
+NEW = ".new"
 EXAMPLES = "examples.safetensors"
 VALUES = 2**18
 """of the pictures that are drawn at the same time, unless one has more"""
@@ -62,11 +65,17 @@ class RouterLesson:
 
 def is_owners_folder(folder: Path) -> bool:
     """Return whether `folder` has an ensemble of owners' experts, or a single one of them."""
-    return any((folder / name).is_file() for name in (FILE, CARD, WEIGHTS))
+    return any((folder / name).is_file() for name in (FILE, f"{NEW}/{FILE}", CARD, WEIGHTS))
 
 
 def read_index(folder: Path) -> Index:
     """Return the index of an ensemble; an empty one if there is none yet."""
+    if (folder / NEW / FILE).is_file():
+        _put_in_place(folder)
+    return _read_own_index(folder)
+
+
+def _read_own_index(folder: Path) -> Index:
     if not (folder / FILE).is_file():
         return Index("", [])
     index: Index = read_stored(folder / FILE, "owners", Index)
@@ -81,11 +90,11 @@ def name_of_base(folder: Path, experts: Sequence[Path] = ()) -> str:
     cards = [adapters.read_card(each) for each in (folder, *experts)]
     names = [*filter(None, [read_index(folder).base, *(card.base for card in cards)])]
     for name in names:
-        if os.path.isdir(name) or not PureWindowsPath(name).root:  # of either system
+        if os.path.exists(name) or not PureWindowsPath(name).root:  # of either system
             return name
     if names:
         raise ConfigError(
-            f"the base is {printable(names[0])}, a folder that this machine does not have",
+            f"the base is {printable(names[0])}, which this machine does not have",
             remedy="give your copy of that model with --base",
         )
     raise ConfigError("no expert names its base", remedy="give it with --base")
@@ -111,30 +120,49 @@ def combine(
     """
     experts = _choose_experts(folder, added, removed)
     mixture = _load_experts(base, experts)
-    folder.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=folder, prefix=".new-") as temporary:
-        new = Path(temporary)
+    new = folder / NEW
+    shutil.rmtree(new, ignore_errors=True)
+    (new / EXPERTS).mkdir(parents=True)
+    try:
         examples = []
         for number, (name, path) in enumerate(experts.items()):
             if path != folder / EXPERTS / name:
-                path = _copy_expert(path, new / name, base)
+                path = _copy_expert(path, new / EXPERTS / name, base)
             if len(experts) > 1:
                 show = partial(_show_drawing, tell, name)
                 examples.append(_examples_of(mixture, number, path, lesson, show))
         router = train_router(base, examples, lesson.steps, tell) if examples else None
-        for name in {*read_index(folder).experts} - experts.keys():
-            shutil.rmtree(folder / EXPERTS / name, ignore_errors=True)
-        (folder / EXPERTS).mkdir(exist_ok=True)
-        for path in [*new.iterdir()]:
-            shutil.rmtree(folder / EXPERTS / path.name, ignore_errors=True)
-            shutil.move(path, folder / EXPERTS)
-    (folder / ROUTER).unlink(missing_ok=True)
-    digest = ""
-    if router is not None:
-        write_atomic(folder / ROUTER, save(router.state_dict()))
-        digest = digests.compute_digest(folder / ROUTER)
-    write_stored(folder / FILE, msgspec.to_builtins(Index(base.name, [*experts], digest)))
+        digest = ""
+        if router is not None:
+            write_atomic(new / ROUTER, save(router.state_dict()))
+            digest = digests.compute_digest(new / ROUTER)
+    except BaseException:
+        shutil.rmtree(new, ignore_errors=True)
+        raise
+    write_stored(new / FILE, msgspec.to_builtins(Index(base.name, [*experts], digest)))
+    _put_in_place(folder)
     return Mixture(base, mixture.names, mixture.shares, router)
+
+
+def _put_in_place(folder: Path) -> None:
+    """Carry out the change in `NEW`. This can be repeated if it was interrupted."""
+    new = folder / NEW
+    if any(map(Path.is_symlink, (new, new / EXPERTS, folder / EXPERTS))):  # it may be anyone's
+        raise ModelError(f"{folder} has a link in place of a folder", remedy="copy its content")
+    index = _read_own_index(new)
+    (folder / EXPERTS).mkdir(exist_ok=True)
+    for name in index.experts:
+        if (new / EXPERTS / name).is_dir():
+            shutil.rmtree(folder / EXPERTS / name, ignore_errors=True)
+            files.replace(new / EXPERTS / name, folder / EXPERTS / name)
+    for name in {*_read_own_index(folder).experts} - {*index.experts}:
+        shutil.rmtree(folder / EXPERTS / name, ignore_errors=True)
+    if not index.router:
+        (folder / ROUTER).unlink(missing_ok=True)
+    for name in (ROUTER, FILE):
+        if (new / name).is_file():
+            files.replace(new / name, folder / name)
+    shutil.rmtree(new)
 
 
 def open_mixture(folder: Path, base: Base) -> Mixture:

@@ -69,7 +69,7 @@ def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignor
         tell(f"resuming after step {done}", lasting=True)
     batches = islice(_batches(buckets, inputs, lesson), done, None)
     for steps in _train(base, adapter, optimizer, batches, lesson, done, tell):
-        if is_alone and steps < lesson.steps:
+        if is_alone and steps < lesson.steps and optimizer.state:
             unfinished.save_if_due(steps)
     if world.me == min(world.here, default=0):
         card = adapters.Card(base.name, base.fingerprint, pictures, [*lesson.captions])
@@ -127,6 +127,7 @@ def _train(
     """Take the steps that are not `done`. After each, yield the number of all so far."""
     recipe = Recipe(steps=lesson.steps, warmup=lesson.steps // 10, decay=0.5)
     is_mixed = base.dtype != torch.float32
+    scaler = torch.amp.GradScaler(base.device.type, enabled=base.dtype == torch.float16)
     begun_s = time.perf_counter()
     planned = lesson.steps - done
     with Gossip(adapter, optimizer, steps=planned, batch_size=lesson.batch_size) as gossip:
@@ -139,11 +140,15 @@ def _train(
                 answer = base.denoise(noised.x, timesteps, inputs)
             errors = (answer.float() - noised.target.to(base.device)).square().flatten(1).mean(1)
             optimizer.zero_grad()
-            (errors.sum() / lesson.batch_size).backward()  # type: ignore[no-untyped-call]
-            if not nn.utils.clip_grad_norm_(adapter.parameters(), 1.0).isfinite():
-                raise RuntimeFault(f"step {step}: the gradient is not finite. Lower --lr")
+            torch.autograd.backward(scaler.scale(errors.sum() / lesson.batch_size))
+            scaler.unscale_(optimizer)
+            is_finite = nn.utils.clip_grad_norm_(adapter.parameters(), 1.0).isfinite()
+            if not is_finite and scaler.get_scale() <= 1:  # otherwise the scaler skips this step
+                remedy = "use --precision float32" if scaler.is_enabled() else "lower --lr"
+                raise RuntimeFault(f"step {step}: the gradient is not finite; {remedy}")
             optimizer.param_groups[0]["lr"] = lesson.lr * learning_rate_factor(step, recipe)
-            optimizer.step()
+            scaler.step(optimizer)
+            scaler.update()
             loss = errors.mean().item()
             gossip.step(loss=loss)
             step_s = (time.perf_counter() - begun_s) / (step + 1 - first)

@@ -13,6 +13,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from decent.experts.owners.dora import GAINS, Gain
+
 
 @contextmanager
 def using_adapters(denoiser: nn.Module, rows: Mapping[str, int]) -> Iterator[None]:
@@ -33,11 +35,31 @@ def _forward(layer: Any, rows: Mapping[str, int], x: Tensor) -> Tensor:
     for name, count in rows.items():
         own = slice(start, start + count)
         start += count
-        if name in layer.lora_A and name not in layer.lora_variant:
-            down = layer.lora_A[name]
-            change = layer.lora_B[name](down(x[own].to(down.weight.dtype)))
-            y[own].add_(change, alpha=layer.scaling[name])
-        elif name in layer.r:  # such as DoRA
+        if name in vars(layer).get(GAINS, ()):
+            y[own] = _with_gain(layer, name, vars(layer)[GAINS][name], x[own], y[own])
+        elif name in layer.lora_A and name not in layer.lora_variant:
+            y[own].add_(_change(layer, name, x[own]), alpha=layer.scaling[name])
+        elif name in layer.r:  # such as peft's own DoRA
             layer._active_adapter = [name]  # set_adapter would also unfreeze it
             y[own] = type(layer).forward(layer, x[own])
     return y
+
+
+def _change(layer: Any, name: str, x: Tensor) -> Tensor:
+    down = layer.lora_A[name]
+    change: Tensor = layer.lora_B[name](down(x.to(down.weight.dtype)))
+    return change
+
+
+def _with_gain(layer: Any, name: str, gain: Gain, x: Tensor, y: Tensor) -> Tensor:
+    """Return the output of a DoRA for `x`. That of the base layer is `y`."""
+    factors = gain.factors.to(x.device)
+    if gain.is_for_inputs:
+        x = (x * factors).to(x.dtype)
+        y = layer.base_layer(x)
+    y = y.add(_change(layer, name, x), alpha=layer.scaling[name])
+    if gain.is_for_inputs:
+        return y
+    own: Tensor | None = layer.base_layer.bias
+    bias = 0 if own is None else own.view(factors.shape)
+    return (y - bias) * factors + bias

@@ -1,0 +1,55 @@
+"""Adapters with a `dora_scale`, as LyCORIS writes them for kohya's scripts. diffusers drops it.
+
+Such a layer has the weights W′ = m · (W + BA) / ‖W + BA‖, with one m and one norm for each output,
+or for each input (Liu et al., arXiv 2402.09353). So it is a LoRA whose outputs, or inputs, are
+multiplied by a *gain*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+SCALE = ".dora_scale"
+GAINS = "dora_gains"
+"""the attribute of a layer of peft that has the `Gain` of each such adapter, by its name"""
+
+
+class Gain(NamedTuple):
+    """Factors in the shape of one sample's features."""
+
+    factors: Tensor
+    is_for_inputs: bool
+
+
+def scales_as_adapter(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a LoRA of rank 1 in kohya's format that has each m as one factor, and 0 as the other.
+
+    So diffusers can translate the names of the layers, and split those that it has as several.
+    """
+    found = {}
+    for layer in (key.removesuffix(SCALE) for key in tensors if key.endswith(SCALE)):
+        scale = tensors[layer + SCALE]
+        down = torch.zeros(1, tensors[f"{layer}.lora_down.weight"].shape[1])
+        up = torch.zeros(len(tensors[f"{layer}.lora_up.weight"]), 1)
+        factor = down if scale.dim() > 1 and len(scale) == 1 else up
+        factor.copy_(scale.reshape(factor.shape))
+        found[f"{layer}.lora_down.weight"] = down
+        found[f"{layer}.lora_up.weight"] = up
+        found[f"{layer}.alpha"] = torch.tensor(1.0)
+    return found
+
+
+@torch.no_grad()
+def set_gain(layer: Any, adapter: str, scale: Tensor, is_for_inputs: bool) -> None:
+    """Give the `adapter` of a layer of peft its m."""
+    from peft.utils.integrations import dequantize_module_weight
+
+    weight = dequantize_module_weight(layer.base_layer).float() + layer.get_delta_weight(adapter)
+    rows = weight.transpose(0, 1) if is_for_inputs else weight
+    norms = rows.flatten(1).norm(dim=1).clamp(min=1e-12)
+    factors = (scale.flatten().to(norms) / norms).view(-1, *[1] * (weight.dim() - 2))
+    vars(layer).setdefault(GAINS, {})[adapter] = Gain(factors, is_for_inputs)
