@@ -1,7 +1,10 @@
-"""Let two workers average known values through a device, to see whether decent works with it.
+"""Train a small model on some devices, to see whether decent works with them.
 
-This module is also the script of these workers. Worker i begins with (2i + 1) times a pattern, so
-the mean is twice the pattern. Each local step computes on the device, and changes nothing.
+This module is also the script of the workers, two for each device. They train with continuous
+means, each on its own batches. Their result is compared with two things:
+
+    the loss     of the same training on the CPU, with all batches in one process
+    a probe      that worker i moves by (2i + 1) times a pattern, so its mean is known
 """
 
 from __future__ import annotations
@@ -9,7 +12,9 @@ from __future__ import annotations
 import json
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
@@ -21,83 +26,131 @@ from decent.execution import run
 from decent.runtime.training.gossip import Gossip
 from decent.runtime.world import here
 
-SIDE = 1024
-"""rows and columns of the weight"""
-SECONDS = 3.0
-"""of local steps"""
-PATIENCE_S = 60.0
-"""for the first exchange, on a busy machine"""
-TOLERANCE = 1e-4
-SETTINGS = {"init": "own", "averaging": "pairs", "merge.norm_statistics": "average"}
+STEPS = 100
+STEP_S = 0.05
+"""A step takes at least so long, as in a real training."""
+RATE = 0.1
+FEATURES = 32
+PROBE = 1 << 20
+"""values in the probe"""
+MOST_LAG = 0.25
+"""the error of the probe before the merge, as a share of its mean. Without exchanges it is half"""
+MOST_ERROR = 1e-3
+"""the same after the merge"""
+MOST_LOSS = 1.25
+"""times that of the CPU"""
+SETTINGS = {"schedule.scale_lr": False, "work.shared": False}
 
 
 class Trial(NamedTuple):
-    """The largest errors on the device, after exchanges during training and after the merge; and
-    the share of the time that `gossip.step()` took."""
+    """What one worker has found."""
 
-    exchanged_error: float
-    merged_error: float
-    share: float
+    device: str
+    loss: float
+    cpu_loss: float
+    lag: float
+    error: float
+    added_s: float
+    """by decent to the time of a step"""
 
     @property
     def is_right(self) -> bool:
-        """True if both errors are within the tolerance."""
-        return self.exchanged_error <= TOLERANCE and self.merged_error <= TOLERANCE
+        """True if the probe and the loss are as they should be."""
+        has_learned = self.loss <= MOST_LOSS * self.cpu_loss
+        return has_learned and self.lag <= MOST_LAG and self.error <= MOST_ERROR
 
 
-def try_device(device: str) -> list[Trial]:
+def try_devices(devices: Sequence[str]) -> list[Trial]:
     """Return what each worker has found. Raises RuntimeFault with the error of one that fails."""
+    workers = 2 * len(devices)
     with TemporaryDirectory() as folder:
-        arguments = [device, folder]
-        result = run(
-            __file__, Path(folder, "run"), workers=2, settings=SETTINGS, arguments=arguments
-        )
+        arguments = [folder, *devices]
+        out = Path(folder, "run")
+        result = run(__file__, out, workers=workers, settings=SETTINGS, arguments=arguments)
         if not result.ok:
             faults = result.summary["faults"]
             raise RuntimeFault(faults[0]["what"] if faults else "the run has failed")
-        return [Trial(*json.loads(Path(folder, str(me)).read_text("ascii"))) for me in range(2)]
+        files = [Path(folder, str(me)) for me in range(workers)]
+        return [Trial(*json.loads(each.read_text("ascii"))) for each in files]
 
 
-def _run_worker(device: str, me: int) -> Trial:
-    pattern = torch.linspace(-1, 1, SIDE * SIDE).view(SIDE, SIDE)
-    linear, norm = nn.Linear(SIDE, SIDE, bias=False), nn.BatchNorm1d(SIDE, affine=False)
-    linear.weight.data.copy_((2 * me + 1) * pattern)
-    model = nn.Sequential(linear, norm).to(device).eval()
-    batch = torch.ones(64, SIDE, device=device)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    with Gossip(model, optimizer) as gossip:
-        norm.get_buffer("running_mean").fill_(2 * me + 1)
-        end_s = time.perf_counter() + PATIENCE_S
-        while True:
-            share = _train(model, optimizer, gossip, batch)
-            exchanged = _error(linear.weight, 2 * pattern)
-            if exchanged <= TOLERANCE or time.perf_counter() > end_s:
-                break
-        gossip.merge(samples=1)
-    merged = max(_error(linear.weight, 2 * pattern), _error(norm.get_buffer("running_mean"), 2))
-    return Trial(exchanged, merged, share)
+class Model(nn.Module):
+    """A regression, and the probe."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Sequential(nn.Linear(FEATURES, 64), nn.Tanh(), nn.Linear(64, 1))
+        self.pattern: Tensor
+        self.register_buffer("pattern", torch.linspace(-1, 1, PROBE), persistent=False)
+        self.probe = nn.Parameter(10 * self.pattern)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the loss."""
+        x = x.to(self.probe.device)
+        return nn.functional.mse_loss(self.net(x)[:, 0], x[:, 0].sin() + x[:, 1] * x[:, 2] / 4)
+
+    def probe_error(self, workers: int) -> float:
+        """Return how far the probe is from the mean of all steps, as a share of that mean."""
+        wrong = self.probe.detach() - (10 + workers) * self.pattern
+        return float(wrong.cpu().nan_to_num(torch.inf).norm() / self.pattern.cpu().norm()) / workers
 
 
-def _train(
-    model: nn.Module, optimizer: torch.optim.Optimizer, gossip: Gossip, batch: Tensor
-) -> float:
-    """Make local steps for `SECONDS`, and return the share of `gossip.step()` in that time."""
-    start_s, gossip_s = time.perf_counter(), 0.0
-    while time.perf_counter() < start_s + SECONDS:
-        model(batch).mean().backward()
-        optimizer.step()
+def _batch(step: int, worker: int) -> Tensor:
+    return torch.randn(256, FEATURES, generator=torch.Generator().manual_seed(1000 * worker + step))
+
+
+@torch.no_grad()
+def _held_out_loss(model: Model) -> float:
+    return float(model(torch.cat([_batch(STEPS + each, 0) for each in range(8)])))
+
+
+def _train_on_cpu(workers: int) -> float:
+    model = Model()
+    optimizer = torch.optim.SGD(model.net.parameters(), RATE)
+    for step in range(STEPS):
         optimizer.zero_grad()
-        before_s = time.perf_counter()
+        model(torch.cat([_batch(step, each) for each in range(workers)])).backward()
+        optimizer.step()
+    return _held_out_loss(model)
+
+
+def _time_step(
+    model: Model, optimizer: torch.optim.Optimizer, step: int, gossip: Gossip | None = None
+) -> float:
+    """Make a step, and return its time."""
+    me = here().me
+    start_s = time.perf_counter()
+    optimizer.zero_grad()
+    loss = model(_batch(step, me))
+    loss.backward()
+    model.probe.grad = model.pattern * -(2 * me + 1) / (RATE * STEPS)
+    optimizer.step()
+    if gossip is not None:
         gossip.step()
-        gossip_s += time.perf_counter() - before_s
-    return gossip_s / (time.perf_counter() - start_s)
+    loss.item()  # waits for the device
+    return time.perf_counter() - start_s
 
 
-def _error(values: Tensor, expected: Tensor | float) -> float:
-    return float((values.detach().cpu() - expected).abs().nan_to_num(torch.inf).max())
+def _run_worker(device: str, workers: int) -> Trial:
+    model = Model().to(device)
+    optimizer = torch.optim.SGD(model.parameters(), RATE)
+    alone_s = median(_time_step(model, optimizer, step) for step in range(20))
+    model.load_state_dict(Model().state_dict())
+    times_s = []
+    with Gossip(model, optimizer, steps=STEPS) as gossip:
+        for step in range(STEPS):
+            times_s.append(_time_step(model, optimizer, step, gossip))
+            time.sleep(max(0.0, STEP_S - times_s[-1]))
+        lag = model.probe_error(workers)
+        gossip.merge(samples=1)
+    losses = _held_out_loss(model), _train_on_cpu(workers)
+    added_s = max(0.0, median(times_s) - alone_s)
+    return Trial(device, *losses, lag, model.probe_error(workers), added_s)
 
 
 if __name__ == "__main__":
-    device, folder = sys.argv[1:]
-    me = here().me
-    Path(folder, str(me)).write_text(json.dumps(_run_worker(device, me)), "ascii")
+    folder, *devices = sys.argv[1:]
+    world = here()
+    trial = _run_worker(devices[world.me // 2], world.n)
+    Path(folder, str(world.me)).write_text(json.dumps(trial), "ascii")

@@ -6,6 +6,7 @@ import platform
 import shutil
 import subprocess
 import sys
+import warnings
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
@@ -17,13 +18,13 @@ import torch
 
 from decent import __version__
 from decent.config import Config
-from decent.errors import ConfigError, InputError, RuntimeFault, TaskError
+from decent.errors import ConfigError, InputError, InputWarning, RuntimeFault, TaskError
 from decent.files.outputs import check_folder
 from decent.launcher import capacity
 from decent.launcher.rendezvous import OTHER_MACHINE, own_address, route
-from decent.model.devices import best_device, describe_accelerators, find_devices
+from decent.model.devices import AUTO, best_device, describe_accelerators, find_devices
 from decent.observe.formatting import format_count
-from decent.plan.device_trial import try_device
+from decent.plan.device_trial import PROBE, Trial, try_devices
 from decent.plan.forecast import forecast
 from decent.system import FAST_PATHS, resources
 from decent.topology import Topology
@@ -33,6 +34,7 @@ from decent.transport.zeromq import ZeroMQ
 
 CHECKPOINTS = 3
 """checkpoints of a worker that exist at the same time, with the one being written"""
+REPORT = "please report this, with all that this command has printed"
 READ_MEMORY = """
 import sys
 from decent.system.memory import machine_id, map_memory
@@ -69,7 +71,7 @@ def check_machine(
     devices = _check_devices(config)
     yield devices
     if not devices.fails and best_device() != "cpu":
-        yield _check_averaging(config)
+        yield from _check_training(config)
     sizes = {"training_bytes": 0, "gossip_bytes": 0}
     if not config.script.is_set and not devices.fails:
         try:
@@ -95,6 +97,7 @@ def _check_software(encrypts: bool) -> MachineFinding:
     """Check that ZeroMQ can encrypt, which a run needs if `encrypts` is true."""
     versions = {
         "decent": __version__,
+        platform.system(): platform.release(),
         "Python": platform.python_version(),
         "torch": torch.__version__,
         "ZeroMQ": curve.zeromq_version(),
@@ -135,22 +138,28 @@ def _check_devices(config: Config) -> MachineFinding:
     return MachineFinding("GPUs", found, remedy)
 
 
-def _check_averaging(config: Config) -> MachineFinding:
-    """Check that two workers find a known mean on the run's accelerator, or on the first one."""
-    device = find_devices(config.runtime.device)[0]
-    device = best_device() if device == "cpu" else device
-    remedy = "please report this, with all that this command has printed"
+def _check_training(config: Config) -> Iterator[MachineFinding]:
+    """Train with two workers on each accelerator of the run, or on all of this machine."""
+    devices = find_devices(AUTO if config.runtime.device == "cpu" else config.runtime.device)
     try:
-        trials = try_device(device)
+        with warnings.catch_warnings(action="ignore", category=InputWarning):  # they share cards
+            trials = try_devices(devices)
     except RuntimeFault as error:
-        return MachineFinding("averaging", f"fails on {device}: {error}", remedy, True)
-    for each in trials:
-        if not each.is_right:
-            errors = f"{each.exchanged_error:.2g} in training, {each.merged_error:.2g} at the end"
-            return MachineFinding("averaging", f"wrong on {device}, by {errors}", remedy, True)
-    share = max(each.share for each in trials)
-    found = f"right on {device}, with two workers; gossip.step() took {share:.0%} of the time"
-    return MachineFinding("averaging", found)
+        yield MachineFinding("training", f"fails: {error}", REPORT, True)
+        return
+    for device in devices:
+        own = [each for each in trials if each.device == device]
+        yield _describe_trial(max(own, key=lambda each: (not each.is_right, each.added_s)))
+
+
+def _describe_trial(trial: Trial) -> MachineFinding:
+    found = (
+        f"{'right' if trial.is_right else 'wrong'} with two workers\n"
+        f"loss {trial.loss:.4f}, on the CPU {trial.cpu_loss:.4f}\n"
+        f"known values off by {trial.lag:.1%} in training, {trial.error:.2%} at the end\n"
+        f"decent adds {1e3 * trial.added_s:.1f} ms to a step with {PROBE / 1e6:.0f}M parameters"
+    )
+    return MachineFinding(trial.device, found, "" if trial.is_right else REPORT, not trial.is_right)
 
 
 def _check_memory(needed: int, is_script: bool) -> MachineFinding:
