@@ -69,9 +69,9 @@ def most_precise(device: torch.device) -> torch.dtype:
 def generator_states() -> dict[str, list[torch.Tensor]]:
     """Return the states of the accelerators' random generators by their type, such as "cuda";
     nothing if this process has not used them."""
-    accelerator = torch.accelerator.current_accelerator(check_available=True)
-    if accelerator is None:
+    if not torch.accelerator.is_available():
         return {}
+    accelerator = torch.device(best_device())
     module = torch.get_device_module(accelerator)
     if hasattr(module, "is_initialized") and not module.is_initialized():
         return {}

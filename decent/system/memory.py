@@ -8,6 +8,7 @@ locks, and names a part of the paging file.
 from __future__ import annotations
 
 import atexit
+import ctypes
 import mmap
 import os
 import secrets
@@ -21,6 +22,8 @@ FLAGS: int = os.O_RDWR | getattr(os, "O_TEMPORARY", 0)
 """with the second, Windows removes a file when it is closed for the last time"""
 BOOT = Path("/proc/sys/kernel/random/boot_id")
 """a random number that Linux chooses when it starts"""
+CLOSE_ON_EXEC = 1
+"""a flag of memfd_create"""
 _files: dict[int, Path] = {}
 """by descriptor"""
 
@@ -28,7 +31,7 @@ _files: dict[int, Path] = {}
 def create(size: int) -> int:
     """Create `size` bytes of shared memory, and return its descriptor."""
     if FAST_PATHS:
-        descriptor = os.memfd_create("decent")
+        descriptor = _create_without_name()
     else:
         file = Path(tempfile.gettempdir(), f"decent-{secrets.token_hex(16)}")
         descriptor = os.open(file, FLAGS | os.O_CREAT | os.O_EXCL, 0o600)
@@ -37,6 +40,16 @@ def create(size: int) -> int:
             atexit.register(file.unlink, missing_ok=True)
     if sys.platform != "win32":
         os.ftruncate(descriptor, size)
+    return descriptor
+
+
+def _create_without_name() -> int:
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("decent")
+    # The Python of conda lacks that function, although the system has it.
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"decent", CLOSE_ON_EXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor
 
 

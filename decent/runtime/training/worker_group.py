@@ -270,7 +270,9 @@ def _shard_of(parameter: Any, values: Tensor) -> Tensor:
 
     mesh, placements = parameter.device_mesh, parameter.placements
     whole = values.view(parameter.shape)
-    return distribute_tensor(whole, mesh, placements, src_data_rank=None).to_local()
+    # Each rank has all values, but torch 2.6 can only send them again.
+    options: dict[str, Any] = {"src_data_rank": None} if torch.__version__ >= "2.7" else {}
+    return distribute_tensor(whole, mesh, placements, **options).to_local()
 
 
 def _gather_shards(parameter: Any, shard: Tensor, values: Tensor) -> Tensor:

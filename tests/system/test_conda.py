@@ -1,0 +1,18 @@
+"""The Python of conda is built for an old C library, and so lacks some functions of Linux."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from decent.system import memory
+
+
+def test_memory_is_shared_without_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    descriptor = memory.create(4096)
+    memory.map_own(descriptor, 4096)[:2] = b"hi"
+    assert memory.map_memory(memory.machine_id(), os.getpid(), descriptor, 4096)[:2] == b"hi"
+    assert not os.get_inheritable(descriptor)
+    os.close(descriptor)
