@@ -71,7 +71,7 @@ class Limits:
     waits_before_training: bool = True
     """whether a real worker that is ready may wait for others, so that its first step looks long"""
     allows_for_delays: bool = True
-    """whether continuous means expect a larger change after more steps than were planned"""
+    """whether continuous means allow for changes that a busy worker measures or judges late"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
     effort: float = 1.0

@@ -8,18 +8,11 @@ import pytest
 
 from .conftest import with_identical_gradients
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 
-@pytest.mark.parametrize(
-    ("device", "values", "shrink"),
-    [
-        ("strict", 4_000_000, 1),
-        ("strict", 40_000_000, 1),
-        ("strict", 500_000_000, 32),
-        ("cpu", 4_000_000, 1),
-    ],
-)
+@pytest.mark.parametrize("device", ["strict", "cpu"])
+@pytest.mark.parametrize(("values", "shrink"), [(4_000_000, 1), (40_000_000, 1), (500_000_000, 32)])
 def test_copies(strict: Path, tmp_path: Path, device: str, values: int, shrink: int) -> None:
     step_s = 2.0 if values // shrink > 20e6 else 0.7  # the stand-in computes on the same two cores
     for found in with_identical_gradients(strict, tmp_path, device, values, 32, step_s, shrink):

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import combinations
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -38,9 +39,11 @@ from decent.topology import Link, family
 from decent.worker import Packet, Worker
 from decent.worker.continuous import history
 from decent.worker.continuous.means import ContinuousMeans
+from decent.worker.continuous.screen import Decision, Screen
 from decent.worker.handover import Handover
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
+from decent.worker.wire.messages import Report, Stage
 
 from .common import examples
 from .ledgers import Ledgers, as_written
@@ -357,6 +360,22 @@ def test_steps_that_arrive_all_at_once_are_not_taken_for_a_huge_one(
     np.testing.assert_allclose(merged(c), START + 0.2 * 120, atol=0.01)
     for worker in c.workers.values():
         assert not worker.context.stats.left_out
+
+
+@pytest.mark.parametrize(("size", "decision"), [(0.4, Decision.SEND), (1.0, Decision.DROP)])
+def test_a_held_change_is_compared_with_the_changes_that_a_peer_has_made_then(
+    size: float, decision: Decision
+) -> None:
+    """The peer is busy, and first reports at step 15. Its changes have fallen from 0.2 to 0.06."""
+
+    def peer(step: int, change: float, usual: float) -> Any:
+        report = Report(0, step, change, usual)
+        return SimpleNamespace(report=report, recent=usual, stage=Stage.TRAINING)
+
+    screen = Screen(1, pieces=1, allows_for_delays=True)
+    screen.measure(0, np.full(4, size), norm=0.5, step=1, written=False, planned=1)
+    assert screen.decide(1, [peer(0, 0.0, 0.0)]) is Decision.HOLD
+    assert screen.decide(15, [peer(15, 0.06, 0.2)]) is decision
 
 
 def test_a_worker_that_diverges_slowly_is_left_out_when_the_others_have_calmed_down() -> None:

@@ -50,7 +50,7 @@ class Replica:
         self.others = {number: Other(peer) for number, peer in peers.items()}
         self.common = CommonModel(slots)
         self.history = History.beginning_at(0, 0, self.workers, room_for(slots.values))
-        self.screen = Screen(context.me, len(self.common.spans))
+        self.screen = Screen(context.me, len(self.common.spans), context.limits.allows_for_delays)
         self.breaks = Breaks(context)
         self.step_size = StepSize(self.workers, slots.values, power)
         self.complete = False

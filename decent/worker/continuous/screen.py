@@ -57,9 +57,11 @@ class Unsent:
 
 
 class Screen:
-    """Measures and judges the changes of worker `me` to a model of so many `pieces`."""
+    """Measures and judges the changes of worker `me` to a model of so many `pieces`. For
+    `allows_for_delays`, see `Limits`."""
 
-    def __init__(self, me: int, pieces: int) -> None:
+    def __init__(self, me: int, pieces: int, allows_for_delays: bool) -> None:
+        self._allows_for_delays = allows_for_delays
         self.report = Report(me, step=0, change=0.0, degree=Degree.SLIGHT)
         self.holds = False
         self.dropped = False  # whether the latest change was
@@ -77,7 +79,7 @@ class Screen:
         self._unsent = [Unsent(step) for _ in self._unsent]
 
     def measure(
-        self, piece: int, difference: Array, norm: float, step: int, written: bool, planned: float
+        self, piece: int, difference: Array, norm: float, step: int, written: bool, planned: int
     ) -> None:
         """Report on the `difference` to the common model, whose piece has this `norm`.
 
@@ -93,7 +95,7 @@ class Screen:
         if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator
             size = distance / math.sqrt(difference.size * steps)
             unsent.step = step
-        lateness = 1.0 if written else max(1.0, steps / planned)
+        lateness = max(1.0, steps / planned) if self._allows_for_delays and not written else 1.0
         self._full_size = size
         usual = max(self.usual, size) if lateness > 1 else self.usual
         size /= math.sqrt(lateness)
@@ -120,7 +122,10 @@ class Screen:
         self._recent_step = step
         own = replace(self.report, step=step)
         others = [_report_at(step, status) for status in statuses]
-        verdict = judge_mean([replace(own, usual=self.recent), *others])
+        reports = [replace(own, usual=self.recent), *others]
+        if self._allows_for_delays:
+            reports = [*map(_at_its_own_step, reports)]
+        verdict = judge_mean(reports)
         self.suspect = verdict.suspect
         self.holds = own.worker in verdict.held
         if self.holds or own.worker in verdict.dropped:
@@ -155,6 +160,14 @@ def _report_at(step: int, status: Status) -> Report:
     report = replace(report, usual=min(report.usual, status.recent * 2**halvings))
     if status.stage != Stage.TRAINING:  # it makes no further change, for which to wait
         report = replace(report, step=max(report.step, step + LAG))
+    return report
+
+
+def _at_its_own_step(report: Report) -> Report:
+    """Return the report on an abrupt change that is held, with the step at which it was made. The
+    others may be judged much later, when their own changes have become small."""
+    if report.degree == Degree.ABRUPT and report.held_at is not None and not report.written:
+        return replace(report, step=report.held_at)
     return report
 
 

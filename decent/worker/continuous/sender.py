@@ -264,8 +264,8 @@ class Sender:
         context = self._context
         chunks = replica.common.chunks[piece]
         step = context.handover.steps_in(chunks, context.clock.steps)
-        planned = self._planned_steps if context.limits.allows_for_delays else math.inf
-        replica.screen.measure(piece, difference, norm, step, context.take_written(chunks), planned)
+        written = context.take_written(chunks)
+        replica.screen.measure(piece, difference, norm, step, written, self._planned_steps)
         return difference, norm
 
     def judge(self) -> bool:
