@@ -49,6 +49,11 @@ TESTS_OF_DEPENDENCIES = [
     "transport/test_versions.py",
     "transport/test_zeromq.py",
 ]
+WITH_NEWER_TYPES = [
+    "learning/test_file_merge.py::test_complex_numbers_have_a_mean",
+    "learning/test_file_merge.py::test_numbers_that_are_packed_are_refused",
+]
+"""write files with types that the lowest safetensors does not know"""
 TESTS_IN_BASE = {
     "datasets": [
         f"{OWN}::test_images_are_read_from_a_data_set",
@@ -120,6 +125,7 @@ def tests_pass(environment: Path, groups: Iterable[list[str]]) -> bool:
         skips = Path(folder, "skips")
         skips.touch()
         options = [f"--skips-to={skips}", "--disable-warnings", "--durations=8"]
+        options += [f"--deselect=tests/{each}" for each in WITH_NEWER_TYPES]
         pytest = [environment / "bin/python", "-m", "pytest", *options, *tests]
         has_failed = subprocess.call(pytest, cwd=ROOT)
         skipped = skips.read_text("utf-8")
