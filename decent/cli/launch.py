@@ -206,11 +206,10 @@ def launch(
     start: Engine = launch
     if resume is None:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
-        if not engine and own.workers is None:
-            own = run.with_default_workers(target, own, script)
-            if own.workers == 1:
-                click.echo(ONE_WORKER, err=True)
-        plan = run.make_plan(target, own, script, scripts=True)
+        complete = own if engine else run.with_default_workers(target, own, script)
+        plan = run.make_plan(target, complete, script, scripts=True)
+        if own.workers is None and complete.workers == 1:
+            click.echo(ONE_WORKER, err=True)
     elif targets or module:
         raise click.UsageError("--resume uses the configuration of that run: give no other")
     else:
