@@ -27,8 +27,8 @@ SCRIPT_ARGUMENTS = "decent.script_arguments"
 COMMAND_LINE = "decent.command_line"
 """keys of `ctx.meta`: the script's arguments; all words, divided into ours and the script's"""
 ONE_WORKER = (
-    "one worker, because this machine has no second GPU. To end sooner, add --invite 1 for another "
-    "machine, or -n 2 for two workers on the processor"
+    "starting one worker, because this machine has no GPU for a second one. To end sooner, add "
+    "--invite 1 for another machine. A script that trains on the processor can use -n 2"
 )
 LAUNCHER_ONLY = ("--hosts", "--engine", "-n", "--workers", "--until")
 """options with a value that are not passed on to `decent worker` on other machines"""

@@ -41,8 +41,6 @@ AMONG = "decent.among"
 """metadata of a merged model: the ids of its workers"""
 ADAPTERS = "decent.adapters"
 """metadata: how adapters were merged, unless the model has the means of their factors"""
-LARGE_BASE = 100e6
-"""bytes of frozen parameters that are not stored for a script which saves its own result"""
 
 
 class ResultWriter:
@@ -64,8 +62,8 @@ class ResultWriter:
         `planned` is the number of steps, and `metrics` are measures of this worker's own model so
         far. `parameters` are those of the flat vector, in order; by default the model's learnable
         ones. `here` are the workers that use this folder, by default all. This worker's own model
-        is saved without the `frozen` parameters. If decent `is_attached` to a script, that saves
-        its own result, so the merged model need not be complete either.
+        is saved without the `frozen` parameters. `is_attached` is true for a script without a
+        `Gossip`; the merged model then lacks the base of an adapter too.
         """
         self.ended = "training"
         self.among: list[int] = []
@@ -192,12 +190,11 @@ class ResultWriter:
         return report
 
     def _base_to_leave_out(self, model: nn.Module) -> Collection[str]:
-        """Return the frozen parameters that the merged model's file can do without."""
-        if self._frozen is None or not self._is_attached:
+        """Return the frozen base of an adapter of peft, if the script saves its own result."""
+        has_adapter = peft_models.find_peft_model(model) is not None
+        if self._frozen is None or not (self._is_attached and has_adapter):
             return ()
-        base = self._frozen.unchanged()
-        is_large = sum(each.nbytes for each in base.values()) > LARGE_BASE
-        return base.keys() if is_large or peft_models.find_peft_model(model) is not None else ()
+        return self._frozen.unchanged().keys()
 
     def _save_in_place_of_own_model(self, save: Callable[[], object]) -> bool:
         """Call `save`, which writes a model. If the disk is full, remove this worker's own model,
@@ -272,7 +269,7 @@ def save_merged_model(
     """Save the merged `model` of the workers `among` in the run's folder, and return its path.
 
     A model with an adapter of peft is saved as peft does, too, and one of transformers or diffusers
-    for `from_pretrained`, unless it is saved `without` some parameters.
+    for `from_pretrained`. `without` names the parameters of an adapter's base that are left out.
     """
     files = RunFolder(folder)
     own = folder / sets.result_file_name(among)
@@ -294,7 +291,7 @@ def save_merged_model(
         merged = _rename_with_digest(own, files.merged)
         if peft_model is not None:
             peft_models.save_adapter(folder, peft_model)
-        elif not without:
+        else:
             save_as_pretrained(folder / PRETRAINED, model, merged)
         return merged
 

@@ -1,7 +1,7 @@
 """Parameters that training does not change, such as the base of an adapter.
 
-They may be far larger than the rest of a model. So they are never sent, and are not in each
-worker's model and checkpoints. The merged model has them if they are small enough.
+They may be far larger than the rest of a model. So the merge does not send them, and they are not
+in each worker's model and checkpoints.
 """
 
 from __future__ import annotations

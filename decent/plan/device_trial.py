@@ -43,7 +43,8 @@ SETTINGS = {"schedule.scale_lr": False, "work.shared": False}
 
 
 class Trial(NamedTuple):
-    """What one worker has found."""
+    """The measurements of one worker. `lag` and `error` are the relative errors of the probe before
+    and after the merge."""
 
     device: str
     loss: float
@@ -51,7 +52,7 @@ class Trial(NamedTuple):
     lag: float
     error: float
     added_s: float
-    """by decent to the time of a step"""
+    """the time that decent adds to a step"""
 
     @property
     def is_right(self) -> bool:

@@ -34,7 +34,6 @@ from decent.transport.zeromq import ZeroMQ
 
 CHECKPOINTS = 3
 """checkpoints of a worker that exist at the same time, with the one being written"""
-REPORT = "please report this, with all that this command has printed"
 READ_MEMORY = """
 import sys
 from decent.system.memory import machine_id, map_memory
@@ -71,7 +70,7 @@ def check_machine(
     devices = _check_devices(config)
     yield devices
     if not devices.fails and best_device() != "cpu":
-        yield from _check_training(config)
+        yield _check_averaging(config)
     sizes = {"training_bytes": 0, "gossip_bytes": 0}
     if not config.script.is_set and not devices.fails:
         try:
@@ -138,28 +137,30 @@ def _check_devices(config: Config) -> MachineFinding:
     return MachineFinding("GPUs", found, remedy)
 
 
-def _check_training(config: Config) -> Iterator[MachineFinding]:
+def _check_averaging(config: Config) -> MachineFinding:
     """Train with two workers on each accelerator of the run, or on all of this machine."""
     devices = find_devices(AUTO if config.runtime.device == "cpu" else config.runtime.device)
+    remedy = "please report this, with all that this command has printed"
     try:
         with warnings.catch_warnings(action="ignore", category=InputWarning):  # they share cards
             trials = try_devices(devices)
     except RuntimeFault as error:
-        yield MachineFinding("training", f"fails: {error}", REPORT, True)
-        return
-    for device in devices:
-        own = [each for each in trials if each.device == device]
-        yield _describe_trial(max(own, key=lambda each: (not each.is_right, each.added_s)))
+        return MachineFinding("averaging", f"fails on {', '.join(devices)}: {error}", remedy, True)
+    trials.sort(key=lambda each: (not each.is_right, each.added_s))
+    worst = {each.device: each for each in trials}
+    found = "\n".join(_describe_trial(worst[device]) for device in devices)
+    if all(each.is_right for each in trials):
+        return MachineFinding("averaging", found)
+    return MachineFinding("averaging", found, remedy, True)
 
 
-def _describe_trial(trial: Trial) -> MachineFinding:
-    found = (
-        f"{'right' if trial.is_right else 'wrong'} with two workers\n"
+def _describe_trial(trial: Trial) -> str:
+    return (
+        f"{'right' if trial.is_right else 'wrong'} on {trial.device}, with two workers\n"
         f"loss {trial.loss:.4f}, on the CPU {trial.cpu_loss:.4f}\n"
         f"known values off by {trial.lag:.1%} in training, {trial.error:.2%} at the end\n"
         f"decent adds {1e3 * trial.added_s:.1f} ms to a step with {PROBE / 1e6:.0f}M parameters"
     )
-    return MachineFinding(trial.device, found, "" if trial.is_right else REPORT, not trial.is_right)
 
 
 def _check_memory(needed: int, is_script: bool) -> MachineFinding:

@@ -40,8 +40,11 @@ def visible() -> list[str]:
 
 
 def show_only(worker: int, count: int = 1) -> bool:
-    """Let this process see only the `count` cards of the `worker` with this number on its machine.
-    If there are too few, workers share them. Return false if there are none."""
+    """Hide all cards from this process except the `count` that belong to `worker`.
+
+    `worker` counts the workers of this machine from 0. Workers share cards if the machine has too
+    few for all. If it has fewer than `count`, nothing is hidden, and the result is false.
+    """
     names = visible()
     groups = len(names) // count
     if groups:

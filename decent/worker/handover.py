@@ -1,12 +1,13 @@
-"""What a worker knows about how the local steps reach its parameters."""
+"""Tell a worker which training steps its copy of the parameters contains."""
 
 from __future__ import annotations
 
 
 class Handover:
-    """This class is for a training that changes the worker's parameters themselves.
+    """The default, for simulations: each step changes the worker's parameters at once.
 
-    A real training has a model of its own, and its steps arrive later (see `communicator.demand`).
+    In a real run, training has a model of its own, which is copied to the worker later.
+    `communicator.demand.Demand` overrides these methods for that.
     """
 
     @property

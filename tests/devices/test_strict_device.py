@@ -104,7 +104,7 @@ save_file({name: each.cpu() for name, each in model.state_dict().items()}, f"{me
 def test_a_script_with_batch_norm_and_the_check(python: Python, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     launch = "launch -n 2 -o run --set runtime.checkpoint_every=50 train.py"
-    assert re.search("strict:0 +right", python(COMMANDS, launch, "plan --check"))
+    assert re.search("averaging +right on strict:0", python(COMMANDS, launch, "plan --check"))
     merged = load_file(tmp_path / "run" / "merged.safetensors")
     for me in range(2):
         own = load_file(tmp_path / f"{me}.safetensors")
@@ -115,6 +115,7 @@ def test_identical_gradients_leave_the_rate_as_it_is(strict: Path, tmp_path: Pat
     """The model is so large that only a quarter is copied in each step."""
     for found in with_identical_gradients(strict, tmp_path, "strict", 500_000_000, 80, 0.1, 1024):
         assert found["peak"] < 1.1
+        assert found["interval"] < 20, "without copies, the factor would stay 1 anyway"
 
 
 def test_an_unchanged_script_does_the_job_that_it_does_alone(

@@ -137,13 +137,14 @@ def test_diffusers_loads_an_expert_and_draws_the_same(saved: Saved, kind: str) -
     assert_alike(by_decent("anna", saved(kind)), by_diffusers(pipeline))
 
 
-@pytest.mark.parametrize("form", ["diffusers", "with settings", "kohya"])
+@pytest.mark.parametrize("form", ["diffusers", "with settings", "DoRA", "kohya"])
 def test_an_adapter_of_other_scripts_is_an_expert(saved: Saved, form: str) -> None:
     from diffusers import utils
 
     pipeline = small_pipelines.make("stable_diffusion")
     config = peft.LoraConfig(r=2, lora_alpha=6, target_modules=["to_q", "to_out.0"])
     config.init_lora_weights = False
+    config.use_dora = form == "DoRA"
     pipeline.unet.add_adapter(config)
     tensors = peft.get_peft_model_state_dict(pipeline.unet)
     if form == "kohya":

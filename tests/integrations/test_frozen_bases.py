@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import torch
 from diffusers import UNet2DConditionModel
 from experts import small_pipelines
 from real.conftest import project as project
-from real.runs import Project
+from real.runs import Project, Run
 from safetensors.torch import load_file
 
 pytestmark = pytest.mark.real
+
+
+def checkpoints_of(run: Run) -> list[Path]:
+    """Return the files with the training's part of all checkpoints."""
+    files = [*run.folder.glob("workers/**/*training*.pt")]
+    assert files, [*run.folder.rglob("*")]
+    return files
+
 
 DIFFUSERS = """
 import diffusers, peft, torch
@@ -40,7 +50,7 @@ def test_the_run_folder_has_only_the_adapter_of_diffusers(
     run.check_merged([0, 1])
     for file in run.folder.rglob("*.safetensors"):
         assert all(".lora_" in name for name in load_file(file)), file
-    for file in run.folder.rglob("*training*.pt"):
+    for file in checkpoints_of(run):
         assert torch.load(file, weights_only=False)["model"] == {}
     name = "pytorch_lora_weights.safetensors"
     torch.testing.assert_close(load_file(run.folder / name), load_file(f"own/{name}"))
@@ -82,5 +92,5 @@ def test_each_worker_may_store_the_base_in_its_own_way(project: Project, first: 
     run = project.launch(script, 4, "runtime.checkpoint_every=5")
     run.check_merged(range(4))
     assert run.summary["buffers"]["norm statistics"]["policy"] == "average"
-    for file in run.folder.glob("workers/*/checkpoints/*"):
+    for file in checkpoints_of(run):
         assert file.stat().st_size < 512 * 512 / 4, file

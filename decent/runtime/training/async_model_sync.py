@@ -38,8 +38,8 @@ from decent.runtime.training.model_sync import ADD, READ, SET, ModelSync, Parame
 BUCKET = 1 << 22
 """the least number of values in a bucket, except the last one"""
 MAX_SENT = 3 << 24
-"""No further bucket is sent while so many values are under way, and a quarter of the model. Their
-copies take memory on the GPU"""
+"""values that may be under way at once, or a quarter of the model if that is more. Their copies
+take memory on the GPU"""
 POLL_S = 0.001
 
 
@@ -68,7 +68,7 @@ class Bucket:
     has_news: bool = False
     """whether c has changes of the communicator, and not only what was rounded off"""
     delay: int = 1
-    """the local steps after which it could be sent again, the last time"""
+    """the local steps that its latest way to the vector took"""
     step: int = 0
     """the local steps in the values that were sent last"""
     copied_step: int = 0

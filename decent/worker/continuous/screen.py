@@ -7,9 +7,9 @@ applies the rules of `merge.screening` to itself and the latest reports of its p
 The difference to the common model is no measure for that: a slow link leaves more of it unsent.
 What counts is how it has changed since the worker last looked.
 
-On a busy machine that may be k times as many steps ago as planned. If these steps had one
-direction, the size of the change is √k times the usual one. So the worker is judged by a size that
-is so much smaller, and others are compared with the full one.
+A busy worker may look only after k times as many steps as planned. If these steps had one
+direction, its change looks √k times too large. So its size is divided by √k when this worker is
+judged, but not when it is the yardstick for others.
 """
 
 from __future__ import annotations

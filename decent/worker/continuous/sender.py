@@ -2,7 +2,7 @@
 
 A *round* goes through the pieces of the model once, and sends one update for each. It begins after
 a local step, and is planned to take as long as a step. If steps are too short for that, or the
-model is too large, a round takes several steps. So it does if values arrive from a GPU only rarely.
+model is too large, or a GPU copies its values only every few steps, a round takes several steps.
 
 After the last step, further rounds send what is left, for a limited time. A *flush* does the same
 after any step.
