@@ -60,9 +60,16 @@ class Progress:
         """Time the steps from now on."""
         self._timed = self._clock.steps, now_s
 
+    def leave_out_step(self) -> None:
+        """Do not time the running step, which includes something else."""
+        self._timed = None
+
     def on_steps(self, now_s: float) -> None:
         """Note that the clock has counted further steps."""
-        steps, since_s = self._timed or (self._clock.steps, now_s)
+        if self._timed is None:
+            self.time_from(now_s)
+            return
+        steps, since_s = self._timed
         if now_s >= since_s + SAMPLE_S and self._clock.steps > steps:
             self._durations_s.append((now_s - since_s) / (self._clock.steps - steps))
             self._step_s = min(m.LONGEST_S, median_low(self._durations_s))

@@ -229,9 +229,12 @@ class Worker:
         self.poll(now_s)
 
     def on_ready(self) -> None:
-        """Note that training is told that it may begin. It may wait long for other machines, and a
-        round of continuous means is planned to last as long as a step."""
-        if isinstance(self.means, ContinuousMeans) and self.context.limits.waits_before_training:
+        """Note that training is told that it may begin. It may wait long for other machines, so its
+        first step says nothing about its speed, or about the length of a round of means."""
+        if not self.context.limits.waits_before_training:
+            return
+        self.run_progress.leave_out_step()
+        if isinstance(self.means, ContinuousMeans):
             self.context.clock.leave_out_step()
 
     def measured_step(self) -> AbstractContextManager[object]:

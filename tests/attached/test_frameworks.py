@@ -31,6 +31,25 @@ def test_a_generated_script(project: Project, framework: str, seed: int) -> None
     assert run.summary["notices"] == []
 
 
+def test_a_slow_start_and_a_slow_checkpoint_lose_no_samples(project: Project) -> None:
+    """The other worker gets ahead of the main process, which is slow to save."""
+    script = changed(
+        Habits("accelerate", limit=30).script(),
+        *("step += 1", "step += 1; toy.time.sleep(step == 1)"),
+        *("os.makedirs(", "toy.time.sleep(0.5); os.makedirs("),
+    )
+    both = Comparison(project, script)
+    both.check_same_job(2)
+    both.check_divided(2)
+
+
+def test_a_barrier_waits_for_a_main_process_with_other_data(project: Project) -> None:
+    """After the barrier, the script expects the file that the main process writes."""
+    slow_save = 'toy.time.sleep(1); os.replace("model.tmp"'
+    script = changed(Habits("fabric").script(), 'os.replace("model.tmp"', slow_save)
+    Comparison(project, script).run_together(2, "work.data=private").check_merged([0, 1])
+
+
 @pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_a_stopped_trainer_resumes(project: Project, framework: str) -> None:
     both = Comparison(project, press_ctrl_c_at(20) + Habits(framework, accumulated=1).script())

@@ -70,6 +70,15 @@ def test_a_worker_that_is_far_behind_has_no_part_until_it_has_caught_up() -> Non
     assert late.bounds(119).share == 0.5
 
 
+def test_a_pause_of_the_foremost_worker_does_not_make_another_one_far_behind() -> None:
+    """Its first steps have included the pause, so it reports long ones."""
+    lead, late = views_of([1.0, 1.0], 16, 0.0)
+    late.step_s = 0.01
+    late.peers[0] = Peer(25, 3.0, Part(1.0, lead.claims))
+    late.withdraw_or_return(speed=0.0)
+    assert late.bounds(16).share == 0.5
+
+
 @pytest.mark.parametrize("share", [1, 0.5, 0.2])
 @pytest.mark.parametrize("noise", [0.1, 1, 10])
 @pytest.mark.parametrize("oscillates", [False, True])

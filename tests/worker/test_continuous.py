@@ -220,7 +220,7 @@ def test_a_worker_that_joins_reads_the_model_while_the_others_go_on() -> None:
     assert bytes_of(c, "partial", "result") == 0
 
 
-def test_a_long_wait_before_the_first_step_does_not_delay_the_updates() -> None:
+def test_a_long_wait_before_the_first_step_is_not_timed_as_a_step() -> None:
     """As with --wait, while a friend receives the data."""
     c = make(2, paces=[Pace(300.0)] * 2)
     for worker in c.run(10.0).workers.values():
@@ -230,6 +230,7 @@ def test_a_long_wait_before_the_first_step_does_not_delay_the_updates() -> None:
         for worker in c.workers.values():
             wander(worker)
             worker.advance(step, 100.0 + step * STEP_S)
+            assert worker.run_progress.report().step_s == pytest.approx(STEP_S if step > 1 else 0)
     assert min(means(c.workers[0]).replica.history.counts) >= 18
 
 

@@ -148,6 +148,13 @@ class AttachedGossip(Gossip):
                 found[worker] = Peer(report.step, report.step_s, report.training.part, report.ended)
         return found
 
+    def is_past(self, worker: int, step: int) -> bool:
+        """Return whether a peer has made more than so many steps, or makes no further one."""
+        if worker not in self._progress.neighbours:
+            return False
+        is_dead, _, report = self._progress.neighbours[worker]
+        return is_dead or (report is not None and (report.ended or report.step > step))
+
     def others_with_other_data(self) -> list[int]:
         """Return the peers that are known to have other data."""
         own = self._progress.data_told

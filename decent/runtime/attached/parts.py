@@ -135,6 +135,11 @@ class Parts:
     def _is_far(self, steps: int, step_s: float) -> bool:
         return steps > BEHIND_STEPS and steps * step_s > BEHIND_S
 
+    def _is_far_behind(self, lead: Peer) -> bool:
+        """The shorter of the two workers' steps counts, because one may have included a pause."""
+        known_s = [each for each in (lead.step_s, self.step_s) if each]
+        return self._is_far(lead.step - self.step, min(known_s, default=0.0))
+
     def laggards(self, by: int | None = None) -> list[int]:
         """Return the training peers that lack more than so many steps, but are not far behind.
         By default that is as many as workers in step may differ by."""
@@ -165,8 +170,7 @@ class Parts:
         lead = self.lead
         is_needed = not any(each.trains for each in self.peers.values())
         if self.claims[-1].weight:
-            step_s = (lead and lead.step_s) or self.step_s
-            if lead is not None and self._is_far(lead.step - self.step, step_s):
+            if lead is not None and self._is_far_behind(lead):
                 self.claim(0.0, self.step)
         elif not self.lag:
             self.claim(self._fair_weight(speed), self.step if is_needed else None)

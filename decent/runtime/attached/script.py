@@ -304,7 +304,7 @@ class Script:
         else:
             with self._inside():
                 training.flush()
-                self.turns.wait_for_main(name, training.is_in_step_with)
+                self.turns.wait_for_main(name, training.may_wait_for)
 
     @contextmanager
     def unobserved(self) -> Iterator[None]:

@@ -426,15 +426,12 @@ class Training:
         waits_for_main = first in laggards and parts.peers[first].step_s < self._timing.alone_s
         return parts.is_early or waits_for_main or (has_time and bool(laggards))
 
-    def is_in_step_with(self, worker: int) -> bool:
-        """Return whether another worker trains at about the same step; for a loop that waits."""
+    def may_wait_for(self, worker: int) -> bool:
+        """Return whether another worker can still reach this point of the script. A loop that waits
+        for it calls this repeatedly."""
         self.gossip.attend()
         self._exchange_news()
-        peer = self._parts.peers.get(worker)
-        if not self.gossip.knows_all:
-            return True
-        is_near = peer is not None and (peer.step >= self.step or worker in self._parts.laggards(0))
-        return is_near and peer is not None and peer.trains
+        return not (self.gossip.knows_all and self.gossip.is_past(worker, self.step))
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
