@@ -118,6 +118,11 @@ class Progress:
         ]
         return min(1.0, max(shares, default=0.0))
 
+    def lead_to_follow(self) -> float:
+        """Return the `lead` for a script. That is 0 until it has said how it reads its data: if it
+        divides epochs with its peers, skipping steps would lose its samples."""
+        return 0.0 if self.training.reading is None else self.lead()
+
     def step_to_join_at(self) -> int:
         """Return the run's step for a worker that has just taken over a peer's model and steps."""
         planned = self.training.planned

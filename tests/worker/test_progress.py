@@ -33,7 +33,7 @@ def unequal(speeds: list[float], data: list[int] | None = None, **options: objec
     return c
 
 
-def tell(worker: Worker, **fields: int) -> None:
+def tell(worker: Worker, **fields: object) -> None:
     worker.run_progress.training = replace(worker.run_progress.training, **fields)
 
 
@@ -64,6 +64,16 @@ def test_a_worker_that_has_slept_continues_with_the_others() -> None:
     merged(c)
     assert c.now_s < 55
     assert 55 < own_steps(c)[1] < 65
+
+
+@pytest.mark.parametrize(("epochs", "follows"), [(0, True), (3, False)])
+def test_a_long_first_step_makes_no_script_skip_its_epochs(epochs: int, follows: bool) -> None:
+    """The script says only after that step how it reads its data."""
+    slow = unequal([1, 0.001]).run(50.0).workers[1]
+    assert slow.run_progress.lead() > 0.2
+    assert slow.run_progress.lead_to_follow() == 0
+    tell(slow, reading=m.Reading(epochs=epochs))
+    assert (slow.run_progress.lead_to_follow() > 0.2) == follows
 
 
 def test_a_small_plan_does_not_end_a_large_one() -> None:

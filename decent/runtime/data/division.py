@@ -268,7 +268,6 @@ class Division:
         self._has_stepped = True
         self._in_step = self._in_step or batches
         self.leases.use(batches * self.data.batch_size)
-        self._is_uneven |= any(0 < each.version < USED for each in self.leases.table)
         if not (batches and self.epochs and self._is_uneven):
             return 1.0
         own_steps = 1 + math.ceil(self._samples_left(self.epoch) / self.samples_in_step)
@@ -286,6 +285,7 @@ class Division:
         """Take the tables of the `neighbours`, then inherit and give samples."""
         if self.data.lanes > 1:
             share_out(self.leases, own, neighbours, self._last_epoch)
+            self._is_uneven |= any(0 < each.version < USED for each in self.leases.table)
 
     # checkpoints
 

@@ -182,7 +182,7 @@ class SharedState:
 
     def publish_progress(self, progress: Progress) -> None:
         """Write what the communicator knows about the progress of the run."""
-        self._lead[0] = progress.lead()
+        self._lead[0] = progress.lead_to_follow()
         self.finishing = progress.finish
         left_s = progress.unfinished_s()
         self._unfinished_s[:] = [left_s.get(int(peer), 0.0) for peer in self._neighbours]
