@@ -119,6 +119,16 @@ def test_a_sample_counts_the_same_at_any_speed_and_batch_size() -> None:
     assert factors[2] == pytest.approx(4 * factors[0])
 
 
+@given(st.lists(st.integers(1, 20), min_size=2, max_size=5))
+def test_the_updates_of_a_divided_step_add_up_to_the_mean_of_its_samples(sizes: list[int]) -> None:
+    gradients = np.arange(sum(sizes))
+    parts = np.split(gradients, np.cumsum(sizes)[:-1])
+    trainings = [m.Training(part=m.Part(size / sum(sizes))) for size in sizes]
+    members = [Member(1.0, m.Progress(each)) for each in trainings]
+    factors = [share_of(members[k:] + members[:k]).factor for k in range(len(sizes))]
+    assert np.dot(factors, [each.mean() for each in parts]) == pytest.approx(gradients.mean())
+
+
 def test_a_very_slow_worker_is_told_so() -> None:
     c = unequal([1, 0.03], steps=330)
     merged(c)
