@@ -124,6 +124,12 @@ class Parts:
         return max(self.peers.values(), key=lambda each: each.step, default=None)
 
     @property
+    def latest_start(self) -> int:
+        """The latest step at which a peer's claims begin."""
+        claims = [each.part.claims for each in self.peers.values()]
+        return max((each[0].step for each in claims if each), default=0)
+
+    @property
     def lag(self) -> int:
         """The steps that this worker lacks, beyond those by which reports may be off."""
         lead = self.lead

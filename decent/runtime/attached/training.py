@@ -126,7 +126,8 @@ class Training:
         world = self._world
         arrived_s = time.perf_counter()
         first_s = arrived_s - (self._loaders.first_batch_s or arrived_s)
-        claims = [Claim(0, 0.0 if world.rejoins and not world.phases else 1.0)]
+        is_late = world.rejoins and not world.phases
+        claims = [Claim(0, 0.0) if is_late else Claim(first_step or 0, 1.0)]
         with _own_settings(self.optimizers), unfrozen(self.model.learnable):
             self.gossip = gossip = AttachedGossip(
                 self.model.outline,
@@ -150,6 +151,8 @@ class Training:
             self._parts.peers = dict.fromkeys(others, Peer(2**52, 0.0, Part(1.0, (Claim(0, 1.0),))))
         elif gossip.knows_all:
             self._parts.peers = dict(gossip.peers(wait_s=None))
+            if not is_late:  # the script of a peer may have loaded a later checkpoint
+                self._skips_to = max(self._skips_to, self._parts.latest_start)
         self._step_size = StepSize(self.optimizers) if gossip.scales_rates else None
         self._meetings = None
         session = gossip.peer_session
