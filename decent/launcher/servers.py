@@ -350,7 +350,9 @@ class Servers:
         """Print a line if a machine with another protocol has come. If this machine is the one
         that comes, it gets an error instead."""
         status = self.status
-        is_coming = status is None or (status.sender.state == "waiting" and 0 not in self.workers)
+        if status is None or status.sender.state == "failed":
+            return
+        is_coming = status.sender.state == "waiting" and 0 not in self.workers
         if version.protocol == OWN.protocol or is_coming or self._closing.is_set():
             return
         with self._lock:

@@ -225,6 +225,17 @@ def test_a_run_of_release_3_gets_no_message_that_would_end_it(
     assert unseal(text, "run", TOKEN) is None
 
 
+@pytest.mark.parametrize("state", ["waiting", "failed"])
+def test_no_warning_comes_before_or_after_the_error(
+    server: RendezvousServer, state: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with closing(OurMachine(server, worker=1)) as ours:
+        ours.servers.status = Message(Member(name="pc", id="0", state=state))
+        ask(server, LATER, [0], text_of(LATER, 0))
+        ours.exchange()
+    assert capsys.readouterr().err == ""
+
+
 def find_run(server: RendezvousServer) -> join.FoundRun:
     return join.find_run(Code((f"{HOST}:{server.port}",), "run", TOKEN), LocalNetwork([]))
 
