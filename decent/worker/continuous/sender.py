@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from decent.worker.continuous import drift, sparse
+from decent.worker.continuous import sparse
 from decent.worker.continuous.common import LARGEST, UNIT
 from decent.worker.continuous.history import Entry
 from decent.worker.continuous.replica import Other, Replica
@@ -117,7 +117,6 @@ class Sender:
         self._context = replica.context
         self._progress = progress
         self._has_straggled = False  # so its difference has the changes of many steps
-        self._drift_gain: float | None = None  # while changes are set aside (see `drift`)
         self._round: Round | None = None
         self._free_s = -math.inf  # when the links will have carried the latest update
         self._began_s: float | None = None  # when the first round began
@@ -258,9 +257,7 @@ class Sender:
         """Report on a piece. Return its difference and the norm of the common model there; or stop
         this worker, if it has diverged."""
         replica = self._replica
-        if self.ending:
-            replica.set_aside(piece, None)
-        difference, norm = replica.difference(piece)
+        difference, norm = replica.common.difference(piece)
         if not max(difference.max(), -difference.min()) < LARGEST * 2**16:
             self._context.fail_diverged()
             return None
@@ -303,14 +300,9 @@ class Sender:
         self._has_straggled |= is_straggler
         part = self.share()
         weight = part.share
-        aside = None
         if not self._replica.screen.report.written:  # what a script has written is no step
             weight = part.share if self._has_straggled else part.factor
-            if self._drift_gain and weight and not is_straggler:
-                aside = None if self.ending else self._next_aside(round.piece, difference)
-                weight *= self._drift_gain
-            else:
-                weight *= self._replica.step_size.gain
+            weight *= self._replica.step_size.gain
         rate = self._bytes_per_second(round.seconds)
         encoded = None
         if weight and not is_straggler:
@@ -330,7 +322,6 @@ class Sender:
                 return
             if encoded is not None:
                 self._send_update(round.piece, encoded, weight, rate)
-            self._replica.set_aside(round.piece, aside)
             self._replica.screen.note_unsent(round.piece, difference)
             round.left += float(difference @ difference)
             round.piece += 1
@@ -360,33 +351,6 @@ class Sender:
             del self._sent_s[next(iter(self._sent_s))]
         model_bytes = replica.slots.array[0].nbytes
         context.stats.models_sent += len(receivers) * encoded.payload.nbytes / model_bytes
-
-    # data that differ
-
-    def _delay(self) -> float:
-        """Return the steps of the fastest worker that an update takes to act on all gradients."""
-        way_s = max((other.round_trip_s / 2 for other in self._replica.alive), default=math.inf)
-        reports = [self._progress.report(), *(each for _, each in self._progress.living())]
-        steps_s = [each.step_s for each in reports if each.step_s] or [self.round_s]
-        steps = max(self._planned_steps, self._context.handover.lag)
-        return (steps * max(steps_s) + way_s) / min(steps_s)
-
-    def _watch_drift(self) -> None:
-        """Decide after a round whether the next one sets its unsent changes aside."""
-        context = self._context
-        self._replica.drift.on_round()
-        self._drift_gain = None
-        may_correct = context.limits.corrects_drift and self._progress.data_differ
-        if may_correct and self._replica.drift.is_strong and self._delay() <= drift.MOST_DELAY:
-            self._drift_gain = drift.GAIN / self._delay()
-            context.stats.drift_rounds += 1
-
-    def _next_aside(self, piece: int, difference: Array) -> drift.Aside:
-        """Return what is set aside, once the update has been subtracted from `difference`."""
-        step = self._replica.screen.report.step
-        before = self._replica.aside.get(piece)
-        expected = drift.expected_change(before, difference, step, self._context.handover.lag)
-        return drift.Aside(step, difference, expected)
 
     # how much is sent
 
@@ -479,9 +443,7 @@ class Sender:
             step_size = self._replica.step_size
             part = self.share()
             warm = warmth(self._progress.step, self._progress.training.planned)
-            self._watch_drift()
-            machines = 1.0 if self._drift_gain else min(1 + len(among), part.machines)
-            step_size.on_round(round.share, round.length, machines, warm)
+            step_size.on_round(round.share, round.length, min(1 + len(among), part.machines), warm)
             stats.speed = part.speed if self._progress.is_speed_known else 1.0
             stats.lr_factor = step_size.lr_factor
             context.set_lr_factor(step_size.lr_factor)
