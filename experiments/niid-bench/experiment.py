@@ -80,7 +80,7 @@ def plot(figures: dict[str, Any], folder: Path) -> None:
     figure, _ = style.panels(len(PUBLISHED), width=4.0, height=2.2)
     for axes, (labels, published) in zip(figure.axes, PUBLISHED.items(), strict=True):
         rows = [row for row in figures["rows"] if row["labels"] == labels]
-        shown = {"best published": published}
+        shown = {"best in Flower's repetition": published}
         shown |= {row["method"]: fmean(row["accuracies"]) for row in rows}
         colours = ["C0" if name in ("default", "whole means") else "0.7" for name in shown]
         bars = axes.barh([*shown], [100 * each for each in shown.values()], color=colours)
