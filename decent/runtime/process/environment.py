@@ -42,7 +42,6 @@ def set_environment(world: World, is_attached: bool = False) -> None:
         variables["LOCAL_RANK"] = "0"
     if world.config.runtime.ranks and is_attached:
         _give_on_demand(variables, world.asked_for_rank)
-        sys.meta_path.insert(0, _OnImport(lambda _: variables.clear()))
     elif world.config.runtime.ranks:
         os.environ.update(variables)
         sys.meta_path.insert(0, _OnImport(partial(_hide_ranks, variables)))
@@ -50,7 +49,7 @@ def set_environment(world: World, is_attached: bool = False) -> None:
 
 def _give_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
     """Let `os.environ[name]` find these variables, and `get` too if its default is a rank of 0.
-    `asked` gets the names that were used."""
+    The `LIBRARIES` use `get`, so that ends with their import. `asked` gets the names in use."""
     kind: Any = type(os.environ)
 
     class Environment(kind):  # type: ignore[misc]
@@ -69,7 +68,8 @@ def _give_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
 
         def get(self, name: str, default: Any = None) -> Any:
             is_rank = name.endswith("RANK") and name in variables and default in (0, "0")
-            return self[name] if is_rank or name in self else default
+            is_given = is_rank and not any(each in sys.modules for each in LIBRARIES)
+            return self[name] if is_given or name in self else default
 
         def pop(self, name: str, *default: Any) -> Any:
             return default[0] if default and name not in self else super().pop(name)
