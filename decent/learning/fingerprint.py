@@ -27,7 +27,12 @@ def declared_fingerprint(config: Config, worker: int) -> int:
     gives each worker data of its own."""
     if config.work.data == "auto" and config.script.is_set:
         return 0
-    return 1 if config.work.data == "same" else 2 + worker
+    return 1 if config.work.data == "same" else private_fingerprint(worker)
+
+
+def private_fingerprint(worker: int) -> int:
+    """Return a fingerprint that differs from the other workers', and says nothing about data."""
+    return 2 + worker
 
 
 def fingerprint(data: Any) -> int:

@@ -45,6 +45,8 @@ class Script:
         self.is_observed = True
         """false once the script has created a Gossip, and while a framework makes trial steps"""
         self.has_own_gossip = False
+        self.has_privacy = False
+        """whether its steps are differentially private (see `integrations.attached.opacus`)"""
         self.steps_made = 0
         """by any optimizer of the training"""
         self.framework = Framework()
@@ -160,6 +162,7 @@ class Script:
         self.training = Training(
             world, model, optimizers, self.loaders, self.framework, numbers, first_step
         )
+        self.training.has_privacy = self.has_privacy
         self.training.compared = self._compared
         self._compared = set()
         self.loaders.steps = self.training
@@ -169,8 +172,9 @@ class Script:
         util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
 
     def _common_seed(self) -> int:
-        """Return a seed that all workers have. A script may add its rank to its own."""
-        if here().asked_for_rank:
+        """Return a seed that all workers have. A script may add its rank to its own. With
+        differential privacy, the seed is this worker's secret."""
+        if here().asked_for_rank and not self.has_privacy:
             return here().config.seed
         return int(torch.randint(2**32, (), device="cpu", generator=_copy_of_generator()))
 
@@ -187,7 +191,7 @@ class Script:
                 training.on_other_step()
                 return
             self._stepped = [optimizer]
-            loss = self.loss
+            loss = None if self.has_privacy else self.loss
             self.loss = None
             training.after_step(loss)
             self.files.hide_writes(training.is_replaying)

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decent.learning.fingerprint import fingerprint
+from decent.learning.fingerprint import fingerprint, private_fingerprint
 from decent.model.modules import unfrozen
 from decent.runtime.attached import choice
 from decent.runtime.attached.choice import Choice, Way
@@ -107,6 +107,8 @@ class Training:
         self.is_merged = False
         self.is_over = False
         """whether it was merged before the script's last step; later steps do nothing"""
+        self.has_privacy = False
+        """see `Script.has_privacy`"""
         self.divided_steps = 0
         self.compared: set[int] = set()
         """see `losses.compared_counts`"""
@@ -217,7 +219,8 @@ class Training:
     @property
     def place(self) -> tuple[int, int]:
         """This worker's number among so many that take whole batches of other samples."""
-        return (self._world.me, self._world.n) if self.way is Way.NOTHING else (0, 1)
+        takes_other_samples = self.way is Way.NOTHING and not self.has_privacy
+        return (self._world.me, self._world.n) if takes_other_samples else (0, 1)
 
     def bounds_of_batch(self, step: int) -> Bounds:
         return self._bounds(step) if self.way is Way.BATCH else WHOLE
@@ -310,7 +313,9 @@ class Training:
             self._parts.ahead = 1 + (sources[0].prefetched + sources[0].ahead) // per_step
         may_show_loader = not sources and self.step < self._first_step + 3
         if self.choice is None and not (may_show_loader and self.framework.accumulated < 2):
-            if sources and isinstance(sources[0].dataset, Sized):
+            if self.has_privacy:
+                self.gossip.set_data(private_fingerprint(self._world.me))
+            elif sources and isinstance(sources[0].dataset, Sized):
                 self.gossip.set_data(fingerprint(sources[0].dataset))
             self._set_choice(self._first_choice())
         elif self.way is Way.BATCH and self._loaders.has_skipped_parts:
@@ -329,6 +334,8 @@ class Training:
             return choice.whole(world.whole_because or 'work.batches is "whole"')
         if world.config.apart and world.n > 1:
             return choice.whole("the workers are kept apart")
+        if self.has_privacy:
+            return choice.whole("the noise of differential privacy is made for a whole batch")
         return choice.choose(
             self._loaders.training,
             self.framework.accumulated,
@@ -348,9 +355,9 @@ class Training:
         self._parts.least = chosen.least / chosen.items
         if chosen.way is Way.NOTHING and world.n > 1:
             self._stored.whole_because = chosen.because
-            if world.config.work.batches == "auto" and not world.config.apart:
+            if world.config.work.batches == "auto" and not (world.config.apart or self.has_privacy):
                 self.gossip.note(whole_because=chosen.because)
-        if self._loaders.training or chosen.way is not Way.NOTHING:
+        if self._loaders.training or chosen.way is not Way.NOTHING or self.has_privacy:
             self.gossip.ignore_first_batch()
         self._told_s = -math.inf
 

@@ -1,0 +1,28 @@
+"""Keep the differential privacy of a script that uses Opacus.
+
+Peers know the script and the run's seed, so they could compute its noise and subtract it. The
+training loss and the fingerprint of the data have no noise, so they are not sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+import torch
+
+from decent.runtime.attached.hooks import around
+from decent.runtime.attached.script import Script
+
+
+def attach(script: Script, module: ModuleType) -> None:
+    """Observe each `DPOptimizer` of this module."""
+    around(module.DPOptimizer, "__init__", partial(_create, script))
+
+
+def _create(script: Script, original: Callable[..., None], *arguments: Any, **options: Any) -> None:
+    original(*arguments, **options)
+    script.has_privacy = True
+    torch.seed()
