@@ -36,8 +36,8 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import write_stored
 from decent.inputs import deadline, toml, trust
 from decent.inputs.script import IN_WORKER, NONE, Script
+from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
-from decent.launcher import secret_arguments
 from decent.topology import Topology
 
 DEFAULT = "digits"
@@ -308,9 +308,6 @@ def check_insecure(config: Config, confirmed: bool) -> None:
 
 def check_comparable(config: Config) -> None:
     """Raise ConfigError if the run cannot be compared with other methods."""
-    if config.script.is_set:
-        message = "--compare works only with a built-in task, not with a script"
-        raise ConfigError(message, remedy="leave out --compare")
     if config.apart:
         message = "--compare needs a merged model, but this run does not merge its workers"
         raise ConfigError(message, remedy='set merge = "mean"')
@@ -387,9 +384,24 @@ def _write_summary(
     return Result(folder, summary, not failed and not summary["interrupted"], outcome)
 
 
-def add_comparison(plan: Plan, result: Result) -> Result:
-    """Train alone, without communication and with all-reduce, and add that to the summary."""
-    return _write_summary(plan, result.folder, result.outcome, simulation.compare(plan.config))
+def add_comparison(plan: Plan, result: Result, on_status: OnStatus | None = None) -> Result:
+    """Train alone, without communication and with all-reduce, and add that to the summary.
+
+    The last two are simulated, so they are left out for a script, and for data that are on other
+    machines. `on_status` gets the statuses of real workers that train alone.
+    """
+    outcome = result.outcome
+    is_script = plan.config.script.is_set
+    has_own_data = is_script or bool(result.summary.get("held_out"))
+    comparison = {}
+    if not (is_script or (has_own_data and "machines" in outcome)):
+        comparison = simulation.compare(plan.config)
+    is_real = "folder" in outcome
+    if has_own_data and is_real and outcome["merged_among"]:
+        sites, notices = alone.train_alone(plan.config, result.folder, outcome, on_status)
+        comparison["sites"] = sites
+        outcome = outcome | {"notices": [*outcome.get("notices", []), *notices]}
+    return _write_summary(plan, result.folder, outcome, comparison or None)
 
 
 def took_long_enough_for_report(result: Result) -> bool:

@@ -62,6 +62,7 @@ class JoinCommand(click.Command):
 @options.folder
 @options.settings
 @options.flag_for("batch_size", metavar="N")
+@options.compare
 @options.machine_name
 @options.port_mapping
 @options.interface

@@ -108,6 +108,12 @@ devices = click.option(
     metavar="D[,D…]",
     help="Devices to train on. Experts are distributed over several, such as cuda:0,cuda:1.",
 )
+compare = click.option(
+    "--compare",
+    is_flag=True,
+    help="Afterwards train alone, and compare. A task also runs without communication, and with "
+    "all-reduce.",
+)
 as_json = click.option("--json", "as_json", is_flag=True, help="Print only the result, as JSON.")
 folder = click.option(
     "-o",
@@ -290,11 +296,7 @@ run = option_group(
     seed,
     flag_for("batch_size", metavar="N"),
     flag_for("exchange.bandwidth", metavar="RATE"),
-    click.option(
-        "--compare",
-        is_flag=True,
-        help="Also train on one machine alone, without communication, and with all-reduce.",
-    ),
+    compare,
     as_json,
     trusted_code,
 )

@@ -31,6 +31,7 @@ from decent.launcher import resume as resuming
 from decent.launcher.capacity import workers_for_cards
 from decent.observe.adapter import render_answers
 from decent.observe.console import DisplayGuard, make_console
+from decent.observe.live import describe_statuses, progress_line
 from decent.system import shell
 
 CommandFor = Callable[[Path], Sequence[str]]
@@ -121,16 +122,22 @@ def execute(
     result = execution.carry_out(plan, engine, partial(display, plan, options))
     interrupted = result.summary["interrupted"]
     if options.compare and not interrupted:
-        console = make_console(stderr=True)
-        with observe.show_busy(
-            console, "training alone, without communication, and with all-reduce"
-        ):
-            result = execution.add_comparison(plan, result)
+        result = _add_comparison(plan, result)
     print_summary(result.summary, result.folder, options.as_json, again)
     click.echo(_write_report_if_long(result), err=options.as_json)
     if interrupted:
         return 128 + (result.outcome.get("signal") or SIGINT)
     return 0 if result.ok else 1
+
+
+def _add_comparison(plan: Plan, result: Result) -> Result:
+    """Carry out `--compare`, and show its progress."""
+    with progress_line(make_console(stderr=True)) as tell:
+        if not plan.config.script.is_set:
+            tell("training alone, without communication, and with all-reduce")
+        return execution.add_comparison(
+            plan, result, lambda statuses: tell(f"each worker alone, {describe_statuses(statuses)}")
+        )
 
 
 def _write_report_if_long(result: Result) -> str:

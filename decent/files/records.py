@@ -157,6 +157,8 @@ class WorkerResult(TypedDict, total=False):
     data: list[int]
     """the samples that `decent.shard` has divided, and their fingerprint"""
     loss: float | None
+    initial: dict[str, float]
+    """the metrics that it has logged before its first step"""
     metrics: dict[str, float]
     merged: dict[str, float]
     merged_among: list[int]
@@ -270,6 +272,9 @@ class WorkerSummary(TypedDict):
     refused_keys: float | None
     mixed_share: float | None
     metrics: Figures
+    initial: NotRequired[Figures]
+    merged: NotRequired[Figures]
+    """its metrics before its first step and of the merged model, if it has logged any"""
     checkpoints: Figures | None
     wait_ms: Figures | None
     notes: list[str]

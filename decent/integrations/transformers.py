@@ -20,7 +20,7 @@ epoch. So the callback lets the data loader skip the batches that were read, and
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -123,15 +123,20 @@ class Evaluations(TrainerCallback):
     """Records the results of the Trainer's evaluations for the summary."""
 
     gossip: gossip.Gossip | None = None
+    _initial: Mapping[str, float] = {}
+    """the results before the training"""
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        if self.gossip is None:
-            return
         results = {
             name: value
             for name, value in given["metrics"].items()
             if isinstance(value, int | float) and not name.endswith(NOT_RESULTS)
         }
+        if self.gossip is None:
+            self._initial = {**self._initial, **results}
+            return
+        if self._initial:
+            self.gossip.note(initial=self._initial)
         self.gossip.log(**results)
 
 

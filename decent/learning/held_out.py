@@ -35,6 +35,12 @@ def merged_loss(held_out: HeldOut) -> float:
     return math.nan if loss is None else loss
 
 
+def own_losses(held_out: HeldOut) -> dict[str, dict[str, float | None]]:
+    """Return the loss of each worker's own model on its own data, as a metric."""
+    losses = {each["model"]: each["of_workers"] for each in held_out["models"]}
+    return {me: {"loss": losses[f"worker {me}"][me]} for me in held_out["predictions"]}
+
+
 def held_out_table(
     task: object,
     workers: Sequence[int],

@@ -77,6 +77,7 @@ class ResultWriter:
         self._merged_metrics: dict[str, float] = {}
         self._result: WorkerResult = {"id": me, "planned": planned}
         self._unwritten = set[str]()
+        self._only_initial = set[str]()  # own measures that were not repeated after a step
 
     @property
     def _own_model(self) -> Path:
@@ -96,8 +97,16 @@ class ResultWriter:
         """Add measures of the merged model, or of the worker's own."""
         if is_merged:
             self._merged_metrics.update(metrics)
+            for name in self._only_initial & metrics.keys():  # they would pass for trained ones
+                del self._metrics[name]
         else:
             self._metrics.update(metrics)
+        self._only_initial -= metrics.keys()
+
+    def record_initial(self, metrics: Mapping[str, float]) -> None:
+        """Note that these recorded measures are of the model with which this worker has begun."""
+        self._only_initial |= metrics.keys()
+        self.note(initial={**self._result.get("initial", {}), **metrics})
 
     def add_notice(self, text: str) -> None:
         """Add a warning for the summary, unless it has this one."""

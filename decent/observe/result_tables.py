@@ -20,7 +20,7 @@ from rich.text import Text
 from decent.files.records import Fault, HeldOut, IdealSummary, Summary, WorkerSummary
 from decent.files.text_files import printable
 from decent.inputs.credentials import hide_in_arguments
-from decent.observe import machines, sooner
+from decent.observe import machines, sites, sooner
 from decent.observe.console import make_console
 from decent.observe.formatting import format_count, format_share, format_value, make_table
 
@@ -70,6 +70,8 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
         parts.append(Padding(metrics_table(summary), (1, 0, 0, 0)))
     if held_out:
         parts.append(Padding(held_out_table(summary, held_out, width), (1, 0, 0, 0)))
+    if sites.site_metrics(summary):
+        parts.append(Padding(sites_table(summary), (1, 0, 0, 0)))
     ideal = summary.get("ideal")
     if ideal:
         parts.append(Padding(describe_last_point(ideal), (1, 0, 0, 0)))
@@ -233,9 +235,10 @@ def _describe_fault(summary: Summary, fault: Fault) -> str:
 def has_metrics(summary: Summary) -> bool:
     """Return whether the metrics of the models are worth a table. If the models were compared on
     the data of all workers, only other methods are."""
+    has_other_methods = "all-reduce" in (summary["compare"] or {})
     if summary.get("held_out"):
-        return bool(summary["compare"])
-    return bool(summary["local_mean"] or summary["merged"] or summary["compare"])
+        return has_other_methods
+    return bool(summary["local_mean"] or summary["merged"] or has_other_methods)
 
 
 def metrics_table(summary: Summary) -> Table:
@@ -291,6 +294,16 @@ def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Ta
         table.add_row("predictions", *(f"{number:,}" for number in numbers), style="dim")
         if make_console(width=1000).measure(table).maximum <= width:
             break
+    return table
+
+
+def sites_table(summary: Summary) -> Table:
+    """Return each worker's metrics of the starting model, its model alone, and the merged one."""
+    table = make_table("measured by", "", "at its start", "alone", "together")
+    table.columns[1].justify = "left"
+    table.columns[-1].style = "bold green"
+    for worker, name, *values in sites.site_metrics(summary):
+        table.add_row(f"worker {worker}", name, *(format_metric(name, each) for each in values))
     return table
 
 

@@ -203,7 +203,7 @@ def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> 
     models = stats.get("completed", 0) + stats.get("answered", 0)
     exchanged = (result.get("parameters") or 0) * models
     mixed = stats.get("values_mixed")
-    return {
+    summary: WorkerSummary = {
         "id": me,
         "name": name,
         "alive": alive,
@@ -225,6 +225,11 @@ def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> 
         "metrics": result.get("metrics") or {},
         "notes": result.get("notes", []),
     }
+    if result.get("initial"):
+        summary["initial"] = result["initial"]
+    if result.get("merged"):
+        summary["merged"] = result["merged"]
+    return summary
 
 
 def _mean_metrics(metrics: Sequence[Mapping[str, float]]) -> Figures:

@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from decent.config import Config
@@ -143,12 +144,17 @@ class World:
         self.phases.append(Phase(len(self.phases) + 1))
         return self.phases[-1]
 
+    @cached_property
+    def is_baseline(self) -> bool:
+        """Whether this worker trains alone, only to be compared with a run (`--compare`)."""
+        return self.folder is not None and RunFolder(self.folder).baseline.exists()
+
     def keeps_apart(self, merge: Merge, schedule: Schedule) -> bool:
         """Return whether this worker trains without peers.
 
         Raises ConfigError if the launcher was told otherwise.
         """
-        apart = are_workers_independent(merge, schedule)
+        apart = self.is_baseline or are_workers_independent(merge, schedule)
         if self.folder is not None and apart != self.config.apart:
             raise ConfigError(
                 f"merge is {merge.name!r} in the script, but {self.config.merge.name!r} in the run",

@@ -18,6 +18,7 @@ from decent.files.records import Outcome
 from decent.inputs import finder
 from decent.inputs.trust import is_reference
 from decent.learning import Trainer
+from decent.learning.held_out import own_losses
 from decent.learning.task import complete_config
 from decent.model.devices import torch_threads
 from decent.schedule import averages_all, takes_means
@@ -98,7 +99,8 @@ def compare(config: Config) -> dict[str, Any]:
     """Return the results of other methods with the same steps on the same data.
 
     `alone` is one machine that has the data of all. `isolated` has no exchanges before the merge.
-    `all-reduce` is synchronous data-parallel SGD at the best of several learning rates.
+    `all-reduce` is synchronous data-parallel SGD at the best of several learning rates. `sites`
+    has the loss of each isolated worker on its own held-out data, if the task has such data.
     """
     isolated = simulate(_without_averaging(config))
     workers = config.make_topology().n
@@ -111,11 +113,14 @@ def compare(config: Config) -> dict[str, Any]:
         alone = _train_alone(
             [Trainer.of(config, me, workers) for me in range(workers)], config.steps
         )
-    return {
+    found: dict[str, Any] = {
         "alone": {"merged": alone},
         "isolated": {"local_mean": mean, "merged": isolated["merged"]},
         "all-reduce": synchronous,
     }
+    if "held_out" in isolated:
+        found["sites"] = own_losses(isolated["held_out"])
+    return found
 
 
 def _train_alone(trainers: Sequence[Trainer], steps: int) -> dict[str, float]:

@@ -106,7 +106,6 @@ def test_refused_in_one_line(case: str, here: Path) -> None:
     [
         (["launch", "digits", "--lr", "1"], "--lr"),
         (["launch", "digits", "more"], "unexpected more"),
-        (["launch", "--compare", "train.py"], "--compare"),
         (["launch", "--seed", "-1"], "x>=0"),
         (["nonsense"], "No such command 'nonsense'"),
         (["raport"], "No such command 'raport'. Did you mean report?"),

@@ -27,7 +27,9 @@ from decent.observe.result_tables import (
     held_out_table,
     known_workers,
     metrics_table,
+    sites_table,
 )
+from decent.observe.sites import site_metrics
 from decent.system import shell
 
 FEW = 12
@@ -142,6 +144,8 @@ def _one_run(run: Run, first_plots: Sequence[Plot]) -> Iterator[str]:
     held_out = summary.get("held_out")
     if held_out:
         yield markup.html_table(held_out_table(summary, held_out))
+    if site_metrics(summary):
+        yield markup.html_table(sites_table(summary))
     ideal = summary.get("ideal")
     if ideal:
         yield markup.html_paragraph(describe_last_point(ideal).plain)

@@ -31,8 +31,10 @@ UPLOADS = ("create_commit", "upload_folder", "upload_large_folder", "create_tag"
 
 
 def first_here() -> int:
-    """Return the number of the first worker of this machine."""
-    return min(here().here, default=0)
+    """Return the number of the first worker of this machine. One that is trained alone for a
+    comparison counts as the first."""
+    world = here()
+    return world.me if world.is_baseline else min(world.here, default=0)
 
 
 def is_main() -> bool:

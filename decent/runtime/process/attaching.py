@@ -18,6 +18,7 @@ from decent.errors import ConfigError, DecentError, describe_exception
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import LINES_TO_ADD
 from decent.runtime.attached import hooks, main_process
+from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.script import Script
 from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.processes import FAILED
@@ -33,6 +34,7 @@ FRAMEWORKS = {
     "pytorch_lightning.trainer.trainer": "lightning",
     "pytorch_lightning.tuner.tuning": "lightning",
     "lightning_fabric.fabric": "lightning",
+    "opacus.optimizers.optimizer": "opacus",
     # Keras has no public name for the base of its optimizers
     "keras.src.backend.torch.optimizers.torch_optimizer": "keras",
 }
@@ -63,6 +65,8 @@ def names_in(file: Path) -> set[str]:
 
 def attach(world: World) -> Script | None:
     """Observe the script from now on, unless it has a Gossip of its own."""
+    if world.is_baseline:
+        _protect_results(world)
     names = names_of_decent(world)
     if "Gossip" in names:
         return None
@@ -82,6 +86,14 @@ def attach(world: World) -> Script | None:
     if world.me:
         main_process.keep_from_servers()
     return script
+
+
+def _protect_results(world: World) -> None:
+    """Let the script write into this worker's folder, and upload nothing."""
+    assert world.folder is not None
+    hidden = RunFolder(world.folder).worker(world.me).hidden
+    OwnFiles(wait=lambda: None).begin(world.folder, hidden, is_main=False)
+    main_process.keep_from_servers()
 
 
 def _attach_to_framework(script: Script, module: ModuleType) -> None:

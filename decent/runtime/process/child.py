@@ -36,7 +36,7 @@ from decent.learning import Trainer
 from decent.learning.held_out import compares_models
 from decent.runtime import world
 from decent.runtime.process import attaching, communicator_main, opened_files, reports
-from decent.runtime.process.comparison import ModelComparison
+from decent.runtime.process.comparison import ModelComparison, own_held_out_loss
 from decent.runtime.process.descendants import share_world
 from decent.runtime.process.environment import set_environment
 from decent.runtime.process.input_warnings import collecting_warnings
@@ -126,6 +126,9 @@ def train(config: Config) -> None:
             for step in gossip.range():
                 trainer.steps = step
                 gossip.step(loss=trainer.step())
+            if gossip.world.is_baseline:
+                gossip.log(**own_held_out_loss(trainer, gossip.world.n))
+                return
             gossip.log(**trainer.evaluate())
             gossip.note(notices=notices)
             if comparison is not None:

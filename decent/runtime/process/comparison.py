@@ -20,6 +20,13 @@ from decent.runtime.training.gossip import Gossip
 Vector = np.ndarray[Any, Any]
 
 
+def own_held_out_loss(trainer: Trainer, workers: int) -> dict[str, float]:
+    """Return the loss of a worker's model on its own held-out data; nothing if it has none."""
+    task: Any = trainer.task
+    total, count = task.held_out_loss(trainer.model, trainer.worker, workers)
+    return {"loss": total / count} if count else {}
+
+
 class ModelComparison:
     """Compares the initial model, the workers' own models before the merge, and the merged one.
 

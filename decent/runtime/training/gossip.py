@@ -478,7 +478,7 @@ class Gossip:
             self._schedulers.advance(self._group.broadcast(self._schedulers.expected(self.steps)))
 
     def log(self, **metrics: Any) -> None:
-        """Record results for the summary.
+        """Record results for the summary. Those before the first step are of the starting model.
 
         Before `merge()` they are results of this worker's model, and afterwards of the merged one,
         also after `close()` or the end of the `with` block, unless the script has changed the
@@ -493,7 +493,10 @@ class Gossip:
         merged = is_over and not (self._merged_values and self._merged_values.have_changed())
         if is_over and not merged and not self.world.is_attached:
             self._result.add_notice(CHANGED_AFTER_MERGE)
-        self._result.record(self._metrics.log(self.steps, merged, metrics), merged)
+        numbers = self._metrics.log(self.steps, merged, metrics)
+        self._result.record(numbers, merged)
+        if not (self._trained or self._resumed or is_over):
+            self._result.record_initial(numbers)
         if is_over or self._closed:
             self._write_result()
 
@@ -600,6 +603,8 @@ class Gossip:
         All of them must call it, in the same order. Raises ModelError before `merge()`, and
         RuntimeFault if another worker has ended without calling it.
         """
+        if self.world.is_baseline:
+            return np.asarray(vector)
         if self._result.ended == "apart":
             raise ModelError(
                 "mean() has no workers to average over: these are kept apart, and never merged"

@@ -1,0 +1,100 @@
+"""Train each worker of this machine alone, so that a site sees whether joining a run has paid."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from decent.config import Config, DynamicsTable, MergeTable, ScheduleTable
+from decent.errors import DecentError
+from decent.files.records import Figures, Outcome, Status
+from decent.files.run_folder import RunFolder
+from decent.launcher.supervisor import launch
+
+NO_METRIC = (
+    "nothing is compared, because no metric of the merged model was logged. Call gossip.log() "
+    "after the merge, or let the Trainer evaluate at the end"
+)
+
+
+def train_alone(
+    config: Config, run: Path, together: Outcome, on_status: Callable[[list[Status]], object] | None
+) -> tuple[dict[str, Figures], list[str]]:
+    """Return the metrics that the workers reach alone, by their ids, and warnings. `together` is
+    the outcome of their run in the folder `run`."""
+    if not together["merged"]:
+        return {}, [NO_METRIC]
+    try:
+        config = _config_alone(config, together["wall_s"])
+        here = _workers_here(together)
+        outcome = launch(config, _make_folder(run), on_status=on_status, here=here)
+    except (DecentError, OSError) as error:
+        return {}, [f"the workers could not be trained alone: {error}"]
+    return _metrics_alone(outcome, together, skips_steps=config.work.until is not None)
+
+
+def _config_alone(config: Config, run_s: float) -> Config:
+    """Return the configuration in which each worker trains on all of its own data, without peers.
+
+    If the run had a deadline, the workers get as much time as it has taken, `run_s`.
+    """
+    until = None
+    if config.work.until is not None:
+        until = datetime.now().astimezone() + timedelta(seconds=run_s)
+    return replace(
+        config,
+        averaging=None,
+        schedule=ScheduleTable(name="never"),
+        dynamics=DynamicsTable(name="gossip"),
+        merge=MergeTable(name="apart"),
+        work=replace(config.work, data="private", until=until),
+        runtime=replace(config.runtime, tracker=None, record=False),
+    )
+
+
+def _make_folder(run: Path) -> Path:
+    """Create the folder for that training inside the folder of a `run`, and return it."""
+    path = RunFolder(run).alone
+    shutil.rmtree(path, ignore_errors=True)
+    path.mkdir()
+    RunFolder(path).baseline.touch()
+    return path
+
+
+def _workers_here(outcome: Outcome) -> list[int]:
+    """Return the workers that this machine has run."""
+    here = [me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]]
+    return here or [result["id"] for result in outcome["results"]]
+
+
+def _metrics_alone(
+    outcome: Outcome, together: Outcome, skips_steps: bool
+) -> tuple[dict[str, Figures], list[str]]:
+    """Return the metrics of each worker that has trained alone, and warnings about the others."""
+    if outcome["interrupted"]:
+        return {}, ["the training alone was interrupted, so nothing is compared"]
+    made = {result["id"]: result.get("own_steps", 0) for result in together["results"]}
+    results = {result["id"]: result for result in outcome["results"]}
+    faults = {fault["worker"]: fault["what"] for fault in outcome["faults"]}
+    metrics: dict[str, Figures] = {}
+    warnings = []
+    for me in _workers_here(together):
+        result = results.get(me, {})
+        own_steps = result.get("own_steps", 0)
+        lacks_steps = own_steps < min(result.get("steps", 0), made.get(me, 0))
+        if me in faults:
+            warnings.append(f"worker {me} could not be trained alone: {faults[me]}")
+        elif (lacks_steps and not skips_steps) or not own_steps:
+            warnings.append(
+                f"worker {me} was not trained alone from the first step, so it is not compared. "
+                "For --compare, the script must not resume from its own checkpoints"
+            )
+        elif not result.get("metrics"):
+            warnings.append(f"worker {me} has logged no metric alone, so it is not compared")
+        else:
+            metrics[str(me)] = dict(result["metrics"])
+    return metrics, warnings
