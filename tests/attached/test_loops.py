@@ -222,10 +222,30 @@ def test_a_command_may_start_its_script_through_a_launcher(project: Project, lau
     both.check_divided(2)
 
 
-def test_a_friend_takes_a_part_and_gets_the_same_files(
-    project: Project, place: RendezvousAddress
+PART_FROM = """
+from decent.runtime.attached.parts import Parts
+claim = Parts.claim
+Parts.claim = lambda self, weight, step=None: claim(self, weight, {step})
+"""
+FRIENDS = {
+    "takes a part": PLAIN,
+    "is too late for a part": PART_FROM.format(step=100) + PLAIN,
+    "lags before its first part": (
+        PART_FROM.format(step=43)
+        + AT_BATCH.format(number=42, action="time.sleep(1)")
+        + 'toy.ME = int(os.getcwd().endswith("friend"))\n'
+        + PLAIN
+        + "time.sleep(2)\n"
+    ),
+}
+
+
+@pytest.mark.parametrize("friend_who", FRIENDS)
+def test_a_friend_gets_the_same_files(
+    project: Project, place: RendezvousAddress, friend_who: str
 ) -> None:
-    both = Comparison(project, "import toy\ntoy.Sums.pause_s = 0.01\n" + PLAIN)
+    pause = "import toy\ntoy.Sums.pause_s = 0.01\n"
+    both = Comparison(project, pause + FRIENDS[friend_who])
     both.run_alone()
     (project.folder / "friend").mkdir()
     with (

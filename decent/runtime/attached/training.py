@@ -264,10 +264,10 @@ class Training:
             self.gossip.count(self.step, loss, self._lr_factor(share))
         else:
             self.gossip.idle(max(self.step, self._resumes_at, self._lead_step()))
+        self._stepped_s = time.perf_counter()
+        self._follow_peers()  # a checkpoint during this wait adds the peers' changes to the model
         if self._meetings is not None:
             self._meetings.after_step(self.step)
-        self._stepped_s = time.perf_counter()
-        self._follow_peers()
         if self.gossip.is_stopped or self._is_too_late():
             self._end_early()
         elif has_pass_ended:
@@ -461,25 +461,27 @@ class Training:
 
     @property
     def _may_meet(self) -> bool:
-        return not (self.gossip.has_ended or self.hurries or self._world.stop.asked)
+        is_behind = self.hurries and self.step < max(self._skips_to, self._lead_step())
+        return not (self.gossip.has_ended or is_behind or self._world.stop.asked)
 
     def flush(self) -> None:
         """Send the peers what they need for a meeting at this step."""
         if self._meetings is not None and self._may_meet:
             with self._waiting():
-                self._exchange_news(at_once=not self._is_brief)
+                self._exchange_news(at_once=not self._has_just_told)
                 self._meetings.flush()
 
     @property
-    def _is_brief(self) -> bool:
-        return time.perf_counter() < self._told_s + POLL_S
+    def _has_just_told(self) -> bool:
+        """True if the latest news are recent enough. Only they say where a hurrying worker is."""
+        return time.perf_counter() < self._told_s + POLL_S and not self.hurries
 
     def look(self, saves: bool, is_likely: bool = True) -> None:
         """Give the model the common parameters, because the script may test it, or `saves` it."""
         self._is_saved |= saves
         if self._meetings is not None and self._may_meet:
             with self._waiting():
-                self._exchange_news(at_once=not self._is_brief)
+                self._exchange_news(at_once=not self._has_just_told)
                 self._meetings.meet(saves, is_likely)
 
     def _is_too_late(self) -> bool:

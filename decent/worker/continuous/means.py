@@ -326,7 +326,8 @@ class ContinuousMeans:
             if status is None or report is None:
                 return 0
             part = report.training.part
-            if part is None or not part.share or status.steps + report.training.ahead > step:
+            trains = part is not None and (part.share or part.is_due_before(step))
+            if not trains or status.steps + report.training.ahead > step:
                 continue
             has_sent = status.flushed >= step or status.stage >= m.Stage.SENT
             if not has_sent or status.counts[status.src] > replica.history.counts[status.src]:

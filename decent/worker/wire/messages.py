@@ -89,6 +89,12 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     rate: OwnWeight = 0.0
     is_whole: bool = False
 
+    def is_due_before(self, step: int) -> bool:
+        """Return whether the worker catches up, and has claimed a part of an earlier step."""
+        if self.share or len(self.claims) < 2:
+            return False
+        return self.claims[-1].weight > 0 and self.claims[-1].step < step
+
 
 class Training(msgspec.Struct, frozen=True, array_like=True):
     """What a worker's training process knows; 0 stands for unknown. The run's step is `ahead` of
