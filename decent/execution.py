@@ -30,6 +30,7 @@ from decent import launcher, observe, simulation
 from decent.config import Config, averaging, overrides
 from decent.errors import ConfigError, describe_exception
 from decent.files import digests
+from decent.files.machines import read_machines
 from decent.files.outputs import OutputFolder, check_folder, new_folder
 from decent.files.records import MethodNames, Outcome, Status, Summary
 from decent.files.run_folder import RunFolder
@@ -38,6 +39,7 @@ from decent.inputs import deadline, toml, trust
 from decent.inputs.script import IN_WORKER, NONE, Script
 from decent.launcher import alone, secret_arguments
 from decent.launcher import resume as resuming
+from decent.observe import harm
 from decent.topology import Topology
 
 DEFAULT = "digits"
@@ -372,6 +374,8 @@ def _write_summary(
 ) -> Result:
     """Write the summary, and return the result. A summary that cannot be written is a fault."""
     summary = observe.summarise(plan.config, plan.topology, outcome, comparison)
+    if harmful := harm.find(read_machines(folder)):
+        summary["notices"].insert(0, harmful.describe())
     path = RunFolder(folder).summary
     try:
         with digests.updating_digest(path):

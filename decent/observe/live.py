@@ -30,7 +30,7 @@ from rich.text import Text
 from decent.files.machines import ACTIVE, Member, read_machines
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
-from decent.observe import contribution, machines, sooner
+from decent.observe import contribution, harm, machines, sooner
 from decent.observe.console import DisplayGuard
 from decent.observe.formatting import format_count, format_share, format_value, make_table
 from decent.runtime.shared.waiting import describe_wait, format_duration
@@ -127,6 +127,7 @@ class View:
         self._machines: Sequence[Member] = ()
         self._machines_s = -math.inf  # when they were read
         self._news = machines.News()
+        self._accused = ""  # the id of the machine that was last named as harmful
         self._console = console
         self.title = title
         self._names = names
@@ -164,6 +165,11 @@ class View:
         self._machines = read_machines(self._folder)
         for sentence in self._news(self._machines):
             self._console.print(f"decent: {sentence}", soft_wrap=True)
+        harmful = harm.find(self._machines)
+        if harmful and harmful.machine.state == "training" and harmful.machine.id != self._accused:
+            self._accused = harmful.machine.id
+            warning = f"warning: {harmful.describe()}. {harmful.how_to_remove()}"
+            self._console.print(warning, style="yellow", soft_wrap=True)
 
     def _latest_table(self) -> RenderableType:
         """Return the table of the latest statuses; the one before if they cannot be shown."""
