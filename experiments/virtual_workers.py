@@ -20,6 +20,7 @@ from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Worker
+from decent.worker.handover import Handover
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Training
 
@@ -44,6 +45,14 @@ class Outcome(NamedTuple):
     model: Array | None
     seconds: float
     bytes_sent: int
+
+
+class OneStepLater(Handover):
+    """What arrives during a step reaches the model after that step."""
+
+    @property
+    def lag(self) -> int:
+        return 1
 
 
 def train(
@@ -108,6 +117,7 @@ def _workers(
         state = dynamics.initial(learner.vector)
         worker = Worker(me, topology, dynamics, config.make_schedule(), state, settings)
         rates = ScaledRates([learner.optimizer], lambda worker=worker: worker.progress)
+        worker.context.handover = OneStepLater()
         worker.context.set_lr_factor = rates.set_factor
         worker.run_progress.training = Training(steps, data=declared_fingerprint(config, me))
         workers.append(worker)

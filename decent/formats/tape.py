@@ -67,13 +67,14 @@ _FIELDS_4 = _FIELDS_3 | {
     "values": ("src", "dst", "epoch", "chunk", "asked_s", "mark", "cut"),
 }
 
+_LIMITS_4 = {"allows_for_delays": False, "corrects_drift": False}
 _LIMITS_3: dict[str, Any] = {"screens": False, "skips_silent": False}
 _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": False}
 
 PROTOCOLS = {
     2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_DynamicsOf2),
     3: Protocol(version=10, limits=_LIMITS_3, fields=_FIELDS_3),
-    4: Protocol(version=11, limits={"allows_for_delays": False}, fields=_FIELDS_4),
+    4: Protocol(version=11, limits=_LIMITS_4, fields=_FIELDS_4),
 }
 """by the number of the format"""
 

@@ -11,6 +11,11 @@ class Handover:
     """
 
     @property
+    def lag(self) -> int:
+        """The local steps that training makes before its model has the answer to a step."""
+        return 0
+
+    @property
     def interval(self) -> int:
         """The least number of local steps between two arrivals of a value."""
         return 1

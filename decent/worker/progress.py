@@ -104,6 +104,12 @@ class Progress:
         """Yield the peers that are not dead, with their reports."""
         return (each for each in self.reports.items() if self._peers[each[0]].state != "dead")
 
+    @property
+    def data_differ(self) -> bool:
+        """Whether some of the living workers are known to have different data."""
+        fingerprints = {self.training.data, *(each.training.data for _, each in self.living())}
+        return len(fingerprints - {0}) > 1
+
     def lead(self) -> float:
         """Return the share of its plan that the foremost peer has done.
 

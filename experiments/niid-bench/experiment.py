@@ -1,4 +1,4 @@
-"""Ten parties with one or two labels each: decent's workers next to FedAvg."""
+"""Ten parties with few labels each: decent's default, next to whole means and FedAvg."""
 
 from __future__ import annotations
 
@@ -9,55 +9,74 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from parties import METHODS, Result, Run
+from parties import DIRICHLET, METHODS, Result, Run
 
 from decent.dev.reproduce import style
 
+Row = dict[str, Any]
 SEARCH_SEED = 100
-PUBLISHED = {2: 0.81, 1: 0.38}
-"""the best accuracy of four methods in Flower's repetition of the benchmark, by labels per party"""
 
 
 def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) -> dict[str, Any]:
     kept = Path(settings["keep"]) if settings["keep"] else None
     rows = []
     for number, entry in enumerate(settings["runs"]):
-        progress(f"{entry['method']}, {entry['labels']} labels", number / len(settings["runs"]))
-        rows.append(_row(entry, kept))
+        for labels in entry["labels"]:
+            progress(f"{entry['method']}, {_name_of(labels)}", number / len(settings["runs"]))
+            rows.append(_row(entry, labels, kept))
+    rows.sort(key=lambda row: (row["optimizer"] != "SGD", row["steps"] > 1000, row["data"]))
     table = [
-        {
-            "labels per party": row["labels"],
-            "method": row["method"],
-            "steps": row["steps"],
+        {key: row[key] for key in ("optimizer", "steps", "data", "method")}
+        | {
             "learning rate": f"{row['lr']:g}",
             "accuracy, %": ", ".join(f"{100 * each:.1f}" for each in row["accuracies"]),
             "bytes": f"{row['traffic']:.2f}",
         }
         for row in rows
     ]
-    accuracy = {f"{row['method']}, {row['labels']}": fmean(row["accuracies"]) for row in rows}
-    most_bytes = max(row["traffic"] for row in rows)
+    accuracy = {
+        "{method}, {optimizer}, {data}, {steps} steps".format(**row): fmean(row["accuracies"])
+        for row in rows
+    }
+    most_bytes = max(row["traffic"] for row in rows if row["method"] == "default")
     return {"rows": rows, "accuracy": accuracy, "most bytes": most_bytes, "table": table}
 
 
-def _row(entry: dict[str, Any], kept: Path | None) -> dict[str, Any]:
+def _name_of(labels: int) -> str:
+    return {DIRICHLET: "Dirichlet", 1: "1 label"}.get(labels, f"{labels} labels")
+
+
+def _row(entry: dict[str, Any], labels: int, kept: Path | None) -> Row:
     """Select a learning rate on a split of its own, and measure it on those of the `seeds`."""
+    options = {key: entry[key] for key in ("optimizer", "outer_momentum") if key in entry}
+    decay = entry.get("decay", True)
     runs = [
-        Run(entry["method"], entry["labels"], entry["steps"], lr, entry["decay"], SEARCH_SEED)
+        Run(entry["method"], labels, entry["steps"], lr, decay, SEARCH_SEED, **options)
         for lr in entry["lrs"]
     ]
-    search = {run: _result(run, kept).accuracy for run in runs if len(runs) > 1}
-    best = max(search, key=search.__getitem__, default=runs[0])
+    best = _best_of(runs, kept)
     results = [_result(replace(best, seed=seed), kept) for seed in range(entry["seeds"])]
     return {
-        "labels": best.labels,
+        "optimizer": best.optimizer,
+        "data": "all" if best.method == "pooled" else _name_of(labels),
         "method": best.method,
         "steps": best.steps,
         "lr": best.lr,
-        "search": [[run.lr, accuracy] for run, accuracy in search.items()],
         "accuracies": [result.accuracy for result in results],
         "traffic": max(result.traffic for result in results),
     }
+
+
+def _best_of(runs: list[Run], kept: Path | None) -> Run:
+    """Return a run that is better than its neighbours, searching from the middle."""
+    at = (len(runs) - 1) // 2
+    while len(runs) > 1:
+        near = [k for k in (at, at - 1, at + 1) if 0 <= k < len(runs)]
+        best = max(near, key=lambda k: _result(runs[k], kept).accuracy)
+        if best == at:
+            break
+        at = best
+    return runs[at]
 
 
 def _result(run: Run, kept: Path | None) -> Result:
@@ -76,18 +95,22 @@ def _result(run: Run, kept: Path | None) -> Result:
 
 
 def plot(figures: dict[str, Any], folder: Path) -> None:
-    """Draw a panel for each number of labels, with a bar for each method."""
-    figure, _ = style.panels(len(PUBLISHED), width=4.0, height=2.2)
-    for axes, (labels, published) in zip(figure.axes, PUBLISHED.items(), strict=True):
-        rows = [row for row in figures["rows"] if row["labels"] == labels]
-        shown = {"best in Flower's repetition": published}
-        shown |= {row["method"]: fmean(row["accuracies"]) for row in rows}
-        colours = ["C0" if name in ("default", "whole means") else "0.7" for name in shown]
-        bars = axes.barh([*shown], [100 * each for each in shown.values()], color=colours)
+    """Draw the short runs: a panel for each optimizer, and a bar for each split and method."""
+    shortest = min(row["steps"] for row in figures["rows"])
+    rows = [row for row in figures["rows"] if row["steps"] == shortest]
+    optimizers = dict.fromkeys(row["optimizer"] for row in rows)
+    figure, _ = style.panels(len(optimizers), width=4.4, height=3.0)
+    for axes, optimizer in zip(figure.axes, optimizers, strict=True):
+        shown = [row for row in rows if row["optimizer"] == optimizer]
+        bars = axes.barh(
+            [f"{row['data']}: {row['method']}" for row in shown],
+            [100 * fmean(row["accuracies"]) for row in shown],
+            color=["C0" if row["method"] == "default" else "0.7" for row in shown],
+        )
         axes.bar_label(bars, fmt="%.1f", padding=2)
         axes.set_xlim(0, 100)
         axes.invert_yaxis()
-        axes.set_title(f"labels per party: {labels}")
+        axes.set_title(f"{optimizer}, {shortest} steps")
         axes.set_xlabel("accuracy, %")
     figure.tight_layout()
     style.save(figure, folder / "accuracy.svg")

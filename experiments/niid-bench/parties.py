@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -20,7 +20,10 @@ from decent.tasks.classification import DEBIAN, find_data_file, read_idx
 from decent.worker.slots import Array
 
 PARTIES = CLASSES = 10
+DIRICHLET = 0
+"""in place of a number of labels"""
 BATCH = 64
+OPTIMIZERS = {"SGD": partial(torch.optim.SGD, momentum=0.9), "Adam": torch.optim.Adam}
 ROUNDS = 50
 BUDGET = ROUNDS * 2 * 32
 """the bits that FedAvg moves for each parameter and party: in each round, a model in each way"""
@@ -31,7 +34,7 @@ FAST_LINK = 64.0
 @dataclass(frozen=True)
 class Run:
     """One training, in which a party makes so many `steps` on average. The learning rate is
-    constant, or with `decay` a cosine."""
+    constant, or with `decay` a cosine. `labels` is described in `split`."""
 
     method: str
     labels: int
@@ -39,6 +42,8 @@ class Run:
     lr: float
     decay: bool
     seed: int
+    optimizer: str = "SGD"
+    outer_momentum: float = 0.9
 
 
 class Result(NamedTuple):
@@ -58,13 +63,19 @@ def images(part: str) -> tuple[Tensor, Tensor]:
 
 def split(labels: int, seed: int) -> list[Array]:
     """Return the images of each party. Party i has label i, and further `labels` at random. Parties
-    with the same label get equal parts of its images."""
+    with the same label get equal parts of its images. With `DIRICHLET`, the parts of each label
+    are drawn from that distribution, with a concentration of 0.5."""
     draws = stream(seed, "split")
+    owner_of = np.empty(len(images("train")[1]), int)
+    if labels == DIRICHLET:
+        for label in range(CLASSES):
+            rows = np.flatnonzero(images("train")[1] == label)
+            owner_of[rows] = draws.choice(PARTIES, rows.size, p=draws.dirichlet([0.5] * PARTIES))
+        return [np.flatnonzero(owner_of == party) for party in range(PARTIES)]
     owned = [
         {party, *draws.choice(np.delete(np.arange(CLASSES), party), labels - 1, replace=False)}
         for party in range(PARTIES)
     ]
-    owner_of = np.empty(len(images("train")[1]), int)
     for label in range(CLASSES):
         owners = [party for party in range(PARTIES) if label in owned[party]]
         rows = draws.permutation(np.flatnonzero(images("train")[1] == label))
@@ -85,7 +96,9 @@ class Party:
         )
         self.vector = to_vector(self.model)
         bind(self.model, self.vector)
-        self.optimizer = torch.optim.SGD(self.model.parameters(), run.lr, 0.9, weight_decay=1e-5)
+        self.optimizer = OPTIMIZERS[run.optimizer](
+            self.model.parameters(), run.lr, weight_decay=1e-5, fused=True
+        )
         self.done = 0
         self._run = run
         self._rows = rows
@@ -102,7 +115,8 @@ class Party:
         self.done += 1
         pixels, labels = images("train")
         self.optimizer.zero_grad()
-        cross_entropy(self.model(pixels[rows]), labels[rows]).backward()
+        batch = pixels[rows].to(memory_format=torch.channels_last)  # pools several times faster
+        cross_entropy(self.model(batch), labels[rows]).backward()
         self.optimizer.step()
 
     def accuracy_of(self, vector: Array) -> float:
@@ -141,7 +155,10 @@ def whole_means(run: Run) -> Result:
     """Run decent's workers with as many means of the whole model as the `BUDGET` allows. A mean
     sends 16 bits along each edge of a tree, in each way."""
     means = BUDGET * PARTIES / (2 * 16 * (PARTIES - 1))
-    words = [f"schedule.every={math.ceil(1.02 * run.steps / means)}", "dynamics.momentum=0.9"]
+    words = [
+        f"schedule.every={math.ceil(1.02 * run.steps / means)}",
+        f"dynamics.momentum={run.outer_momentum}",
+    ]
     return _with_workers(run, words, bits=FAST_LINK)
 
 

@@ -81,6 +81,50 @@ def test_a_failure_alone_does_not_spoil_the_run(
     assert re.search("worker 1 could not be trained alone.*exists", run.summary["notices"][0])
 
 
+CLASSES = """
+import os, time, torch
+from torch.utils.data import DataLoader, TensorDataset
+torch.manual_seed(0)
+labels = torch.arange(1200) % 4
+x = torch.randn(4, 16)[labels] + torch.randn(1200, 16)
+model = torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.ReLU(), torch.nn.Linear(32, 4))
+optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+{data}
+for batch, wanted in DataLoader(TensorDataset(*own), len(own[0]) // 150):
+    time.sleep(0.08)
+    optimizer.zero_grad()
+    torch.nn.functional.cross_entropy(model(batch), wanted).backward()
+    optimizer.step()
+model.eval()
+print("accuracy", (model(x).argmax(1) == labels).float().mean().item())
+"""
+
+
+def outputs_of_two_sites(project: Project, place: RendezvousAddress, data: str) -> list[str]:
+    """Run `CLASSES` on two machines. The code in `data` chooses each one's `own` samples."""
+    project.write(CLASSES.format(data=f"import decent; me = decent.world().me\n{data}"))
+    options = "-n", "2", "--rendezvous", f"{place.host}:{place.port}", "train.py"
+    commands = [project.start("worker", "--place", me, "-o", me, *options) for me in "01"]
+    for command in commands:
+        project.check_exit(command, 0)
+    return [each.output for each in commands]
+
+
+def test_sites_with_other_classes_learn_all(project: Project, place: RendezvousAddress) -> None:
+    outputs = outputs_of_two_sites(project, place, "own = x[me::2], labels[me::2]")
+    for me, output in enumerate(outputs):
+        log = Run(project.folder / str(me)).files.worker(me).log.read_text()
+        assert "gradients are now computed at the common model" in log
+        assert float(re.search(r"accuracy ([\d.]+)", log)[1]) > 0.9
+        assert "harms" not in output
+
+
+def test_a_site_with_wrong_labels_is_named(project: Project, place: RendezvousAddress) -> None:
+    data = "own = x, labels[torch.randperm(1200)] if me else labels"
+    for output in outputs_of_two_sites(project, place, data):
+        assert "(worker 1) probably harms the model" in output
+
+
 TRAINER = """
 import os, torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments

@@ -92,7 +92,7 @@ class AttachedGossip(Gossip):
         `lr_factor`."""
         self._progress.begin(step - 1, self._own_steps)
         self.step(loss=loss)
-        self._rates.set_factor(lr_factor)
+        self._rates.set_factor(lr_factor * self._group.lr_factor)
 
     def idle(self, step: int) -> None:
         """Follow the common model, which is at this `step`, without a step of this worker."""

@@ -107,6 +107,7 @@ class Communicator:
         self._has_to_show = False  # whether to send `fixed` when the merge begins
         self._showing = False  # whether it was sent, and not answered by `taken`
         self._named = set[str]()  # workers that the log has named as left out
+        self._has_mentioned_drift = False
         self._close_at_s = math.inf
         self._publish_at_s = -math.inf
         self._drift = DriftTask(self.worker, shared)
@@ -329,6 +330,7 @@ class Communicator:
             for finding in self._findings():
                 finding.tell(self.worker)
             self._name_left_out()
+            self._mention_drift()
 
     def _name_left_out(self) -> None:
         """Write to the log, once for each worker, that means leave out its changes."""
@@ -337,6 +339,16 @@ class Communicator:
             print(
                 f"worker {self.spec.me}: worker {worker} changes the model far more than the "
                 "others, so its changes are left out. Check its learning rate and its data",
+                flush=True,
+            )
+
+    def _mention_drift(self) -> None:
+        """Write to the log, once, that drift is corrected."""
+        if self.worker.context.stats.drift_rounds and not self._has_mentioned_drift:
+            self._has_mentioned_drift = True
+            print(
+                f"worker {self.spec.me}: the workers' data pull the model apart, so gradients are "
+                "now computed at the common model. The training loss may look higher",
                 flush=True,
             )
 

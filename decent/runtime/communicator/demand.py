@@ -49,6 +49,10 @@ class Demand(Handover):
         worker.context.handover = self
 
     @property
+    def lag(self) -> int:
+        return 1 + self._shared.copy_delay
+
+    @property
     def interval(self) -> int:
         return max(1, self._shared.copy_delay)
 

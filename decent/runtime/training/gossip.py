@@ -154,8 +154,10 @@ class Gossip:
         self._workers = 1 if self._apart else self.topology.n
         """how many exchange with each other"""
         self._lr_power = 0.0
-        if self._workers > 1 and not self.world.is_attached:  # which has a factor of its own
+        if self._workers > 1:
             self._lr_power = scaled_rates.power_for(self._method.schedule, self._optimizers)
+        if self.world.is_attached and self._lr_power == 1:  # it has its own factor for Adam
+            self._lr_power = 0.0
         self.world = phases.begin(self.world, self._phase.number, self._workers)
 
     def _prepare_local_state(

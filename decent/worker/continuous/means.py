@@ -9,8 +9,9 @@
     each other worker j does, whenever that arrives    a ← a + w_i·q_i     x_j ← x_j + w_i·q_i
 
 So Σ w_i·x_i does not change, and what is not sent stays in the parameters. (`step_size` may
-multiply w_i by a gain.) Sums do not depend on their order (see `common`), so the workers need not
-agree on rounds or on who is alive, and none waits for the update of another.
+multiply w_i by a gain, and `drift` may keep d_i apart from the parameters.) Sums do not depend on
+their order (see `common`), so the workers need not agree on rounds or on who is alive, and none
+waits for the update of another.
 
 At the end, each worker sends what is left of its difference, for a limited time. When all have the
 same updates, the final merge only confirms by a checksum that they have the same model. If the
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 from decent.errors import ProtocolError
 from decent.worker.context import Context
 from decent.worker.continuous import sparse
+from decent.worker.continuous.drift import Aside
 from decent.worker.continuous.history import Entry, History
 from decent.worker.continuous.recovery import Recovery
 from decent.worker.continuous.replica import Other, Replica
@@ -442,6 +444,8 @@ class ContinuousMeans:
             "common": replica.common.pieces if replica.complete else [],
             "usual": replica.screen.usual,
             "ratio": replica.step_size.ratio,
+            "drifts": replica.drift.is_strong,
+            "aside": [[piece, *aside] for piece, aside in replica.aside.items()],
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -450,6 +454,8 @@ class ContinuousMeans:
         self._begins = False
         replica.screen.usual = state["usual"]
         replica.step_size.ratio = state["ratio"]
+        replica.drift.is_strong = state.get("drifts", False)
+        replica.aside = {piece: Aside(*fields) for piece, *fields in state.get("aside", [])}
         if state["history"] is not None:
             replica.history = History.restored(state["history"], replica.history.room)
             replica.common.pieces = list(state["common"])

@@ -11,13 +11,14 @@ import numpy as np
 from decent.worker.context import Context
 from decent.worker.continuous.breaks import Breaks
 from decent.worker.continuous.common import UNIT, CommonModel
+from decent.worker.continuous.drift import LOOK_AHEAD, Aside, Drift
 from decent.worker.continuous.history import Entry, History, room_for
 from decent.worker.continuous.screen import Screen
 from decent.worker.continuous.sparse import Sparse
 from decent.worker.continuous.step_size import StepSize
 from decent.worker.continuous.uplink import DelayMeter, LinkRate
 from decent.worker.peers.peer import Peer
-from decent.worker.slots import Slots
+from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 
 
@@ -53,6 +54,9 @@ class Replica:
         self.screen = Screen(context.me, len(self.common.spans), context.limits.allows_for_delays)
         self.breaks = Breaks(context)
         self.step_size = StepSize(self.workers, slots.values, power)
+        self.drift = Drift(self.workers, slots.values)
+        self.aside: dict[int, Aside] = {}
+        """by piece, changes of this worker that are not in its parameters"""
         self.complete = False
         """whether there is a common model, and this worker has all of it"""
         self.read_s = -math.inf
@@ -78,8 +82,30 @@ class Replica:
         found = [other.status for other in self.alive if other.status is not None]
         return [each for each in found if not same_root or each.root == self.history.root]
 
+    def difference(self, piece: int) -> tuple[Array, float]:
+        """Return this worker's unsent changes in a piece, and the common model's norm there."""
+        difference, norm = self.common.difference(piece)
+        if piece in self.aside:
+            difference += self.aside[piece].total
+        return difference, norm
+
+    def set_aside(self, piece: int, aside: Aside | None, cut: Array | float = 0.0) -> None:
+        """Take these changes out of the parameters, and put the earlier ones of the piece back.
+        What is `cut` is taken out for good."""
+        before = self.aside.pop(piece, None)
+        if before is None and aside is None:
+            return
+        values = self.slots.array[0, self.common.spans[piece]] - cut
+        if before is not None:
+            values += before.total
+        if aside is not None:
+            values -= aside.total
+            self.aside[piece] = aside
+        self.slots.assign(self.common.chunks[piece], values)
+
     def begin_history(self, generation: int) -> None:
         """Make this worker's parameters the common model."""
+        self.aside.clear()
         self.common.copy_from(self.slots.array[0], self.context.keep_alive)
         checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
         root = 1 + (m.checksum(checks) + generation) % 2**48
@@ -97,6 +123,7 @@ class Replica:
 
     def take_common(self) -> None:
         """Replace this worker's parameters by the common model."""
+        self.aside.clear()
         for piece, chunks in enumerate(self.common.chunks):
             self.context.keep_alive()
             self.slots.assign(chunks, self.common.values(piece))
@@ -107,7 +134,7 @@ class Replica:
         self.start_again()
         for piece in range(len(self.common.spans)):
             self.context.keep_alive()
-            self.screen.note_unsent(piece, self.common.difference(piece)[0])
+            self.screen.note_unsent(piece, self.difference(piece)[0])
 
     def start_again(self) -> None:
         """Measure the changes of this worker's steps from now on."""
@@ -130,10 +157,14 @@ class Replica:
         values *= UNIT
         self.context.instrument.on_update(entry.content, entry.check, positions, values)
         self.step_size.on_update(entry.content.origin, positions, values)
-        if own_weight is not None:
-            values *= 1 - 1 / own_weight
+        self.drift.on_update(entry.content.origin, positions, values)
+        factor = 1.0 if own_weight is None else 1 - 1 / own_weight
         if entry.content.number <= self.history.origins[entry.content.origin].apart_until:
-            self.screen.note_unsent(piece, self.common.difference(piece)[0])
+            self.screen.note_unsent(piece, self.difference(piece)[0])
             self.version += 1
         elif not self.screen.holds:
+            if piece in self.aside:
+                self.aside[piece].offset[update.positions] -= LOOK_AHEAD * values
+                factor += LOOK_AHEAD
+            values *= factor
             self.slots.add_sparse(positions, values)

@@ -64,6 +64,7 @@ class Screen:
         self._allows_for_delays = allows_for_delays
         self.report = Report(me, step=0, change=0.0, degree=Degree.SLIGHT)
         self.holds = False
+        self.scale = 1.0  # makes up for a lowered learning rate
         self.dropped = False  # whether the latest change was
         self.suspect: tuple[int, ...] = ()  # workers with far larger changes, which count
         self.usual = 0.0  # the largest size of a change that was sent
@@ -93,7 +94,7 @@ class Screen:
         steps = max(1, step - unsent.step)
         size = 0.0
         if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator
-            size = distance / math.sqrt(difference.size * steps)
+            size = self.scale * distance / math.sqrt(difference.size * steps)
             unsent.step = step
         lateness = max(1.0, steps / planned) if self._allows_for_delays and not written else 1.0
         self._full_size = size

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from decent.worker.continuous import sparse
+from decent.worker.continuous import drift, sparse
 from decent.worker.continuous.common import LARGEST, UNIT
 from decent.worker.continuous.history import Entry
 from decent.worker.continuous.replica import Other, Replica
@@ -117,6 +117,7 @@ class Sender:
         self._context = replica.context
         self._progress = progress
         self._has_straggled = False  # so its difference has the changes of many steps
+        self._has_script_written = False  # to the parameters, apart from optimizer steps
         self._round: Round | None = None
         self._free_s = -math.inf  # when the links will have carried the latest update
         self._began_s: float | None = None  # when the first round began
@@ -257,7 +258,9 @@ class Sender:
         """Report on a piece. Return its difference and the norm of the common model there; or stop
         this worker, if it has diverged."""
         replica = self._replica
-        difference, norm = replica.common.difference(piece)
+        if self.ending:
+            replica.set_aside(piece, None)
+        difference, norm = replica.difference(piece)
         if not max(difference.max(), -difference.min()) < LARGEST * 2**16:
             self._context.fail_diverged()
             return None
@@ -300,9 +303,18 @@ class Sender:
         self._has_straggled |= is_straggler
         part = self.share()
         weight = part.share
-        if not self._replica.screen.report.written:  # what a script has written is no step
+        report = self._replica.screen.report
+        self._has_script_written |= report.written
+        if not report.written:  # what a script has written is no step
             weight = part.share if self._has_straggled else part.factor
-            weight *= self._replica.step_size.gain
+            weight *= self._replica.step_size.gain * self._replica.drift.gain
+        aside = None
+        cut: Array | float = 0.0
+        is_usual = weight and not (report.written or is_straggler or self.ending)
+        if self._replica.drift.is_corrected and is_usual:
+            before = self._replica.aside.get(round.piece)
+            lag = self._context.handover.lag
+            aside, cut = drift.next_aside(before, difference, report.step, lag)
         rate = self._bytes_per_second(round.seconds)
         encoded = None
         if weight and not is_straggler:
@@ -320,6 +332,7 @@ class Sender:
             self._waits = False
             if self._round is not round or version != self._replica.version:
                 return
+            self._replica.set_aside(round.piece, aside, cut)
             if encoded is not None:
                 self._send_update(round.piece, encoded, weight, rate)
             self._replica.screen.note_unsent(round.piece, difference)
@@ -351,6 +364,28 @@ class Sender:
             del self._sent_s[next(iter(self._sent_s))]
         model_bytes = replica.slots.array[0].nbytes
         context.stats.models_sent += len(receivers) * encoded.payload.nbytes / model_bytes
+
+    # data that differ
+
+    def _delay(self) -> float:
+        """Return the steps of the fastest worker that an update takes to act on all gradients."""
+        way_s = max((other.round_trip_s / 2 for other in self._replica.alive), default=math.inf)
+        reports = [self._progress.report(), *(each for _, each in self._progress.living())]
+        steps_s = [each.step_s for each in reports if each.step_s] or [self.round_s]
+        steps = max(self._planned_steps, self._context.handover.lag)
+        return (steps * max(steps_s) + way_s) / min(steps_s)
+
+    def _watch_drift(self) -> None:
+        """Decide after a round whether the next one corrects drift."""
+        replica = self._replica
+        is_sgd = 0 < replica.step_size.power < 1
+        is_allowed = self._context.limits.corrects_drift and not self._has_script_written
+        if is_sgd and is_allowed and self._progress.data_differ:
+            replica.drift.on_round(self._delay())
+        else:
+            replica.drift.stop()
+        replica.screen.scale = 1 / drift.LR_FACTOR if replica.drift.has_short_steps else 1.0
+        self._context.stats.drift_rounds += replica.drift.is_corrected
 
     # how much is sent
 
@@ -440,13 +475,8 @@ class Sender:
         stats.last_distance = math.sqrt(round.left)
         among = [status.src for status in self._replica.statuses(same_root=True)]
         if not self.ending:
-            step_size = self._replica.step_size
-            part = self.share()
-            warm = warmth(self._progress.step, self._progress.training.planned)
-            step_size.on_round(round.share, round.length, min(1 + len(among), part.machines), warm)
-            stats.speed = part.speed if self._progress.is_speed_known else 1.0
-            stats.lr_factor = step_size.lr_factor
-            context.set_lr_factor(step_size.lr_factor)
+            self._watch_drift()
+            self._update_step_size(round, 1 + len(among))
         if not among:
             return
         stats.means += 1
@@ -454,3 +484,19 @@ class Sender:
         if round.steps >= self._traced_step + 10:
             self._traced_step = round.steps
             context.trace("mean", number=stats.means - 1, among=sorted([context.me, *among]))
+
+    def _update_step_size(self, round: Round, workers: int) -> None:
+        """Set the factors for the steps after a round, in which so many `workers` took part."""
+        step_size = self._replica.step_size
+        corrects_drift = self._replica.drift.is_corrected
+        training = self._progress.training
+        part = self.share()
+        machines = min(workers, part.machines)
+        if corrects_drift or training.part is not None:  # an unchanged script keeps its step size
+            machines = 1.0
+        warm = warmth(self._progress.step, training.planned)
+        step_size.on_round(round.share, round.length, machines, warm)
+        stats = self._context.stats
+        stats.speed = part.speed if self._progress.is_speed_known else 1.0
+        stats.lr_factor = drift.LR_FACTOR if corrects_drift else step_size.lr_factor
+        self._context.set_lr_factor(stats.lr_factor)

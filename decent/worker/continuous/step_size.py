@@ -57,6 +57,28 @@ def warmth(step: int, planned: int) -> float:
     return min(1.0, step / (WARM_SHARE * planned or WARM_STEPS))
 
 
+class RecentUpdates:
+    """The sum of the recent updates of each of so many `workers`, at some of the `values`."""
+
+    def __init__(self, workers: int, values: int) -> None:
+        self._stride = (values // SAMPLE) | 1  # odd, so that it does not stay in one column
+        self._sums = np.zeros((workers, -(-values // self._stride)), np.float32)
+
+    def add(self, origin: int, positions: Array, values: Array) -> None:
+        """Add an update of the worker `origin`."""
+        places = positions // self._stride  # NumPy divides much faster than it takes remainders
+        sampled = np.flatnonzero(places * self._stride == positions)
+        self._sums[origin][places[sampled]] += values[sampled]
+
+    def norms(self) -> tuple[Array, float]:
+        """Return the norm of each worker's sum, and that of all together."""
+        return np.linalg.norm(self._sums, axis=1), float(np.linalg.norm(self._sums.sum(0)))
+
+    def fade(self, factor: float) -> None:
+        """Let the updates so far count less."""
+        self._sums *= factor
+
+
 class StepSize:
     """The factors `lr_factor` (f) and `gain` (g) of one of so many `workers`.
 
@@ -69,14 +91,12 @@ class StepSize:
         self.ratio = 1.0
         self.lr_factor = 1.0
         self.gain = 1.0
-        self._stride = (values // SAMPLE) | 1  # odd, so that it does not stay in one column
-        self._recent = np.zeros((workers, -(-values // self._stride)), np.float32)
+        self._recent = RecentUpdates(workers, values)
 
     def on_update(self, origin: int, positions: Array, values: Array) -> None:
         """Note an update of the worker `origin`."""
         if self.power:
-            sampled = np.flatnonzero(positions % self._stride == 0)
-            self._recent[origin][positions[sampled] // self._stride] += values[sampled]
+            self._recent.add(origin, positions, values)
 
     def on_round(self, share: float, steps: int, machines: float, warm: float = 1.0) -> None:
         """Compute the factors after a round. It has sent this `share` of the values, with so many
@@ -84,12 +104,12 @@ class StepSize:
         `warm` is the result of `warmth`."""
         if not self.power:
             return
-        total = float(np.linalg.norm(self._recent.sum(0)))
+        each, total = self._recent.norms()
         if 0 < total < math.inf:
-            ratio = (float(np.linalg.norm(self._recent, axis=1).sum()) / total) ** 2
+            ratio = (float(each.sum()) / total) ** 2
             self.ratio += SMOOTHING * (min(ratio, MOST_RATIO) - self.ratio)
         self.ratio = min(self.ratio, machines)
-        self._recent *= MEMORY
+        self._recent.fade(MEMORY)
 
         interval = min(RARE, max(PROMPT, steps / share))
         rarity = math.log(interval / PROMPT) / math.log(RARE / PROMPT)

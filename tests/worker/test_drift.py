@@ -1,0 +1,143 @@
+"""Workers whose data oppose each other, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decent.schedule import stream
+from decent.testing import Cluster, Pace
+from decent.worker import Worker
+from decent.worker.continuous import drift, step_size
+from decent.worker.handover import Handover
+from decent.worker.slots import Array
+from decent.worker.wire.messages import Training
+
+from .common import examples
+from .test_continuous import LIMITS, START, STEP_S, STEPS, VALUES, make, means, merged, step_of
+
+WORKERS = 3
+LONG = 300
+AWAY = stream(0, "away").normal(size=(WORKERS, VALUES))
+AWAY -= AWAY.mean(0)
+CURVATURES = stream(0, "curvatures").uniform(0.2, 1.0, (WORKERS, VALUES))
+OPTIMUM = START + 0.5
+OWN_OPTIMA = OPTIMUM + 5 * AWAY / CURVATURES
+"""of each worker's quadratic function. The sum of their gradients is 0 at `OPTIMUM`"""
+
+
+class Late(Handover):
+    lag = 0
+
+
+class Descent:
+    """SGD on each worker's function, with a model that follows the parameters `lag` steps late."""
+
+    def __init__(self, lr: float, lag: int, momentum: float = 0.0) -> None:
+        self._lr = lr
+        self._lag = lag
+        self._momentum = momentum
+        self._velocity = np.zeros((WORKERS, VALUES))
+        self._moved = np.zeros((WORKERS, VALUES))
+        self._without_steps: list[list[Array]] = [[START] * lag for _ in range(WORKERS)]
+
+    def __call__(self, worker: Worker) -> None:
+        me = worker.me
+        x = worker.slots.array[0]
+        self._without_steps[me].append(x - self._moved[me])
+        model = self._without_steps[me].pop(0) + self._moved[me]
+        gradient = CURVATURES[me] * (model - OWN_OPTIMA[me])
+        self._velocity[me] = self._momentum * self._velocity[me] - gradient
+        rate = self._lr * worker.context.stats.lr_factor * (1 - worker.context.clock.steps / LONG)
+        self._moved[me] += rate * self._velocity[me]
+        x += rate * self._velocity[me]
+
+
+def private(learner: Callable[[Worker], None], lag: int, **options: object) -> Cluster:
+    c = make(WORKERS, learner, **options)
+    for worker in c.workers.values():
+        worker.run_progress.training = Training(data=2 + worker.me)
+        worker.context.handover = late = Late()
+        late.lag = lag
+        means(worker).replica.step_size.power = 0.5
+    return c
+
+
+def rounds_aside(c: Cluster) -> list[int]:
+    return [worker.context.stats.drift_rounds for worker in c.workers.values()]
+
+
+def error_of(lr: float, lag: int, momentum: float, corrects: bool) -> float:
+    limits = replace(LIMITS, chunk=VALUES, corrects_drift=corrects)
+    c = private(Descent(lr, lag, momentum), lag, steps=LONG, limits=limits)
+    return float(np.std(merged(c) - OPTIMUM))
+
+
+def oppose(worker: Worker) -> None:
+    worker.slots.array[0] += 0.03 * AWAY[worker.me] + step_of(worker.me, worker.context.clock.steps)
+
+
+@pytest.mark.parametrize(
+    ("lr", "momentum", "lag"), [(0.01, 0.9, 0), (0.1, 0.9, 1), (1.0, 0.5, 1), (0.1, 0.5, 2)]
+)
+def test_the_model_ends_nearer_to_the_optimum(lr: float, momentum: float, lag: int) -> None:
+    before = error_of(lr, lag, momentum, corrects=False)
+    assert error_of(lr, lag, momentum, corrects=True) < 0.9 * before
+
+
+def test_a_step_that_is_far_too_long_is_shortened() -> None:
+    before = drift.Aside(9, np.ones(4), np.zeros(4), usual=2.0, rounds=20)
+    difference = np.full(4, 101.0)
+    aside, cut = drift.next_aside(before, difference, step=10, lag=1)
+    np.testing.assert_allclose(aside.unsent, 2.5)
+    np.testing.assert_allclose(aside.unsent + cut, 101)
+    assert aside.usual < 2.1
+
+
+def set_aside_without_cutting(
+    before: drift.Aside | None, difference: Array, step: int, lag: int
+) -> tuple[drift.Aside, float]:
+    return drift.Aside(step, difference, 0.1 * lag * difference), 0.0
+
+
+@examples(6)
+@given(st.integers(0, 2), st.sampled_from([None, 4000.0]), st.integers(0, 1000))
+def test_what_is_set_aside_is_not_lost(lag: int, uplink_bps: float | None, seed: int) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(drift, "GAIN", 1.0)
+        patch.setattr(drift, "DELAY_TO_BEGIN", 10.0)
+        patch.setattr(drift, "DELAY_TO_END", 10.0)
+        patch.setattr(drift, "next_aside", set_aside_without_cutting)
+        patch.setattr(step_size, "MOST_RATIO", 1.0)
+        limits = replace(LIMITS, merges_whole=True)
+        c = private(oppose, lag, limits=limits, uplink_bps=uplink_bps, seed=seed)
+        noise = sum(step_of(me, step) for me in range(WORKERS) for step in range(STEPS))
+        np.testing.assert_allclose(merged(c), START + noise / WORKERS, atol=1e-4)
+    assert min(rounds_aside(c)) > 10
+    assert not any(means(worker).replica.aside for worker in c.workers.values())
+
+
+def test_noise_is_no_drift() -> None:
+    def wander(worker: Worker) -> None:
+        worker.slots.array[0] += step_of(worker.me, worker.context.clock.steps)
+
+    c = private(wander, 1)
+    merged(c)
+    assert rounds_aside(c) == [0] * WORKERS
+
+
+def test_nothing_is_set_aside_where_that_does_not_help() -> None:
+    same, adam, clamped = (private(oppose, 1) for _ in range(3))
+    for me in range(WORKERS):
+        same.workers[me].run_progress.training = Training(data=1)
+        means(adam.workers[me]).replica.step_size.power = 1.0
+        clamped.workers[me].context.take_written = lambda chunks: True
+    slow = private(oppose, 1, paces=[Pace(STEP_S), Pace(STEP_S), Pace(4 * STEP_S)])
+    for c in (same, adam, clamped, slow):
+        merged(c)
+        assert rounds_aside(c) == [0] * WORKERS
