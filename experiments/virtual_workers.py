@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -20,6 +20,7 @@ from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Worker
+from decent.worker.continuous.blocks import LEAST_COLLECTORS
 from decent.worker.handover import Handover
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Training
@@ -63,13 +64,15 @@ def train(
     bits: float,
     seed: int,
     speeds: Sequence[float] = (),
+    **limits: Any,
 ) -> Outcome:
     """Train with the settings `words`, on uplinks of so many `bits` per parameter and step.
 
-    As in a real run, what arrives during a step reaches the model only after that step.
+    As in a real run, what arrives during a step reaches the model only after that step. `limits`
+    replace fields of the workers' `Limits`.
     """
     config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
-    workers = _workers(config, learners, steps, bits, seed)
+    workers = _workers(config, learners, steps, bits, seed, limits)
 
     def step(worker: Worker) -> None:
         learner = learners[worker.me]
@@ -97,7 +100,12 @@ def train(
 
 
 def _workers(
-    config: configs.Config, learners: Sequence[Learner], steps: int, bits: float, seed: int
+    config: configs.Config,
+    learners: Sequence[Learner],
+    steps: int,
+    bits: float,
+    seed: int,
+    changes: dict[str, Any],
 ) -> list[Worker]:
     topology = config.make_topology()
     dynamics = config.make_dynamics()
@@ -112,6 +120,11 @@ def _workers(
         chunk = min(settings.limits.chunk, max(256, round(bits * values / 32)))
         limits = replace(settings.limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)
         settings = replace(settings, limits=limits)
+    elif len(learners) >= LEAST_COLLECTORS and changes.get("has_collectors", True):
+        # Heartbeats would take half of the computing time.
+        limits = replace(settings.limits, beat_s=4.0, silent_s=20.0, dead_s=60.0)
+        settings = replace(settings, limits=limits)
+    settings = replace(settings, limits=replace(settings.limits, **changes))
     workers = []
     for me, learner in enumerate(learners):
         state = dynamics.initial(learner.vector)

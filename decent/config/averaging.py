@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
+from decent.dynamics.gossip import MOST_CONTINUOUS
 from decent.errors import ConfigError
 
 Averaging = Literal["all", "pairs"]
@@ -39,13 +40,11 @@ CONTINUOUS: Keys = {
     "exchange.codec": "exact",
 }
 """replace the defaults of "all" where they fit"""
-MOST_CONTINUOUS = 16
-"""the largest run with continuous means by default: each worker sends to all others"""
 SCHEDULES_OF_ALL = ("continuous", "everyone")
 OPTIONS_FOR_ALL: Keys = {"schedule.every": 10, "dynamics.momentum": 0.5}
 """the default options of "everyone" and "diloco\""""
 MOST_CONNECTED = 16
-"""the largest run in which all workers are connected to each other by default"""
+"""the largest run in which all workers are connected to each other for whole means"""
 
 RATES = ("topology.rate", "topology.models")
 OPTIONS_OF_MEANS = (

@@ -67,7 +67,7 @@ _FIELDS_4 = _FIELDS_3 | {
     "values": ("src", "dst", "epoch", "chunk", "asked_s", "mark", "cut"),
 }
 
-_LIMITS_4 = {"allows_for_delays": False, "corrects_drift": False}
+_LIMITS_4 = {"allows_for_delays": False, "corrects_drift": False, "has_collectors": False}
 _LIMITS_3: dict[str, Any] = {"screens": False, "skips_silent": False}
 _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": False}
 

@@ -74,6 +74,8 @@ class Limits:
     """whether continuous means allow for changes that a busy worker measures or judges late"""
     corrects_drift: bool = True
     """whether continuous means set unsent changes aside if workers oppose each other"""
+    has_collectors: bool = True
+    """whether a large run with continuous means may send its changes through collectors"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
     effort: float = 1.0
@@ -112,6 +114,7 @@ class Stats(Checkpointed):
     means: int = 0  # over all workers, during the run
     means_due: int = 0  # how many of these the schedule has asked for
     lr_factor: float = 1.0  # by which continuous means have last raised the learning rate
+    proposals: int = 0  # that they have sent to collectors
     drift_rounds: int = 0  # rounds in which they have set unsent changes aside
     speed: float = 1.0  # its samples in a second, divided by those of the fastest worker
     models_sent: float = 0.0

@@ -151,6 +151,11 @@ def default(run: Run) -> Result:
     return _with_workers(run, [], bits=BUDGET / run.steps)
 
 
+def uncorrected(run: Run) -> Result:
+    """Do the same without the correction of drift."""
+    return _with_workers(run, [], bits=BUDGET / run.steps, corrects_drift=False)
+
+
 def whole_means(run: Run) -> Result:
     """Run decent's workers with as many means of the whole model as the `BUDGET` allows. A mean
     sends 16 bits along each edge of a tree, in each way."""
@@ -162,10 +167,10 @@ def whole_means(run: Run) -> Result:
     return _with_workers(run, words, bits=FAST_LINK)
 
 
-def _with_workers(run: Run, words: list[str], bits: float) -> Result:
+def _with_workers(run: Run, words: list[str], bits: float, **limits: bool) -> Result:
     parties = [Party(run, rows, me) for me, rows in enumerate(split(run.labels, run.seed))]
     outcome = virtual_workers.train(
-        parties, ["work.data=private", *words], steps=run.steps, bits=bits, seed=run.seed
+        parties, ["work.data=private", *words], steps=run.steps, bits=bits, seed=run.seed, **limits
     )
     traffic = 8 * outcome.bytes_sent / (BUDGET * PARTIES * parties[0].vector.size)
     if outcome.model is None:
@@ -184,6 +189,7 @@ def pooled(run: Run) -> Result:
 METHODS: dict[str, Callable[[Run], Result]] = {
     "FedAvg": fedavg,
     "default": default,
+    "uncorrected": uncorrected,
     "whole means": whole_means,
     "pooled": pooled,
 }

@@ -17,10 +17,13 @@ import virtual_workers
 from problems import Learner, problem_of
 from virtual_workers import ROUND_TRIP_S
 
+from decent.schedule import stream
 from decent.worker.continuous import sparse
 from decent.worker.continuous.common import UNIT
 from decent.worker.slots import Array
 
+MIXING = 0.05
+"""how far the two sequences of A²CiD² approach each other in a step"""
 BLOCK = 4096
 """values that share a scale, or among which the largest are selected"""
 
@@ -214,9 +217,36 @@ def sparse_pairs(run: Run) -> Result:
     return Result(learners[0].loss_of(mean), run.steps + run.all_reduce_s(8))
 
 
-def continuous_means(run: Run) -> Result:
-    """Run decent's workers with continuous means, however many they are."""
-    return _with_workers(run, ["schedule=continuous"])
+def sparse_edges(run: Run) -> Result:
+    """After each step, let random pairs average the values that either has changed most since it
+    last averaged them. A position takes 7 bits, and a value 8 in each direction. One mean in 8 bits
+    ends the run. `option` is how much further the second sequence of A²CiD² moves than the model.
+    """
+    learners = run.learners()
+    averaged = np.stack([each.vector for each in learners])
+    ahead = np.zeros_like(averaged)  # the second sequence, minus the model
+    count = round(0.9 * run.bits / (7 + 2 * 8) * averaged.shape[1])
+    draws = stream(run.seed, "edges")
+    for _ in range(run.steps):
+        for learner, own in zip(learners, ahead, strict=True):
+            learner.step()
+            learner.vector += MIXING * own
+            own *= 1 - 2 * MIXING
+        for pair in draws.permutation(run.workers).reshape(-1, 2):
+            changes = np.abs([learners[me].vector - averaged[me] for me in pair])
+            named = np.unique(np.argpartition(changes, -count)[:, -count:])
+            first, second = (_rounded(learners[me].vector[named], 127) for me in pair)
+            for me, move in zip(pair, [(second - first) / 2, (first - second) / 2], strict=True):
+                learners[me].vector[named] += move
+                ahead[me, named] += run.option * move
+                averaged[me, named] = learners[me].vector[named]
+    mean = np.mean([each.vector for each in learners], axis=0)
+    return Result(learners[0].loss_of(mean), run.steps + run.all_reduce_s(8))
+
+
+def without_collectors(run: Run) -> Result:
+    """Run decent's workers with updates that go straight to all peers."""
+    return _with_workers(run, [], has_collectors=False)
 
 
 def whole_means(run: Run) -> Result:
@@ -229,7 +259,7 @@ def default(run: Run) -> Result:
     return _with_workers(run, [])
 
 
-def _with_workers(run: Run, words: list[str]) -> Result:
+def _with_workers(run: Run, words: list[str], **limits: bool) -> Result:
     """Run the workers of a real run with these settings."""
     learners = run.learners()
     outcome = virtual_workers.train(
@@ -239,6 +269,7 @@ def _with_workers(run: Run, words: list[str]) -> Result:
         bits=run.bits,
         seed=run.seed,
         speeds=run.paces(),
+        **limits,
     )
     loss = math.inf if outcome.model is None else learners[0].loss_of(outcome.model)
     return Result(loss, outcome.seconds)
@@ -251,7 +282,8 @@ CONTENDERS: dict[str, Callable[[Run], Result]] = {
     "SparseLoCo": sparse_loco,
     "gossip": gossip,
     "sparse pairs": sparse_pairs,
+    "sparse edges": sparse_edges,
     "whole means": whole_means,
-    "continuous means": continuous_means,
+    "without collectors": without_collectors,
     "default": default,
 }

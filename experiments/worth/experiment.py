@@ -16,7 +16,7 @@ from decent.dev.reproduce import style
 Row = dict[str, Any]
 LIMIT = "data parallel, free network"
 OVER_THE_LINK = "data parallel over the link"
-UNTUNED = ("default", "continuous means", "whole means")
+UNTUNED = ("default", "without collectors", "whole means")
 """contenders that get the learning rate of one machine alone, and no search"""
 
 
@@ -149,3 +149,24 @@ def plot(figures: dict[str, Any], folder: Path) -> None:
         axes.set_title(f"{bits:g} bit per parameter and step")
         axes.set_xlabel(f"worth of {workers} machines")
     style.save(figure, folder / "worth.svg")
+    if "many workers" in figures["rows"]:
+        _plot_many(figures["rows"]["many workers"], folder)
+
+
+def _plot_many(rows: list[Row], folder: Path) -> None:
+    """Draw the worth over the number of workers, with a panel for each problem."""
+    problems = dict.fromkeys(row["problem"] for row in rows)
+    colours = {LIMIT: "0.6", "default": "C0", "without collectors": "C1", "whole means": "C2"}
+    figure, _ = style.panels(len(problems), width=4.2, height=3.0)
+    for axes, problem in zip(figure.axes, problems, strict=True):
+        own = [row for row in rows if row["problem"] == problem]
+        for name, colour in colours.items():
+            line = {row["workers"]: row["worth"] for row in own if row["contender"] == name}
+            if line:
+                axes.loglog([*line], [*line.values()], "o-", color=colour, label=name, base=2)
+        axes.axhline(1, color="0.4", linewidth=0.8, linestyle=":", label="one machine alone")
+        for axis in (axes.xaxis, axes.yaxis):
+            axis.set_major_formatter("{x:g}")
+        axes.set(title=problem, xlabel="workers", ylabel="worth")
+    figure.axes[0].legend(fontsize="small")
+    style.save(figure, folder / "many.svg")

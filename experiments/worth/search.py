@@ -20,6 +20,7 @@ OPTIONS = {
     "Streaming DiLoCo": MOMENTA,
     "DiLoCo without the slow": MOMENTA,
     "SparseLoCo": (0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0),
+    "sparse edges": (0.0, 1.0, 2.0, 4.0),
     "sparse pairs": (0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8),
 }
 """the values of a contender's `option`; the search begins in the middle"""

@@ -13,6 +13,8 @@ multiply w_i by a gain, and `drift` may keep d_i apart from the parameters.) Sum
 their order (see `common`), so the workers need not agree on rounds or on who is alive, and none
 waits for the update of another.
 
+In a large run, updates take a second hop through collectors (see `blocks`).
+
 At the end, each worker sends what is left of its difference, for a limited time. When all have the
 same updates, the final merge only confirms by a checksum that they have the same model. If the
 merge is cheap (`Limits.merges_whole`), it takes the exact mean of all x_i instead.
@@ -78,6 +80,7 @@ class ContinuousMeans:
         self._status_s = -math.inf  # when the latest status was sent
         self._has_news = False  # since then
         self._pause_s = STATUS_S  # until news are sent
+        self._look_for_gaps_s = -math.inf
         self._announced: tuple[object, ...] = ()  # what peers have to learn of at once
         self._stalled_s: float | None = None  # since when only missing updates delay the merge
 
@@ -159,18 +162,26 @@ class ContinuousMeans:
             replica.complete,
             replica.screen.holds,
             self.sender.flushed,
+            self.sender.collects,
             greeted,
         )
+
+    @property
+    def _usual_pause_s(self) -> float:
+        """The least time between two statuses during the training of a large run, so that a worker
+        sends as many in a second for any number of peers."""
+        is_usual = self.replica.is_large and not (self.sender.ending or self.replica.screen.holds)
+        return STATUS_S * self.replica.workers if is_usual else 0.0
 
     def _next_status_s(self) -> float:
         if self._urgent_news() != self._announced:
             return -math.inf
-        beat_s = self.context.limits.beat_s
+        beat_s = max(self.context.limits.beat_s, self._usual_pause_s)
         if not self._has_news:
             return self._status_s + beat_s
         # Statuses alone can fill a slow uplink, so they become rarer while it has a queue.
         queue_s = min((other.link.excess_s for other in self.replica.alive), default=0.0)
-        return self._status_s + max(self._pause_s, min(beat_s, 2 * queue_s))
+        return self._status_s + max(self._pause_s, self._usual_pause_s, min(beat_s, 2 * queue_s))
 
     def _send_status(self) -> None:
         context = self.context
@@ -193,6 +204,7 @@ class ContinuousMeans:
             "recent": replica.screen.recent,
             "round_s": self.sender.round_s,
             "flushed": self.sender.flushed,
+            "collects": self.sender.collects,
             "dropped": context.stats.left_out.get(str(context.me), 0),
         }
         for other in replica.others.values():
@@ -265,8 +277,28 @@ class ContinuousMeans:
             self.recovery.on_values(message, payload)
         elif isinstance(message, m.Update):
             self._on_update(other, message, payload)
-        if not self._fixed:
+        elif isinstance(message, m.Proposal):
+            self._on_proposal(other, message, payload)
+        if not self._fixed and self.context.now_s >= self._look_for_gaps_s:
             self.recovery.note_gaps()
+            if self.replica.is_large:  # where that takes long, and messages are many
+                self._look_for_gaps_s = self.context.now_s + self.context.limits.beat_s
+
+    def _on_proposal(self, other: Other, proposal: m.Proposal, payload: Array) -> None:
+        replica = self.replica
+        if not replica.complete or proposal.root != replica.history.root:
+            return
+        try:
+            block = replica.blocks.with_number(proposal.block)
+            vector = replica.blocks.decode(block, proposal.layers, payload)
+        except ProtocolError as error:
+            self.context.refuse(str(error))
+            return
+        if proposal.seq <= other.proposals.get(block, 0):
+            self.context.stats.duplicates += 1
+            return
+        other.proposals[block] = proposal.seq
+        replica.collect(proposal.src, block, vector)
 
     def _on_update(self, other: Other, update: m.Update, payload: Array) -> None:
         content = update.content
@@ -279,9 +311,9 @@ class ContinuousMeans:
         if not content.root or content.root != replica.history.root:
             return
         try:
-            if content.origin >= replica.workers or content.piece >= len(replica.common.spans):
-                raise ProtocolError("an update of a worker or a piece that does not exist")
-            vector = sparse.decode(content.layers, payload, replica.common.size(content.piece))
+            if content.origin >= replica.workers:
+                raise ProtocolError("an update of a worker that does not exist")
+            vector = replica.decode(content, payload)
         except ProtocolError as error:
             self.context.refuse(str(error))
             return
@@ -304,8 +336,7 @@ class ContinuousMeans:
                 break
             decoded, vector = self._decoded.pop(content.origin, (None, None))
             if decoded is not entry or vector is None:
-                size = replica.common.size(content.piece)
-                vector = sparse.decode(content.layers, entry.payload, size)
+                vector = replica.decode(content, entry.payload)
             replica.apply(entry, vector)
             self._has_news = True
             self._stalled_s = None
@@ -342,6 +373,7 @@ class ContinuousMeans:
         def drop() -> None:
             if self.replica.complete:
                 self.replica.take_common()
+                self.sender.passes_sums_on = False
 
         self.context.deferred.run("drop", drop, self.context.now_s)
 
@@ -446,6 +478,8 @@ class ContinuousMeans:
             "ratio": replica.step_size.ratio,
             "drifts": replica.drift.is_strong,
             "aside": [[piece, *aside] for piece, aside in replica.aside.items()],
+            "proposed": [[piece, *vector] for piece, vector in replica.proposed.items()],
+            **replica.sums.state(),
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -456,6 +490,8 @@ class ContinuousMeans:
         replica.step_size.ratio = state["ratio"]
         replica.drift.is_strong = state.get("drifts", False)
         replica.aside = {piece: Aside(*fields) for piece, *fields in state.get("aside", [])}
+        replica.proposed = {piece: (at, values) for piece, at, values in state.get("proposed", [])}
+        replica.sums.restore(state)
         if state["history"] is not None:
             replica.history = History.restored(state["history"], replica.history.room)
             replica.common.pieces = list(state["common"])

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from decent.worker.context import Context
+from decent.worker.continuous import sparse
+from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, Blocks, Sums
 from decent.worker.continuous.breaks import Breaks
 from decent.worker.continuous.common import UNIT, CommonModel
 from decent.worker.continuous.drift import LOOK_AHEAD, Aside, Drift
@@ -31,6 +33,7 @@ class Other:
     status_s: float = -math.inf  # when it was sent, by this worker's clock
     meter: DelayMeter = field(default_factory=DelayMeter)
     link: LinkRate = field(default_factory=LinkRate)
+    proposals: dict[Block, int] = field(default_factory=dict)  # the `seq` of its latest ones
 
     @property
     def round_trip_s(self) -> float:
@@ -57,6 +60,12 @@ class Replica:
         self.drift = Drift(self.workers, slots.values)
         self.aside: dict[int, Aside] = {}
         """by piece, changes of this worker that are not in its parameters"""
+        self.blocks = Blocks(self.common, self.workers)
+        self.sums = Sums(self.blocks)
+        self.proposed: dict[int, tuple[Array, Array]] = {}
+        """by piece, the positions and values of this worker's latest proposals"""
+        self.is_large = context.limits.has_collectors and self.workers >= LEAST_COLLECTORS
+        """whether the run has enough workers for collectors"""
         self.complete = False
         """whether there is a common model, and this worker has all of it"""
         self.read_s = -math.inf
@@ -87,7 +96,37 @@ class Replica:
         difference, norm = self.common.difference(piece)
         if piece in self.aside:
             difference += self.aside[piece].total
+        if piece in self.proposed:
+            positions, values = self.proposed[piece]
+            difference[positions] -= values
         return difference, norm
+
+    def remove_proposed(self, piece: int) -> None:
+        """Take the latest proposals out of the parameters.
+
+        They stay there for a round, about until the collectors' updates come. Otherwise this worker
+        would make the same steps again, and training would oscillate.
+        """
+        if piece in self.proposed:
+            positions, values = self.proposed.pop(piece)
+            self.slots.add_sparse(positions + self.common.spans[piece].start, -values)
+
+    def collect(self, origin: int, block: Block, proposal: Sparse) -> None:
+        """Take what the worker `origin` proposes for a block."""
+        self.sums.add(block, proposal, self.context.now_s)
+        positions = proposal.positions + self.blocks.start(block)
+        self._note_changes(origin, positions, proposal.integers * UNIT)
+
+    def _note_changes(self, origin: int, positions: Array, values: Array) -> None:
+        self.step_size.on_update(origin, positions, values)
+        self.drift.on_update(origin, positions, values)
+
+    def decode(self, content: m.Content, payload: Array) -> Sparse:
+        """Return what an update adds to its piece. Raises ProtocolError if it is malformed."""
+        if content.piece < len(self.common.spans):
+            return sparse.decode(content.layers, payload, self.common.size(content.piece))
+        block = self.blocks.with_number(content.piece)
+        return self.blocks.in_piece(block, self.blocks.decode(block, content.layers, payload))
 
     def set_aside(self, piece: int, aside: Aside | None, cut: Array | float = 0.0) -> None:
         """Take these changes out of the parameters, and put the earlier ones of the piece back.
@@ -106,6 +145,8 @@ class Replica:
     def begin_history(self, generation: int) -> None:
         """Make this worker's parameters the common model."""
         self.aside.clear()
+        self.proposed.clear()
+        self.sums.of_block.clear()
         self.common.copy_from(self.slots.array[0], self.context.keep_alive)
         checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
         root = 1 + (m.checksum(checks) + generation) % 2**48
@@ -118,12 +159,14 @@ class Replica:
         before = self.history
         self.history = History.beginning_at(0, before.generation, self.workers, before.room)
         self.common.pieces = []
+        self.sums.of_block.clear()
         self.complete = False
         self.version += 1
 
     def take_common(self) -> None:
         """Replace this worker's parameters by the common model."""
         self.aside.clear()
+        self.proposed.clear()
         for piece, chunks in enumerate(self.common.chunks):
             self.context.keep_alive()
             self.slots.assign(chunks, self.common.values(piece))
@@ -150,14 +193,17 @@ class Replica:
         that was made during a break (see `breaks`).
         """
         piece = entry.content.piece
+        is_collected = piece >= len(self.common.spans)
+        if is_collected:
+            piece = self.blocks.with_number(piece).piece
         self.common.add(piece, update)
         self.history.append(entry)
         positions = update.positions + self.common.spans[piece].start
         values = update.integers.astype(self.slots.array.dtype)
         values *= UNIT
         self.context.instrument.on_update(entry.content, entry.check, positions, values)
-        self.step_size.on_update(entry.content.origin, positions, values)
-        self.drift.on_update(entry.content.origin, positions, values)
+        if not is_collected:  # such an update has the changes of many workers
+            self._note_changes(entry.content.origin, positions, values)
         factor = 1.0 if own_weight is None else 1 - 1 / own_weight
         if entry.content.number <= self.history.origins[entry.content.origin].apart_until:
             self.screen.note_unsent(piece, self.difference(piece)[0])

@@ -12,19 +12,24 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import partial
+from statistics import median
+
+import numpy as np
 
 from decent.worker.continuous import drift, sparse
+from decent.worker.continuous.blocks import ENOUGH_SHARE, LEAST_COLLECTORS
 from decent.worker.continuous.common import LARGEST, UNIT
-from decent.worker.continuous.history import Entry
+from decent.worker.continuous.outbox import Outbox
 from decent.worker.continuous.replica import Other, Replica
 from decent.worker.continuous.screen import ROUNDING, Decision
 from decent.worker.continuous.shares import Member, Share, share_of
 from decent.worker.continuous.step_size import warmth
+from decent.worker.deferred import Action
 from decent.worker.means.screening import BEHIND
 from decent.worker.progress import Progress
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
-from decent.worker.wire.frames import largest_payload
 
 MOST_BITS = 2.0
 """for each value of the model, in one round. That sends half of them, and a tenth of the squared
@@ -82,6 +87,7 @@ class Round:
     seconds: float
     began_s: float
     length: int  # local steps since the round before
+    collectors: list[int]  # none if it goes straight to all peers
     piece: int = 0
     share: float = 1.0  # of the values that it sends
     left: float = 0.0  # the squared norm of what it has not sent
@@ -112,6 +118,9 @@ class Sender:
         """whether the rounds after the training are over too"""
         self.flushed = 0
         """the run's step of the latest flush that is complete"""
+        self.passes_sums_on = True
+        """whether what was proposed to this worker may still change the common model"""
+        self._sends_sum = False  # in the latest turn
         self._flush: Flush | None = None
         self._replica = replica
         self._context = replica.context
@@ -119,11 +128,9 @@ class Sender:
         self._has_straggled = False  # so its difference has the changes of many steps
         self._has_script_written = False  # to the parameters, apart from optimizer steps
         self._round: Round | None = None
-        self._free_s = -math.inf  # when the links will have carried the latest update
+        self._outbox = Outbox(replica)
         self._began_s: float | None = None  # when the first round began
         self._end_s: float | None = None  # when the last round has to begin
-        self._sent_s: dict[tuple[int, int], float] = {}
-        """when the updates that peers may lack were sent, by root and number"""
         self._planned_steps = 1  # of the latest round
         self._was_timed = False  # whether the time of a step was known when that was planned
         self._round_step = 0  # the local step at which the latest round began
@@ -157,6 +164,16 @@ class Sender:
     def _is_flushing(self) -> bool:
         return self._flush is not None and self._flush.step == self._progress.step
 
+    @property
+    def _has_flushed(self) -> bool:
+        return 0 < self.flushed == self._progress.step
+
+    @property
+    def _has_work(self) -> bool:
+        """True if changes of this worker are to be sent."""
+        is_due = self._context.clock.steps >= self.next_step
+        return bool(self._round or self.ending or self._is_flushing or is_due)
+
     def send_rest_again(self) -> None:
         """Note that the difference has become larger, although training may be over."""
         self.done = False
@@ -169,16 +186,19 @@ class Sender:
             return -math.inf
         if self._waits or self.done or not replica.complete or replica.screen.holds:
             return math.inf
-        is_due = self._context.clock.steps >= self.next_step
-        has_work = self._round or self.ending or self._is_flushing or is_due
-        return self._free_s if has_work and self._peers_keep_up() else math.inf
+        next_s = max(self._outbox.free_s, -math.inf if self._has_work else self._sum_due_s)
+        is_later = next_s > self._context.now_s  # then all peers need not be looked at yet
+        return next_s if is_later or self._peers_keep_up() else math.inf
 
     def poll(self) -> None:
         """Send the next update if it is due."""
         now_s = self._context.now_s
         if self._difference is None and self.next_s() <= now_s:
             self._waits = True
-            self._context.deferred.run("difference", self._measure_next_piece, now_s)
+            # Sums and pieces take turns, so that neither can keep the other from the link.
+            self._sends_sum = self._sum_due_s <= now_s and not (self._sends_sum and self._has_work)
+            action = self._send_sum if self._sends_sum else self._measure_next_piece
+            self._context.deferred.run("difference", action, now_s)
         if self._difference is not None and not self._waits:
             self._encode_update(*self._difference)
 
@@ -186,7 +206,8 @@ class Sender:
         """Return whether all peers that answer have said where they are, and none is far behind."""
         me = self._context.me
         replica = self._replica
-        count = replica.history.origins[me].count
+        counts = replica.history.counts
+        count = counts[me]
         for other in replica.not_dead:
             status = other.status
             if status is None:
@@ -195,9 +216,9 @@ class Sender:
             elif other.peer.state == "alive" and status.root == replica.history.root:
                 if status.counts[me] > count:  # updates from before this worker's restart
                     return False
-                if any(map(int.__gt__, status.forgotten, replica.history.counts)):
+                if any(map(int.__gt__, status.forgotten, counts)):
                     return False  # this worker's model may be outdated
-                sent_s = self._sent_s.get((status.root, status.counts[me] + 1), math.inf)
+                sent_s = self._outbox.sent_s.get((status.root, status.counts[me] + 1), math.inf)
                 overdue_s = sent_s + 2 * (self.round_s + other.round_trip_s) + GRACE_S
                 # A status that has waited in the peer's uplink does not show that the peer is late.
                 if status.counts[me] < count and other.status_s > overdue_s:
@@ -243,7 +264,7 @@ class Sender:
         round = self._round = self._round or self._begin_round()
         chunks = replica.common.chunks[round.piece]
         if self._context.handover.is_under_way(chunks, round.steps) and not self.ending:
-            self._free_s = self._context.now_s + ARRIVAL_S
+            self._outbox.free_s = self._context.now_s + ARRIVAL_S
             round.began_s += ARRIVAL_S
             return
         measured = self.measure(round.piece)
@@ -315,26 +336,19 @@ class Sender:
             before = self._replica.aside.get(round.piece)
             lag = self._context.handover.lag
             aside, cut = drift.next_aside(before, difference, report.step, lag)
-        rate = self._bytes_per_second(round.seconds)
-        encoded = None
+        send_selected = None
         if weight and not is_straggler:
-            limit = largest_payload(self._context.limits.chunk, difference.dtype)
-            share = self._share_to_send(rate, round.seconds, difference.size, limit)
-            round.share = share
-            encoded = sparse.encode(difference, share, UNIT / weight)
-            while encoded is not None and encoded.payload.nbytes > limit:
-                share /= 2
-                encoded = sparse.encode(difference, share, UNIT / weight)
-        if encoded is not None:
-            difference[encoded.vector.positions] -= encoded.vector.integers * (UNIT / weight)
+            select = self._select_proposals if round.collectors else self._select_update
+            send_selected = select(round, difference, weight)
 
         def send() -> None:
             self._waits = False
             if self._round is not round or version != self._replica.version:
                 return
+            self._replica.remove_proposed(round.piece)
             self._replica.set_aside(round.piece, aside, cut)
-            if encoded is not None:
-                self._send_update(round.piece, encoded, weight, rate)
+            if send_selected is not None:
+                send_selected()
             self._replica.screen.note_unsent(round.piece, difference)
             round.left += float(difference @ difference)
             round.piece += 1
@@ -344,26 +358,79 @@ class Sender:
         self._waits = True
         self._context.deferred.run("update", send, self._context.now_s)
 
-    def _send_update(self, piece: int, encoded: sparse.Encoded, weight: float, rate: float) -> None:
-        context = self._context
-        replica = self._replica
-        history = replica.history
-        own = history.origins[context.me]
-        number = own.count + 1
-        content = m.Content(history.root, context.me, number, own.check, piece, encoded.layers)
-        replica.apply(Entry(content, encoded.payload), encoded.vector, weight)
+    def _select_update(self, round: Round, difference: Array, weight: float) -> Action | None:
+        """Take the largest values out of `difference`. Return what sends them to all peers."""
+        rate = self._bytes_per_second(round.seconds)
+        round.share = self._share_for_all(rate, round.seconds, difference.size)
+        encoded = sparse.encode_within(difference, round.share, UNIT / weight, self._outbox.limit)
+        if encoded is None:
+            return None
+        difference[encoded.vector.positions] -= encoded.vector.integers * (UNIT / weight)
+        return partial(self._outbox.send_update, round.piece, encoded, weight, rate)
 
-        planned_s = min(m.LONGEST_S, encoded.payload.nbytes / rate)
-        timing = m.Timing(context.now_s, planned_s, rate)
-        receivers = replica.alive
-        for other in receivers:
-            context.send(other.peer.id, m.Update, encoded.payload, content=content, timing=timing)
-        self._free_s = max(self._free_s, context.now_s - planned_s / 4) + planned_s
-        self._sent_s[history.root, number] = context.now_s
-        while len(self._sent_s) > len(own.kept):
-            del self._sent_s[next(iter(self._sent_s))]
-        model_bytes = replica.slots.array[0].nbytes
-        context.stats.models_sent += len(receivers) * encoded.payload.nbytes / model_bytes
+    # collectors (see `blocks`)
+
+    @property
+    def collects(self) -> bool:
+        """True if peers may propose their changes to this worker."""
+        replica = self._replica
+        if not replica.is_large or self._context.limits.merges_whole:
+            return False
+        is_pausing = self.ending or self._is_flushing or self._has_flushed
+        return replica.complete and not (is_pausing or replica.screen.holds)
+
+    def _choose_collectors(self, round_s: float) -> list[int]:
+        """Return the collectors for the next round; none if it is better sent straight to all."""
+        if not self.collects:
+            return []
+        peers = [each.src for each in self._replica.statuses(same_root=True) if each.collects]
+        rate = self._bytes_per_second(round_s)
+        share = self._share_for_all(rate, round_s, self._replica.common.size(0))
+        if share >= ENOUGH_SHARE or 1 + len(peers) < LEAST_COLLECTORS:
+            return []
+        return sorted([self._context.me, *peers])
+
+    def _select_proposals(self, round: Round, difference: Array, weight: float) -> Action | None:
+        """Take the largest values out of `difference`. Return what sends them to the collectors."""
+        blocks = self._replica.blocks
+        rate = self._bytes_per_second(round.seconds)
+        for_each = self._replica.slots.values / len(round.collectors)
+        round.share = self._share_of_blocks(rate, round.seconds, for_each)
+        proposals = {}
+        for block in blocks.of_piece(round.piece):
+            values = difference[block.offset :: blocks.per_piece]
+            encoded = sparse.encode_within(values, round.share, UNIT / weight, self._outbox.limit)
+            if encoded is not None:
+                values[encoded.vector.positions] -= encoded.vector.integers * (UNIT / weight)
+                proposals[block] = encoded
+        if not proposals:
+            return None
+        return partial(self._outbox.propose, proposals, round.collectors, weight, rate)
+
+    @property
+    def _sum_due_s(self) -> float:
+        """When the next sum is sent. That does not depend on this worker's steps."""
+        if not self.passes_sums_on or (self._has_flushed and not self.ending):
+            return math.inf
+        return self._replica.sums.due_s
+
+    def _send_sum(self) -> None:
+        """Send the largest values of the sum that is due."""
+        self._waits = False
+        replica = self._replica
+        if self.done or not replica.complete or self._sum_due_s == math.inf:
+            return
+        block, total = next(iter(replica.sums.of_block.items()))
+        rounds_s = [self.round_s, *(each.round_s for each in replica.statuses())]
+        round_s = max(median(rounds_s), shortest_round_s(replica.slots.values, replica.workers))
+        rate = self._bytes_per_second(round_s)
+        share = self._share_of_blocks(rate, round_s, replica.sums.values)
+        np.clip(total.values, -LARGEST, LARGEST, out=total.values)
+        encoded = sparse.encode_within(total.values, share, UNIT, self._outbox.limit)
+        due_s = max(total.due_s + round_s, self._context.now_s + round_s / 2)
+        replica.sums.subtract(block, None if encoded is None else encoded.vector, due_s)
+        if encoded is not None:
+            self._outbox.send_sum(block, encoded, rate)
 
     # data that differ
 
@@ -375,13 +442,13 @@ class Sender:
         steps = max(self._planned_steps, self._context.handover.lag)
         return (steps * max(steps_s) + way_s) / min(steps_s)
 
-    def _watch_drift(self) -> None:
+    def _watch_drift(self, round: Round) -> None:
         """Decide after a round whether the next one corrects drift."""
         replica = self._replica
         is_sgd = 0 < replica.step_size.power < 1
         is_allowed = self._context.limits.corrects_drift and not self._has_script_written
         if is_sgd and is_allowed and self._progress.data_differ:
-            replica.drift.on_round(self._delay())
+            replica.drift.on_round(self._delay() + bool(round.collectors) * self._planned_steps)
         else:
             replica.drift.stop()
         replica.screen.scale = 1 / drift.LR_FACTOR if replica.drift.has_short_steps else 1.0
@@ -408,14 +475,28 @@ class Sender:
             measured = self._replica.breaks.bytes_per_second(self._replica.history)
         return min(allowed, more_than_enough, max(least, measured))
 
-    def _share_to_send(self, rate: float, round_s: float, size: int, limit: int) -> float:
-        """Return the share of a piece's values to send, in a payload of at most `limit` bytes."""
-        values = self._replica.slots.values
-        bits = min(MOST_BITS, FILL * 8 * rate * round_s / values, FILL * 8 * limit / size)
-        if self._context.now_s < self._replica.read_s + READ_S:
-            bits = min(bits, READ_FILL * 8 * rate * round_s / values)
-        affordable = round_s / (SENT_VALUE_S * values * (1 + len(self._replica.alive)))
-        return min(sparse.share_for(bits), self._effort * self._allowed_effort * affordable)
+    def _share_for_all(self, rate: float, round_s: float, size: int) -> float:
+        """Return the share of the values that all peers can be sent, of a piece of this `size`."""
+        if self._sum_due_s < math.inf:  # the sums need the other half
+            rate /= 2
+        bits = self._fill * 8 * rate * round_s / self._replica.slots.values
+        bits = min(bits, FILL * 8 * self._outbox.limit / size)
+        return self._affordable_share(bits, round_s, 1 + len(self._replica.alive))
+
+    def _share_of_blocks(self, rate: float, round_s: float, values: float) -> float:
+        """Return the share of so many `values` that a peer can be sent in half of a round."""
+        return self._affordable_share(self._fill * 8 * rate * round_s / 2 / values, round_s, 3)
+
+    @property
+    def _fill(self) -> float:
+        return READ_FILL if self._context.now_s < self._replica.read_s + READ_S else FILL
+
+    def _affordable_share(self, bits: float, round_s: float, models: int) -> float:
+        """Return the share that takes these `bits` for each value, or less if a round is too short
+        to encode or decode so many sparse `models`."""
+        affordable = round_s / (SENT_VALUE_S * self._replica.slots.values * models)
+        share = sparse.share_for(min(MOST_BITS, bits))
+        return min(share, self._effort * self._allowed_effort * affordable)
 
     @property
     def _allowed_effort(self) -> float:
@@ -450,11 +531,12 @@ class Sender:
         seconds = self.round_s
         if self._is_flushing and not self.ending:  # no longer than the processor needs for it
             seconds = min(seconds, max(least_s, SENT_VALUE_S * replica.slots.values))
-        return Round(context.clock.steps, seconds, context.now_s, length)
+        collectors = self._choose_collectors(seconds)
+        return Round(context.clock.steps, seconds, context.now_s, length, collectors)
 
     def _count_flush_round(self, flush: Flush, round: Round, is_all_sent: bool) -> None:
         flush.rounds -= round.share / sparse.share_for(MOST_BITS)
-        is_late = max(self._context.now_s, self._free_s) >= flush.end_s
+        is_late = max(self._context.now_s, self._outbox.free_s) >= flush.end_s
         if is_all_sent or is_late or flush.rounds <= 0:
             self.flushed = flush.step
             self._flush = None
@@ -464,18 +546,19 @@ class Sender:
         stats = context.stats
         self._round = None
         is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.weight
+        is_all_sent &= self._sum_due_s == math.inf
         if self._flush is not None and self._is_flushing and round.steps == context.clock.steps:
             self._count_flush_round(self._flush, round, is_all_sent)
         if self._end_s is not None:
-            self.done = is_all_sent or max(context.now_s, self._free_s) >= self._end_s
-            self._free_s = max(self._free_s, context.now_s + round.seconds / 8)
+            self.done = is_all_sent or max(context.now_s, self._outbox.free_s) >= self._end_s
+            self._outbox.free_s = max(self._outbox.free_s, context.now_s + round.seconds / 8)
         # On a busy processor, sparser rounds that come in time are worth more than late ones.
         in_time = round.seconds / max(round.seconds / 1.25, context.now_s - round.began_s)
         self._effort = min(1.0, max(LEAST_EFFORT, self._effort * in_time))
         stats.last_distance = math.sqrt(round.left)
         among = [status.src for status in self._replica.statuses(same_root=True)]
         if not self.ending:
-            self._watch_drift()
+            self._watch_drift(round)
             self._update_step_size(round, 1 + len(among))
         if not among:
             return
@@ -495,7 +578,7 @@ class Sender:
         if corrects_drift or training.part is not None:  # an unchanged script keeps its step size
             machines = 1.0
         warm = warmth(self._progress.step, training.planned)
-        step_size.on_round(round.share, round.length, machines, warm)
+        step_size.on_round(round.share, round.length, machines, warm, bool(round.collectors))
         stats = self._context.stats
         stats.speed = part.speed if self._progress.is_speed_known else 1.0
         stats.lr_factor = drift.LR_FACTOR if corrects_drift else step_size.lr_factor

@@ -89,6 +89,15 @@ def encode(values: Array, share: float, unit: float) -> Encoded | None:
     )
 
 
+def encode_within(values: Array, share: float, unit: float, limit: int) -> Encoded | None:
+    """Do the same with a smaller share, if the payload would exceed `limit` bytes."""
+    encoded = encode(values, share, unit)
+    while encoded is not None and encoded.payload.nbytes > limit:
+        share /= 2
+        encoded = encode(values, share, unit)
+    return encoded
+
+
 def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
     """Return the vector of `size` values that was encoded. Raises ProtocolError if none was.
 
@@ -96,7 +105,7 @@ def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
     """
     counts = [size, *(layer.count for layer in layers)]
     if not layers or counts != sorted(counts, reverse=True) or sum(counts[1:]) > 8 * payload.size:
-        raise ProtocolError("the layers of an update do not fit its size")
+        raise ProtocolError("malformed update: its layers do not fit its length")
     bits = np.unpackbits(payload)
     members = []
     for layer, among in zip(layers, counts, strict=False):

@@ -38,7 +38,10 @@ NORMALISED = (1.25, 0.0), (0.0, 0.8)
 WITH_MOMENTUM = (0.75, 0.0), (0.35, 0.45)
 """the same for SGD with momentum"""
 MOST_RATIO = 4.0
-"""the largest R that is used, and the largest f; larger ones have not been tried"""
+"""the largest R that is used, and the largest f"""
+COLLECTED = 0.55, 0.0
+MOST_COLLECTED_RATIO = 40.0
+"""the exponents and the largest R with collectors. After their second hop, a gain overshoots"""
 WARM_SHARE = 0.3
 """with Adam and the like, f reaches its full size after this share of the planned steps"""
 WARM_STEPS = 300
@@ -98,24 +101,34 @@ class StepSize:
         if self.power:
             self._recent.add(origin, positions, values)
 
-    def on_round(self, share: float, steps: int, machines: float, warm: float = 1.0) -> None:
+    def on_round(
+        self,
+        share: float,
+        steps: int,
+        machines: float,
+        warm: float = 1.0,
+        is_collected: bool = False,
+    ) -> None:
         """Compute the factors after a round. It has sent this `share` of the values, with so many
         local `steps`. The workers that take part count as so many `machines` (see `shares`).
-        `warm` is the result of `warmth`."""
+        `warm` is the result of `warmth`. A round that `is_collected` went through collectors."""
         if not self.power:
             return
+        most = MOST_COLLECTED_RATIO if is_collected else MOST_RATIO
         each, total = self._recent.norms()
         if 0 < total < math.inf:
             ratio = (float(each.sum()) / total) ** 2
-            self.ratio += SMOOTHING * (min(ratio, MOST_RATIO) - self.ratio)
-        self.ratio = min(self.ratio, machines)
+            self.ratio += SMOOTHING * (min(ratio, most) - self.ratio)
+        self.ratio = min(self.ratio, machines, most)
         self._recent.fade(MEMORY)
 
         interval = min(RARE, max(PROMPT, steps / share))
         rarity = math.log(interval / PROMPT) / math.log(RARE / PROMPT)
         prompt, rare = NORMALISED if self.power == 1 else WITH_MOMENTUM
         of_rate, of_gain = (a + rarity * (b - a) for a, b in zip(prompt, rare, strict=True))
+        if is_collected:
+            of_rate, of_gain = COLLECTED
         if self.power == 1:
             of_rate *= warm
-        self.lr_factor = min(MOST_RATIO, self.ratio**of_rate)
+        self.lr_factor = min(most, self.ratio**of_rate)
         self.gain = self.ratio**of_gain

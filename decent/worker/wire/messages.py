@@ -376,16 +376,20 @@ class Layer(msgspec.Struct, frozen=True, array_like=True):
     magnitude: Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
 
 
+Layers = Annotated[tuple[Layer, ...], msgspec.Meta(min_length=1, max_length=MAX_LAYERS)]
+
+
 class Content(msgspec.Struct, frozen=True, array_like=True):
     """Update `number` of the worker `origin`, to one `piece` of the common model that began as
-    `root`. `previous` is the checksum of that worker's update before."""
+    `root`. `previous` is the checksum of that worker's update before. The numbers after those of
+    the pieces stand for blocks (see `continuous.blocks`)."""
 
     root: Count
     origin: Count
     number: Count
     previous: Count
     piece: Count
-    layers: Annotated[tuple[Layer, ...], msgspec.Meta(min_length=1, max_length=MAX_LAYERS)]
+    layers: Layers
 
 
 class Timing(msgspec.Struct, frozen=True, array_like=True):
@@ -436,12 +440,21 @@ class Update(ContinuousMessage, frozen=True):
     timing: Timing | None = None
 
 
+class Proposal(ContinuousMessage, frozen=True):
+    """A sparse vector for the collector of a block. Each of a sender's has a higher `seq`."""
+
+    root: Count
+    seq: Count
+    block: Count
+    layers: Layers
+
+
 class Status(ContinuousMessage, frozen=True):
     """The sender's state. It has `counts` updates of each worker, and cannot send the first
     `forgotten` of them again. Its common model is not `complete` while it reads a peer's. `dropped`
     counts its changes that were left out, and `receipt` is about the addressee's latest update.
     `recent` is the size of its largest recent change. After the run's step `flushed` it has sent
-    all that it will send before its next step."""
+    all that it will send before its next step. If it `collects`, peers may send it proposals."""
 
     sent_s: Seconds
     root: Count
@@ -458,6 +471,7 @@ class Status(ContinuousMessage, frozen=True):
     dropped: Count
     receipt: Receipt | None
     flushed: Count = 0
+    collects: bool = False
 
 
 class Missing(ContinuousMessage, frozen=True):
@@ -486,8 +500,8 @@ class Values(ContinuousMessage, frozen=True):
     mark: Mark
 
 
-WithPayload = (Request, Reply, Shown, Partial, Result, Update, Values)
-Coded = (Request, Reply, Partial, Result, Update, Values)
+WithPayload = (Request, Reply, Shown, Partial, Result, Update, Proposal, Values)
+Coded = (Request, Reply, Partial, Result, Update, Proposal, Values)
 SideChannel = (Beat, Taken, Status)
 """small messages that measure the round trip. They have their own connection, so that they do not
 wait behind payloads"""

@@ -1,0 +1,146 @@
+"""In a large run, each block of the model has a *collector*, so that traffic does not grow with N.
+
+A worker that sends its update to N − 1 peers can give each only that share of its uplink. Instead
+it may *propose* its largest changes in each block to that block's collector only. The collector
+adds up the proposals, and sends the largest values of the sum to all, as an update of its own. The
+rest stays in its sum. So a worker sends and receives two sparse models in a round, for any N.
+
+Workers need not agree on the collectors: any worker passes on whatever is proposed to it. A
+collector that dies takes its sums with it, like its own unsent changes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from decent.errors import ProtocolError
+from decent.worker.continuous import sparse
+from decent.worker.continuous.common import UNIT, CommonModel
+from decent.worker.slots import Array
+from decent.worker.wire.messages import Layer
+
+LEAST_COLLECTORS = 12
+"""With fewer, the delay of a second hop costs more than the denser updates bring."""
+ENOUGH_SHARE = 0.02
+"""A worker that can send all peers this share of its values in a round needs no collectors."""
+BLOCKS_EACH = 4
+"""A model of many pieces has so many blocks for each worker, so that all have about equal work."""
+REMNANT = 1e-3
+"""A sum is forgotten when this share of it is left, and nothing more was proposed."""
+
+
+class Block(NamedTuple):
+    """Every k-th value of a `piece`, from `offset` on. So each block has a part of every layer."""
+
+    piece: int
+    offset: int
+
+
+class Blocks:
+    """Divides the `common` model among so many `workers`. A piece has `per_piece` blocks."""
+
+    def __init__(self, common: CommonModel, workers: int) -> None:
+        self.per_piece = min(workers, math.ceil(BLOCKS_EACH * workers / len(common.spans)))
+        self._common = common
+        self._workers = workers
+
+    def of_piece(self, piece: int) -> list[Block]:
+        """Return the blocks of a piece."""
+        return [Block(piece, k) for k in range(min(self.per_piece, self._common.size(piece)))]
+
+    def size(self, block: Block) -> int:
+        """Return the number of values in a block."""
+        return len(range(block.offset, self._common.size(block.piece), self.per_piece))
+
+    def number(self, block: Block) -> int:
+        """Return the number of a block in messages. It comes after those of all pieces."""
+        return len(self._common.spans) + block.piece * self.per_piece + block.offset
+
+    def with_number(self, number: int) -> Block:
+        """Return the block with this number. Raises ProtocolError if there is none."""
+        pieces = len(self._common.spans)
+        block = Block(*divmod(number - pieces, self.per_piece))
+        if not 0 <= block.piece < pieces:
+            raise ProtocolError("a message about a part of the model that does not exist")
+        return block
+
+    def collector(self, block: Block, collectors: Sequence[int]) -> int:
+        """Return which of the `collectors` gets a block: its own worker, unless that is missing."""
+        number = self.number(block)
+        own = number % self._workers
+        return own if own in collectors else collectors[number % len(collectors)]
+
+    def decode(self, block: Block, layers: Sequence[Layer], payload: Array) -> sparse.Sparse:
+        """Return a vector of a block. Raises ProtocolError if it is malformed."""
+        return sparse.decode(layers, payload, self.size(block))
+
+    def in_piece(self, block: Block, vector: sparse.Sparse) -> sparse.Sparse:
+        """Return a vector of a block with the positions that its values have in the piece."""
+        return vector._replace(positions=vector.positions * self.per_piece + block.offset)
+
+    def start(self, block: Block) -> int:
+        """Return about where a block would begin in the model, if its values were consecutive."""
+        shortest = self._common.size(block.piece) // self.per_piece
+        return int(self._common.spans[block.piece].start) + block.offset * shortest
+
+
+@dataclass
+class Sum:
+    """What was proposed for a block, and is not in the common model yet."""
+
+    values: Array
+    due_s: float
+    full_norm: float | None = None
+    """its norm after the latest proposal; None until that is needed"""
+
+
+class Sums:
+    """The sums of the `blocks` that a worker collects."""
+
+    def __init__(self, blocks: Blocks) -> None:
+        self.of_block: dict[Block, Sum] = {}
+        """in the order in which they are sent"""
+        self._blocks = blocks
+
+    @property
+    def due_s(self) -> float:
+        """When the next sum is to be sent."""
+        return next((each.due_s for each in self.of_block.values()), math.inf)
+
+    @property
+    def values(self) -> int:
+        """The number of values in all sums."""
+        return sum(each.values.size for each in self.of_block.values())
+
+    def add(self, block: Block, proposal: sparse.Sparse, now_s: float) -> None:
+        """Add a proposal."""
+        if block not in self.of_block:
+            self.of_block[block] = Sum(np.zeros(self._blocks.size(block), np.float32), now_s)
+        total = self.of_block[block]
+        total.values[proposal.positions] += proposal.integers * UNIT
+        total.full_norm = None
+
+    def subtract(self, block: Block, sent: sparse.Sparse | None, due_s: float) -> None:
+        """Note what was `sent` of a sum, if anything was large enough. The rest is due later."""
+        total = self.of_block.pop(block)
+        if sent is None:
+            return
+        total.full_norm = total.full_norm or float(np.linalg.norm(total.values))
+        total.values[sent.positions] -= sent.integers * UNIT
+        total.due_s = due_s
+        if np.linalg.norm(total.values) > REMNANT * total.full_norm:
+            self.of_block[block] = total
+
+    def state(self) -> dict[str, Any]:
+        """Return what `restore` needs."""
+        return {"sums": [[*block, each.values] for block, each in self.of_block.items()]}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint."""
+        for piece, offset, values in state.get("sums", []):
+            self.of_block[Block(piece, offset)] = Sum(values.copy(), -math.inf)

@@ -1,0 +1,111 @@
+"""Send updates and proposals of continuous means, and know how long the uplink is busy."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from decent.worker.continuous.blocks import Block
+from decent.worker.continuous.common import UNIT
+from decent.worker.continuous.history import Entry
+from decent.worker.continuous.replica import Replica
+from decent.worker.continuous.sparse import Encoded
+from decent.worker.wire import messages as m
+from decent.worker.wire.frames import largest_payload
+
+
+class Outbox:
+    """Sends for the worker that has this `replica`.
+
+    A `rate` is in bytes per second for each peer. A `weight` is the factor that the worker's own
+    changes have in what it sends.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self.limit = largest_payload(replica.context.limits.chunk, replica.slots.array.dtype)
+        """the most bytes in a payload"""
+        self.free_s = -math.inf
+        """when the links will have carried the latest message"""
+        self.sent_s: dict[tuple[int, int], float] = {}
+        """when the updates that peers may lack were sent, by root and number"""
+        self._replica = replica
+        self._context = replica.context
+
+    def send_update(self, piece: int, encoded: Encoded, weight: float, rate: float) -> None:
+        """Add changes of this worker to the common model, here and at all peers."""
+        entry = self._next_entry(piece, encoded)
+        self._replica.apply(entry, encoded.vector, weight)
+        self._send_to_all(entry, rate)
+
+    def send_sum(self, block: Block, encoded: Encoded, rate: float) -> None:
+        """Do the same with changes that this worker has collected."""
+        entry = self._next_entry(self._replica.blocks.number(block), encoded)
+        self._replica.apply(entry, self._replica.blocks.in_piece(block, encoded.vector))
+        self._send_to_all(entry, rate)
+
+    def propose(
+        self,
+        proposals: Mapping[Block, Encoded],
+        collectors: Sequence[int],
+        weight: float,
+        rate: float,
+    ) -> None:
+        """Send changes in the blocks of one piece to their collectors."""
+        replica = self._replica
+        context = self._context
+        nbytes = 0
+        for block, encoded in proposals.items():
+            collector = replica.blocks.collector(block, collectors)
+            if collector == context.me:
+                replica.collect(context.me, block, encoded.vector)
+                continue
+            context.stats.proposals += 1
+            context.send(
+                collector,
+                m.Proposal,
+                encoded.payload,
+                root=replica.history.root,
+                seq=context.stats.proposals,
+                block=replica.blocks.number(block),
+                layers=encoded.layers,
+            )
+            nbytes += encoded.payload.nbytes
+        self._occupy_links(nbytes, nbytes / (len(collectors) - 1) / rate)
+        self._note_proposed(proposals, weight)
+
+    def _note_proposed(self, proposals: Mapping[Block, Encoded], weight: float) -> None:
+        replica = self._replica
+        vectors = [replica.blocks.in_piece(block, each.vector) for block, each in proposals.items()]
+        positions = np.concatenate([each.positions for each in vectors])
+        values = np.concatenate([each.integers for each in vectors]) * (UNIT / weight)
+        order = np.argsort(positions)
+        piece = next(iter(proposals)).piece
+        replica.proposed[piece] = positions[order], values[order].astype(replica.slots.array.dtype)
+        if piece in replica.aside:  # then the parameters have no own changes at all
+            replica.remove_proposed(piece)
+
+    def _next_entry(self, piece: int, encoded: Encoded) -> Entry:
+        me = self._context.me
+        root = self._replica.history.root
+        own = self._replica.history.origins[me]
+        content = m.Content(root, me, own.count + 1, own.check, piece, encoded.layers)
+        return Entry(content, encoded.payload)
+
+    def _send_to_all(self, entry: Entry, rate: float) -> None:
+        context = self._context
+        content, payload = entry
+        planned_s = min(m.LONGEST_S, payload.nbytes / rate)
+        timing = m.Timing(context.now_s, planned_s, rate)
+        receivers = self._replica.alive
+        for other in receivers:
+            context.send(other.peer.id, m.Update, payload, content=content, timing=timing)
+        self._occupy_links(len(receivers) * payload.nbytes, planned_s)
+        self.sent_s[content.root, content.number] = context.now_s
+        while len(self.sent_s) > len(self._replica.history.origins[context.me].kept):
+            del self.sent_s[next(iter(self.sent_s))]
+
+    def _occupy_links(self, nbytes: int, planned_s: float) -> None:
+        self.free_s = max(self.free_s, self._context.now_s - planned_s / 4) + planned_s
+        self._context.stats.models_sent += nbytes / self._replica.slots.array[0].nbytes

@@ -1,0 +1,120 @@
+"""Large runs send their changes through collectors, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decent.observe.audit.balance import audit
+from decent.schedule import stream
+from decent.testing import Cluster, Pace, fault_scripts, kill, resume
+from decent.worker import Packet
+from decent.worker.continuous import replica, sender, sparse
+from decent.worker.continuous.common import UNIT
+from decent.worker.wire import messages as m
+
+from .common import examples
+from .ledgers import Ledgers, as_written
+from .test_continuous import LIMITS, START, STEP_S, STEPS, descend, make, means, merged, step_of
+from .test_drift import error_of
+
+
+@pytest.fixture(scope="class")
+def few_collectors() -> Iterator[None]:
+    """Let small runs on fast links use collectors too."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(replica, "LEAST_COLLECTORS", 3)
+        patch.setattr(sender, "LEAST_COLLECTORS", 3)
+        patch.setattr(sender, "ENOUGH_SHARE", 1.0)
+        patch.setattr(sender, "END_S", (12.0, 12.0))
+        yield
+
+
+def mean_of_all_steps(n: int) -> Any:
+    return START + sum(step_of(me, step) for me in range(n) for step in range(STEPS)) / n
+
+
+@pytest.mark.usefixtures("few_collectors")
+class TestWithFewWorkers:
+    @examples(5)
+    @given(st.integers(3, 6), st.sampled_from([4, 12, 200]), st.integers(0, 1000))
+    def test_every_step_counts_once(self, n: int, chunk: int, seed: int) -> None:
+        c = make(n, seed=seed, limits=replace(LIMITS, chunk=chunk))
+        np.testing.assert_allclose(merged(c), mean_of_all_steps(n), atol=1e-4)
+        assert all(each.context.stats.proposals > STEPS for each in c.workers.values())
+
+    @examples(8)
+    @given(st.data(), st.sampled_from([None, 7]))
+    def test_survivors_end_with_one_model(self, data: st.DataObject, every: int | None) -> None:
+        faults = [kill(data.draw(st.integers(0, 4)), data.draw(st.floats(0.3, 15)))]
+        faults += data.draw(fault_scripts(5, 6.0))
+        ledgers: Ledgers = {}
+        c = make(5, descend, faults=faults, checkpoint_every=every, ledgers=ledgers)
+        assert np.abs(merged(c) - 1).mean() < 0.05
+        assert audit(as_written(ledgers)).findings == []
+
+    def test_a_resumed_run_loses_less_than_a_step(self) -> None:
+        c = make(4, faults=[resume(17.0)], checkpoint_every=7)
+        assert np.std(merged(c) - mean_of_all_steps(4)) < np.std(step_of(0, 0)) / 2
+
+    def test_drift_is_corrected(self) -> None:
+        assert error_of(0.01, 1, 0.9, corrects=True) < 0.9 * error_of(0.01, 1, 0.9, corrects=False)
+
+    def test_workers_that_meet_keep_the_same_model(self) -> None:
+        c = make(4, paces=[Pace(5.0 + me / 4) for me in range(4)])
+        for worker in c.workers.values():
+            worker.run_progress.training = m.Training(part=m.Part(0.25))
+        for worker in c.workers.values():
+            c.run(60.0, until=lambda _, worker=worker: worker.context.clock.steps == 3)
+            means(worker).sender.flush(0.5)
+        c.run(19.0, until=lambda c: means(c.workers[0]).met == 3)
+        assert means(c.workers[0]).met == 3
+        taken = means(c.workers[0]).common_model()
+        for worker in c.run(19.9).workers.values():
+            np.testing.assert_array_equal(means(worker).common_model(), taken)
+
+    def test_a_slow_collector_does_not_delay_its_block(self) -> None:
+        c = make(4, descend, paces=[Pace(STEP_S)] * 3 + [Pace(100 * STEP_S)])
+        c.run(25.0)
+        assert np.abs(means(c.workers[0]).common_model() - 1).max() < 0.3
+
+    def test_a_proposal_counts_once_and_only_if_it_is_valid(self) -> None:
+        c = make(3)
+        c.run(5.0)
+        worker = c.workers[0]
+        own = means(worker).replica
+        block = own.blocks.of_piece(0)[0]
+        sent = sparse.encode(np.full(own.blocks.size(block), 100.0), 1.0, UNIT)
+        number = own.blocks.number(block)
+        for each in (number, number, 0, 10**6):
+            epoch = worker.peers[1].epoch
+            message = m.Proposal(1, 0, epoch, own.history.root, 10**6, each, sent.layers)
+            worker.receive(Packet(message, sent.payload), c.now_s)
+        np.testing.assert_allclose(own.sums.of_block[block].values, 100, atol=1)
+        assert worker.context.stats.refused == 2
+
+
+def large_run(n: int, values: int = 24_000) -> Cluster:
+    """Return a run with the real thresholds, and 1 bit for each value and step."""
+    start = stream(0, "start").normal(size=values).astype(np.float32)
+    limits = replace(LIMITS, chunk=values, bandwidth=values / 8 / STEP_S)
+    return make(n, initial=np.tile(start, (n, 1)), steps=10, limits=limits)
+
+
+def test_what_a_round_sends_does_not_shrink_with_the_run() -> None:
+    sent = {}
+    for n in (11, 12, 24):
+        c = large_run(n)
+        c.run(4.0)
+        worker = c.workers[0]
+        assert worker.context.stats.bytes_sent < 4.0 * worker.context.limits.bandwidth
+        sent[n] = [len(at) for at, _ in means(worker).replica.proposed.values()]
+    assert not sent[11]
+    assert sent[24] == pytest.approx(sent[12], rel=0.25)
+    assert sent[24][0] > 0.04 * 24_000
