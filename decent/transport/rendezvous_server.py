@@ -25,6 +25,7 @@ import threading
 import time
 from contextlib import suppress
 from ipaddress import ip_address
+from itertools import accumulate
 from secrets import token_hex
 from typing import Literal
 
@@ -46,6 +47,9 @@ ALIVE_S = 3.0
 """after this time without a request, the workers of a machine count as gone"""
 ANSWER_S = 2.0
 """how long a client waits for an answer"""
+PAGE_BYTES = 12_000
+FEW_TEXTS = 12
+"""A run with more texts may get its responses in pages of that size."""
 STATUS = "#status"
 """the ending of the location of a machine's second text"""
 Leaving = Literal["", "free", "ended"]
@@ -107,6 +111,7 @@ class _Run:
         self.versions = RecentVersions(ALIVE_S)
         self._texts: dict[str, tuple[int, str]] = {}  # by location, with the count at that time
         self._locations: dict[int, tuple[str, float]] = {}  # of workers, and until when it is valid
+        self._long_answers: dict[str, tuple[int, bool]] = {}  # by machine: `since`, and if in pages
 
     def answer(self, request: Request) -> Response:
         now_s = time.perf_counter()
@@ -123,8 +128,26 @@ class _Run:
             self._texts[request.location] = self.count, request.text
         own = request.location, request.location + STATUS
         texts = sorted(counted for location, counted in self._texts.items() if location not in own)
-        new = [text for count, text in texts if count > request.since]
-        return Response(self.run, self.count, new, versions=self.versions.all)
+        new = [(count, text) for count, text in texts if count > request.since]
+        page = self._page_for(request, new)
+        count = self.count if len(page) == len(new) else page[-1][0]
+        return Response(self.run, count, [text for _, text in page], versions=self.versions.all)
+
+    def _page_for(self, request: Request, new: list[tuple[int, str]]) -> list[tuple[int, str]]:
+        """Return the `new` texts that are sent now.
+
+        A machine that asks for the same many texts again has not received them in time. Sending all
+        again and again would fill a slow uplink for good, so it gets a few at a time.
+        """
+        machine = request.location.removesuffix(STATUS)
+        since, is_slow = self._long_answers.pop(machine, (None, False))
+        ends = accumulate(len(text) for _, text in new)
+        fitting = max(1, sum(end <= PAGE_BYTES for end in ends))
+        if fitting >= len(new) or len(self._texts) <= FEW_TEXTS:
+            return new
+        is_slow |= since == request.since
+        self._long_answers[machine] = request.since, is_slow
+        return new[:fitting] if is_slow else new
 
     @property
     def active(self) -> bool:
