@@ -22,7 +22,8 @@ SCRIPT = Path(__file__).with_name("train.py")
 
 
 def run_real(settings: dict[str, Any]) -> dict[str, float]:
-    """Return the measures of worker 0. With `absent`, so many of the `workers` never start."""
+    """Return the measures of worker 0. With `absent`, so many of the `workers` never start. With
+    `killed`, so many die halfway."""
     workers = settings["workers"]
     command = [sys.executable, "-m", "decent", "worker", "--place", "{me}", "-n", str(workers)]
     command += ["--rendezvous", "{first}:29400", "-o", "{me}"]
@@ -43,7 +44,7 @@ def run_real(settings: dict[str, Any]) -> dict[str, float]:
                 options = {"cwd": home, "stdout": output, "stderr": output, "env": os.environ | own}
                 processes.append(bed.start(me, command, **options))
             codes = [each.wait() for each in processes]
-        if any(codes):
+        if any(codes[: workers - settings.get("killed", 0)]):
             raise RuntimeError(log.read_text()[-3000:])
         result = read_json(RunFolder(Path(home) / "0").worker(0).result)
         files = len([*(Path(home) / "0").rglob("*.safetensors")])
@@ -52,6 +53,8 @@ def run_real(settings: dict[str, Any]) -> dict[str, float]:
     return measures | {
         "rounds_per_minute": 60 * result["stats"]["means"] / seconds,
         "sent_mb": result["stats"]["bytes_sent"] / 1e6,
+        "proposals": result["stats"]["proposals"],
+        "merged_workers": len(result["merged_among"]),
         "model_files": files,
     }
 

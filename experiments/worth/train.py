@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import sys
 import threading
 import time
@@ -111,7 +112,10 @@ def main(settings: dict[str, Any]) -> None:
     gossip = decent.Gossip(learner.model, learner.optimizer, steps=settings["steps"])
     began_s = time.monotonic()
     computing_s = 0.0
-    for _ in range(settings["steps"]):
+    is_killed = me >= settings["workers"] - settings.get("killed", 0)
+    for step in range(settings["steps"]):
+        if is_killed and step == settings["steps"] // 2:
+            os.kill(os.getpid(), signal.SIGKILL)
         time.sleep(max(0.0, settings["step_s"] - computing_s))  # the update comes at the step's end
         start_s = time.monotonic()
         learner.step()

@@ -23,6 +23,7 @@ import math
 
 import numpy as np
 
+from decent.worker.continuous.blocks import LEAST_COLLECTORS
 from decent.worker.slots import Array
 
 SAMPLE = 32_768
@@ -51,7 +52,9 @@ WARM_STEPS = 300
 def largest_factor(workers: int, power: float) -> float:
     """Return the largest f in a run of so many workers. `power` is described in `StepSize`."""
     (exponent, _), _ = NORMALISED if power == 1 else WITH_MOMENTUM
-    return float(min(MOST_RATIO, min(MOST_RATIO, workers) ** exponent))
+    collected = min(MOST_COLLECTED_RATIO, workers) ** COLLECTED[0]
+    direct = min(MOST_RATIO, min(MOST_RATIO, workers) ** exponent)
+    return float(max(direct, collected) if workers >= LEAST_COLLECTORS else direct)
 
 
 def warmth(step: int, planned: int) -> float:
