@@ -84,8 +84,8 @@ def plan(
 
     from decent.observe import show_busy
     from decent.observe.console import make_console
-    from decent.observe.schedule import render_models_sent
     from decent.plan.forecast import forecast
+    from decent.plan.models_sent import render_models_sent
     from decent.plan.render import render_forecast
     from decent.plan.script import measure_script
     from decent.schedule.preview import preview

@@ -33,6 +33,7 @@ PACKETS = [
     Packet(m.Decline(1, 0, 7, 7, 300, 4, "merging")),
     Packet(m.Settled(1, 0, 7, 7, 300)),
     Packet(m.Show(1, 0, 7, 4, 1.5)),
+    Packet(m.Proposal(1, 0, 7, 9, 3, 2, (m.Layer(4, 900),)), BYTES),
     Packet(m.Update(1, 0, 7, m.Content(9, 1, 3, 5, 0, (m.Layer(4, 900),)), TIMING), BYTES),
     Packet(
         m.Status(

@@ -39,6 +39,7 @@ READINGS = st.none() | st.builds(m.Reading, COUNTS, COUNTS, LEASES, COUNTS, COUN
 TRAININGS = st.builds(m.Training, COUNTS, st.integers(-99, 99), COUNTS, COUNTS, READINGS)
 PROGRESSES = st.builds(m.Progress, TRAININGS, COUNTS, DURATIONS, COUNTS, ended=..., finish=...)
 FIELDS = {
+    m.Layers: st.lists(LAYERS, min_size=1, max_size=4).map(tuple),
     m.Content: st.builds(
         m.Content, *[COUNTS] * 5, st.lists(LAYERS, min_size=1, max_size=4).map(tuple)
     ),

@@ -75,7 +75,7 @@ def show(target: str | None, as_json: bool, **given: Any) -> None:
     """Show how many models a worker sends in each tenth of the run."""
     from decent.cli import run
     from decent.errors import ConfigError
-    from decent.observe.schedule import render_models_sent
+    from decent.plan.models_sent import render_models_sent
     from decent.schedule.preview import preview
 
     config = run.make_plan(target, Options(**given), real=False).config
