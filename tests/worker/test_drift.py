@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.observe.audit.balance import audit
 from decent.schedule import stream
-from decent.testing import Cluster, Pace
+from decent.testing import Cluster, Pace, kill, resume
 from decent.worker import Worker
 from decent.worker.continuous import drift, step_size
 from decent.worker.handover import Handover
@@ -19,6 +21,7 @@ from decent.worker.slots import Array
 from decent.worker.wire.messages import Training
 
 from .common import examples
+from .ledgers import Ledgers, as_written
 from .test_continuous import LIMITS, START, STEP_S, STEPS, VALUES, make, means, merged, step_of
 
 WORKERS = 3
@@ -120,6 +123,22 @@ def test_what_is_set_aside_is_not_lost(lag: int, uplink_bps: float | None, seed:
         np.testing.assert_allclose(merged(c), START + noise / WORKERS, atol=1e-4)
     assert min(rounds_aside(c)) > 10
     assert not any(means(worker).replica.aside for worker in c.workers.values())
+
+
+@pytest.mark.parametrize("faults", [[resume(12.0)], [kill(2, 12.0)]], ids=["resumed", "killed"])
+def test_a_fault_during_the_correction_leaves_a_sound_model(faults: list[Any]) -> None:
+    def learn(worker: Worker) -> None:
+        worker.run_progress.training = Training(data=2 + worker.me)
+        means(worker).replica.step_size.power = 0.5
+        x = worker.slots.array[0]
+        x += 0.1 * worker.context.stats.lr_factor * (START + AWAY[worker.me] - x)
+
+    ledgers: Ledgers = {}
+    c = make(WORKERS, learn, faults=faults, checkpoint_every=7, ledgers=ledgers)
+    model = merged(c)
+    assert np.std(model - START - AWAY[[*c.alive]].mean(0)) < 0.2
+    assert rounds_aside(c)[0] > 40
+    assert audit(as_written(ledgers)).findings == []
 
 
 def test_noise_is_no_drift() -> None:
