@@ -62,7 +62,7 @@ class Blocks:
         return len(self._common.spans) + block.piece * self.per_piece + block.offset
 
     def with_number(self, number: int) -> Block:
-        """Return the block with this number. Raises ProtocolError if there is none."""
+        """Return the block that a message names. Raises ProtocolError for an unknown number."""
         pieces = len(self._common.spans)
         block = Block(*divmod(number - pieces, self.per_piece))
         if not 0 <= block.piece < pieces:
@@ -91,7 +91,7 @@ class Blocks:
 
 @dataclass
 class Sum:
-    """What was proposed for a block, and is not in the common model yet."""
+    """The sum of the proposals for one block that its collector has not sent on yet."""
 
     values: Array
     due_s: float

@@ -102,7 +102,7 @@ class Drift:
 
 
 class Aside(NamedTuple):
-    """What a worker has taken out of one piece of its parameters, after the local `step`."""
+    """A worker's own changes to one piece until `step`, which it keeps out of its parameters."""
 
     step: int
     unsent: Array
