@@ -214,6 +214,14 @@ PACKAGES: dict[str, str] = {
 }
 
 NAMES: dict[str, str] = {
+    "decent.worker.continuous.sender:FILL": "decent.worker.continuous.budget:FILL",
+    "decent.worker.continuous.sender:FIRST_BITS": "decent.worker.continuous.budget:FIRST_BITS",
+    "decent.worker.continuous.sender:LEAST_BYTES": "decent.worker.continuous.budget:LEAST_BYTES",
+    "decent.worker.continuous.sender:LEAST_EFFORT": "decent.worker.continuous.budget:LEAST_EFFORT",
+    "decent.worker.continuous.sender:READ_FILL": "decent.worker.continuous.budget:READ_FILL",
+    "decent.worker.continuous.sender:READ_S": "decent.worker.continuous.budget:READ_S",
+    "decent.worker.continuous.sender:VALUE_S": "decent.worker.continuous.budget:VALUE_S",
+    "decent.worker.continuous.sender:WORKER_S": "decent.worker.continuous.budget:WORKER_S",
     "decent.tasks.finetune.samples:PIECE": "decent.tasks.finetune.columns:PIECE",
     "decent.tasks.finetune.samples:cut_text": "decent.tasks.finetune.columns:cut_text",
     "decent.tasks.finetune.tokens:PLAIN": "decent.tasks.finetune.templates:PLAIN",

@@ -29,7 +29,7 @@ from decent.topology.capacity import VALUE_BITS, exchange_times, merge_s
 from decent.topology.edges import Edge
 from decent.worker import codecs, spanning_trees
 from decent.worker.codecs import Codec
-from decent.worker.continuous import sender, sparse
+from decent.worker.continuous import budget, sender, sparse
 from decent.worker.means.intervals import PARTS
 
 MEASURING_S = 2.0
@@ -156,8 +156,8 @@ def _forecast_continuous(
     many = 1e6  # so that the latency does not count
     to_all_s = merge_s(topology, many * one_bit, everywhere, uplink_bps) / many
     bits = peers * step_s / to_all_s if to_all_s else math.inf
-    steps = math.ceil(sender.shortest_round_s(parameters, topology.n) / step_s)
-    per_round = min(sender.MOST_BITS, sender.FILL * bits * steps / peers)
+    steps = math.ceil(budget.shortest_round_s(parameters, topology.n) / step_s)
+    per_round = min(budget.MOST_BITS, budget.FILL * bits * steps / peers)
     return {
         "bits": bits if bits < math.inf else None,
         "sent_bits": per_round * peers / steps,

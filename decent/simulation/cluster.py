@@ -175,7 +175,9 @@ class Cluster:
     def finished(self) -> bool:
         """Return whether all workers that are alive have the merge, and know that the others do."""
         return self.merging and all(
-            me in self.merges and self.merges[me].closed for me in self.alive
+            me in self.merges and self.merges[me].closed
+            for me in self.workers
+            if me not in self.down
         )
 
     @property

@@ -164,6 +164,7 @@ class Context:
     now_s: float = -math.inf  # time of the current event
     deferred: DeferredWork = field(default_factory=DeferredWork)
     cut: int = 0  # index of the latest checkpoint (see `checkpoint`)
+    greetings: int = 0  # how often a peer was met or has restarted
     outbox: list[m.Packet] = field(default_factory=list)
     stats: Stats = field(default_factory=Stats)
     fatal: Exception | None = None

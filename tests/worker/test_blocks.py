@@ -15,7 +15,7 @@ from decent.observe.audit.balance import audit
 from decent.schedule import stream
 from decent.testing import Cluster, Pace, fault_scripts, kill, resume
 from decent.worker import Packet
-from decent.worker.continuous import replica, sender, sparse
+from decent.worker.continuous import blocks, replica, sender, sparse
 from decent.worker.continuous.common import UNIT
 from decent.worker.wire import messages as m
 
@@ -38,6 +38,20 @@ def few_collectors() -> Iterator[None]:
 
 def mean_of_all_steps(n: int) -> Any:
     return START + sum(step_of(me, step) for me in range(n) for step in range(STEPS)) / n
+
+
+@given(st.integers(0, 300), st.integers(300, 4000), st.integers(12, 256))
+def test_all_workers_collect_about_as_many_values(full: int, last: int, workers: int) -> None:
+    sizes = [4000] * full + [last]
+    count = blocks.blocks_per_piece(sizes, workers)
+    of_blocks = [size / count for size in sizes for _ in range(count)]
+    loads = [sum(of_blocks[worker::workers]) for worker in range(workers)]
+    assert min(loads) > 0
+    assert max(loads) <= 1.251 * sum(sizes) / workers
+
+
+def test_equal_pieces_give_each_worker_one_block() -> None:
+    assert blocks.blocks_per_piece([4000] * 4, 128) == 32
 
 
 @pytest.mark.usefixtures("few_collectors")

@@ -28,8 +28,8 @@ LEAST_COLLECTORS = 12
 """With fewer, the delay of a second hop costs more than the denser updates bring."""
 ENOUGH_SHARE = 0.02
 """A worker that can send all peers this share of its values in a round needs no collectors."""
-BLOCKS_EACH = 4
-"""A model of many pieces has so many blocks for each worker, so that all have about equal work."""
+MOST_LOAD = 1.25
+"""No worker collects more than so many times its equal share of the model's values."""
 REMNANT = 1e-3
 """A sum is forgotten when this share of it is left, and nothing more was proposed."""
 
@@ -41,11 +41,24 @@ class Block(NamedTuple):
     offset: int
 
 
+def blocks_per_piece(sizes: Sequence[int], workers: int) -> int:
+    """Return into how many blocks pieces of these `sizes` are cut, so that all workers collect
+    about as many values. Each block costs two messages in a round, so they are as few as possible.
+    """
+    for count in range(math.ceil(workers / len(sizes)), workers):
+        collectors = np.arange(count * len(sizes)) % workers
+        loads = np.bincount(collectors, weights=np.repeat(sizes, count))
+        if loads.max() <= MOST_LOAD * loads.mean():
+            return count
+    return workers
+
+
 class Blocks:
     """Divides the `common` model among so many `workers`. A piece has `per_piece` blocks."""
 
     def __init__(self, common: CommonModel, workers: int) -> None:
-        self.per_piece = min(workers, math.ceil(BLOCKS_EACH * workers / len(common.spans)))
+        sizes = [common.size(piece) for piece in range(len(common.spans))]
+        self.per_piece = blocks_per_piece(sizes, workers)
         self._common = common
         self._workers = workers
 

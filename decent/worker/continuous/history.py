@@ -116,7 +116,7 @@ class History:
     def ready(self) -> Entry | None:
         """Return an update whose turn it is, if there is one."""
         for origin in self.origins:
-            if origin.count + 1 in origin.early:
+            if origin.early and origin.count + 1 in origin.early:
                 return origin.early[origin.count + 1]
         return None
 

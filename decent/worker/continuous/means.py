@@ -155,7 +155,6 @@ class ContinuousMeans:
 
     def _urgent_news(self) -> tuple[object, ...]:
         replica = self.replica
-        greeted = [(other.peer.met, other.peer.epoch) for other in replica.others.values()]
         return (
             self._current_stage,
             replica.history.root,
@@ -163,7 +162,7 @@ class ContinuousMeans:
             replica.screen.holds,
             self.sender.flushed,
             self.sender.collects,
-            greeted,
+            self.context.greetings,
         )
 
     @property
@@ -179,9 +178,12 @@ class ContinuousMeans:
         beat_s = max(self.context.limits.beat_s, self._usual_pause_s)
         if not self._has_news:
             return self._status_s + beat_s
-        # Statuses alone can fill a slow uplink, so they become rarer while it has a queue.
-        queue_s = min((other.link.excess_s for other in self.replica.alive), default=0.0)
-        return self._status_s + max(self._pause_s, self._usual_pause_s, min(beat_s, 2 * queue_s))
+        pause_s = max(self._pause_s, self._usual_pause_s)
+        if pause_s < beat_s:
+            # Statuses alone can fill a slow uplink, so they become rarer while it has a queue.
+            queue_s = min((other.link.excess_s for other in self.replica.alive), default=0.0)
+            pause_s = max(pause_s, min(beat_s, 2 * queue_s))
+        return self._status_s + pause_s
 
     def _send_status(self) -> None:
         context = self.context

@@ -53,12 +53,13 @@ class Recovery:
         self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
         self._keeps = False  # its parameters, when it has read a model
         self._give_up_s = math.inf  # if it has no parameters by then
+        self._choose_at_s = -math.inf  # when to look again for a peer with a better model
 
     def next_s(self) -> float:
         """Return when `poll` has something to do."""
         reading_s = math.inf if self.reading is None else self.reading.next_s()
-        ask_at_s = (origin.ask_at_s for origin in self._replica.history.origins)
-        return min(reading_s, self._give_up_s, *ask_at_s)
+        ask_at_s = min([origin.ask_at_s for origin in self._replica.history.origins])
+        return min(reading_s, self._give_up_s, ask_at_s)
 
     def poll(self) -> None:
         """Ask for what is missing."""
@@ -70,8 +71,10 @@ class Recovery:
                 self._ask_for_updates(worker, origin)
         if self.reading is not None and not self._can_go_on(self.reading):
             self._stop_reading()
-        if self.reading is None:
+        if self.reading is None and (now_s >= self._choose_at_s or not self._replica.complete):
             self._choose_source()
+            if self._replica.is_large:  # where that takes long, and polls are many
+                self._choose_at_s = now_s + self._context.limits.beat_s
         if self.reading is not None:
             self.reading.poll()
         if not self.has_parameters:

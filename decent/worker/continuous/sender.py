@@ -19,9 +19,10 @@ import numpy as np
 
 from decent.worker.continuous import drift, sparse
 from decent.worker.continuous.blocks import ENOUGH_SHARE, LEAST_COLLECTORS
+from decent.worker.continuous.budget import MOST_BITS, SENT_VALUE_S, Budget, shortest_round_s
 from decent.worker.continuous.common import LARGEST, UNIT
 from decent.worker.continuous.outbox import Outbox
-from decent.worker.continuous.replica import Other, Replica
+from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.screen import ROUNDING, Decision
 from decent.worker.continuous.shares import Member, Share, share_of
 from decent.worker.continuous.step_size import warmth
@@ -31,32 +32,10 @@ from decent.worker.progress import Progress
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
-MOST_BITS = 2.0
-"""for each value of the model, in one round. That sends half of them, and a tenth of the squared
-difference is left"""
-FIRST_BITS = 0.03
-"""the same before anything is known about a link"""
-LEAST_BYTES = 32
-"""in an update"""
-FILL = 0.9
-"""the share of a round for which the link is to be busy"""
 GRACE_S = 0.5
 """no update is sent while a peer lacks one for two rounds, two round trips and this time"""
-READ_FILL = 0.2
-"""the same while a peer reads the whole model, until `READ_S` after its latest request"""
-READ_S = 2.0
 ARRIVAL_S = 0.004
 """the time between two looks at whether the values of a piece have arrived from a GPU"""
-
-# What a round costs a processor core, of which it is to take two thirds at most:
-WORKER_S = 0.005
-"""the shortest round, for each worker in the run"""
-VALUE_S = 12e-9
-"""the shortest round, for each value of the model"""
-SENT_VALUE_S = 100e-9
-"""a round needs this time for each value that any worker sends"""
-LEAST_EFFORT = 0.1
-"""if rounds take longer than planned, they send down to this share of what that allows"""
 
 END_SHARE = 0.01
 """the share of the training's time that may be spent on what is left afterwards"""
@@ -66,11 +45,6 @@ END_ROUND_S = 3.0
 """the longest round then, unless the model is too large for that"""
 FLUSH_ROUNDS = 4
 """a flush ends after so many rounds that have sent as much as a round can"""
-
-
-def shortest_round_s(values: int, workers: int) -> float:
-    """Return how long a round takes at least, so that it does not occupy a processor core."""
-    return max(WORKER_S * workers, VALUE_S * values)
 
 
 def end_s(training_s: float) -> float:
@@ -129,12 +103,12 @@ class Sender:
         self._has_script_written = False  # to the parameters, apart from optimizer steps
         self._round: Round | None = None
         self._outbox = Outbox(replica)
+        self._budget = Budget(replica, self._outbox.limit, lambda: self.ending or self._is_flushing)
         self._began_s: float | None = None  # when the first round began
         self._end_s: float | None = None  # when the last round has to begin
         self._planned_steps = 1  # of the latest round
         self._was_timed = False  # whether the time of a step was known when that was planned
         self._round_step = 0  # the local step at which the latest round began
-        self._effort = 1.0  # the share of the usual processor time that a round gets here
         self._traced_step = -math.inf
         self._waits = False  # for the guard of the state
         self._difference: tuple[Array, int] | None = None  # of the next piece; replica's version
@@ -360,13 +334,18 @@ class Sender:
 
     def _select_update(self, round: Round, difference: Array, weight: float) -> Action | None:
         """Take the largest values out of `difference`. Return what sends them to all peers."""
-        rate = self._bytes_per_second(round.seconds)
+        rate = self._budget.bytes_per_second(round.seconds)
         round.share = self._share_for_all(rate, round.seconds, difference.size)
         encoded = sparse.encode_within(difference, round.share, UNIT / weight, self._outbox.limit)
         if encoded is None:
             return None
         difference[encoded.vector.positions] -= encoded.vector.integers * (UNIT / weight)
         return partial(self._outbox.send_update, round.piece, encoded, weight, rate)
+
+    def _share_for_all(self, rate: float, round_s: float, size: int) -> float:
+        if self._sum_due_s < math.inf:  # the sums need the other half
+            rate /= 2
+        return self._budget.share_for_all(rate, round_s, size)
 
     # collectors (see `blocks`)
 
@@ -384,7 +363,7 @@ class Sender:
         if not self.collects:
             return []
         peers = [each.src for each in self._replica.statuses(same_root=True) if each.collects]
-        rate = self._bytes_per_second(round_s)
+        rate = self._budget.bytes_per_second(round_s)
         share = self._share_for_all(rate, round_s, self._replica.common.size(0))
         if share >= ENOUGH_SHARE or 1 + len(peers) < LEAST_COLLECTORS:
             return []
@@ -393,9 +372,9 @@ class Sender:
     def _select_proposals(self, round: Round, difference: Array, weight: float) -> Action | None:
         """Take the largest values out of `difference`. Return what sends them to the collectors."""
         blocks = self._replica.blocks
-        rate = self._bytes_per_second(round.seconds)
+        rate = self._budget.bytes_per_second(round.seconds)
         for_each = self._replica.slots.values / len(round.collectors)
-        round.share = self._share_of_blocks(rate, round.seconds, for_each)
+        round.share = self._budget.share_of_blocks(rate, round.seconds, for_each)
         proposals = {}
         for block in blocks.of_piece(round.piece):
             values = difference[block.offset :: blocks.per_piece]
@@ -423,8 +402,8 @@ class Sender:
         block, total = next(iter(replica.sums.of_block.items()))
         rounds_s = [self.round_s, *(each.round_s for each in replica.statuses())]
         round_s = max(median(rounds_s), shortest_round_s(replica.slots.values, replica.workers))
-        rate = self._bytes_per_second(round_s)
-        share = self._share_of_blocks(rate, round_s, replica.sums.values)
+        rate = self._budget.bytes_per_second(round_s)
+        share = self._budget.share_of_blocks(rate, round_s, replica.sums.values)
         np.clip(total.values, -LARGEST, LARGEST, out=total.values)
         encoded = sparse.encode_within(total.values, share, UNIT, self._outbox.limit)
         due_s = max(total.due_s + round_s, self._context.now_s + round_s / 2)
@@ -454,55 +433,6 @@ class Sender:
         replica.screen.scale = 1 / drift.LR_FACTOR if replica.drift.has_short_steps else 1.0
         self._context.stats.drift_rounds += replica.drift.is_corrected
 
-    # how much is sent
-
-    def _bytes_per_second(self, round_s: float) -> float:
-        """Return the bytes per second that each peer is sent. The slowest link decides, because all
-        peers need the same updates."""
-        values = self._replica.slots.values
-        receivers = self._replica.alive
-
-        def rate_to(other: Other) -> float:
-            if self._context.local_peers.sees(other.peer.id):
-                return math.inf
-            return other.link.rate or FIRST_BITS * values / 8 / round_s
-
-        allowed = self._context.limits.bandwidth / max(1, len(receivers))
-        least = LEAST_BYTES * len(self._replica.common.spans) / round_s
-        more_than_enough = 2 * max(least, MOST_BITS * values / 8 / round_s)
-        measured = min(map(rate_to, receivers), default=math.inf)
-        if not (receivers or self.ending or self._is_flushing):
-            measured = self._replica.breaks.bytes_per_second(self._replica.history)
-        return min(allowed, more_than_enough, max(least, measured))
-
-    def _share_for_all(self, rate: float, round_s: float, size: int) -> float:
-        """Return the share of the values that all peers can be sent, of a piece of this `size`."""
-        if self._sum_due_s < math.inf:  # the sums need the other half
-            rate /= 2
-        bits = self._fill * 8 * rate * round_s / self._replica.slots.values
-        bits = min(bits, FILL * 8 * self._outbox.limit / size)
-        return self._affordable_share(bits, round_s, 1 + len(self._replica.alive))
-
-    def _share_of_blocks(self, rate: float, round_s: float, values: float) -> float:
-        """Return the share of so many `values` that a peer can be sent in half of a round."""
-        return self._affordable_share(self._fill * 8 * rate * round_s / 2 / values, round_s, 3)
-
-    @property
-    def _fill(self) -> float:
-        return READ_FILL if self._context.now_s < self._replica.read_s + READ_S else FILL
-
-    def _affordable_share(self, bits: float, round_s: float, models: int) -> float:
-        """Return the share that takes these `bits` for each value, or less if a round is too short
-        to encode or decode so many sparse `models`."""
-        affordable = round_s / (SENT_VALUE_S * self._replica.slots.values * models)
-        share = sparse.share_for(min(MOST_BITS, bits))
-        return min(share, self._effort * self._allowed_effort * affordable)
-
-    @property
-    def _allowed_effort(self) -> float:
-        """The share of the usual processor time; all of it while no step needs the processor."""
-        return 1.0 if self.ending or self._is_flushing else self._context.limits.effort
-
     # rounds
 
     def _begin_round(self) -> Round:
@@ -510,7 +440,7 @@ class Sender:
         replica = self._replica
         if self._began_s is None:
             self._began_s = context.now_s
-        least_s = shortest_round_s(replica.slots.values, replica.workers) / self._allowed_effort
+        least_s = self._budget.least_round_s
         step_s = context.clock.step_s or least_s
         # The time of a step is wrong for a while after a worker has jumped to the others' step.
         steps = max(math.ceil(least_s / step_s), context.handover.interval)
@@ -552,9 +482,7 @@ class Sender:
         if self._end_s is not None:
             self.done = is_all_sent or max(context.now_s, self._outbox.free_s) >= self._end_s
             self._outbox.free_s = max(self._outbox.free_s, context.now_s + round.seconds / 8)
-        # On a busy processor, sparser rounds that come in time are worth more than late ones.
-        in_time = round.seconds / max(round.seconds / 1.25, context.now_s - round.began_s)
-        self._effort = min(1.0, max(LEAST_EFFORT, self._effort * in_time))
+        self._budget.on_round(round.seconds, context.now_s - round.began_s)
         stats.last_distance = math.sqrt(round.left)
         among = [status.src for status in self._replica.statuses(same_root=True)]
         if not self.ending:

@@ -90,6 +90,7 @@ class Membership:
             self.greet(peer, hello)
         elif hello.to_epoch == self.context.epoch and not peer.met:
             peer.round_trip.measure(self.context.now_s - hello.asked_s)
+            self.context.greetings += 1
 
     def _begin_epoch(self, peer: Peer, epoch: int) -> None:
         """Prepare for a peer that has just started, or has restarted and remembers nothing."""
@@ -102,6 +103,7 @@ class Membership:
                 peer.state = "dead"
                 self.reductions.exclude({peer.id})
         self.context.local_peers.forget(peer.id)
+        self.context.greetings += 1
         peer.epoch = epoch
         peer.gone = False
         peer.answers = Answers()

@@ -1,0 +1,106 @@
+"""Decide how many values a round of continuous means sends: what links and processor allow."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from decent.worker.continuous import sparse
+from decent.worker.continuous.replica import Other, Replica
+
+MOST_BITS = 2.0
+"""for each value of the model, in one round. That sends half of them, and a tenth of the squared
+difference is left"""
+FIRST_BITS = 0.03
+"""the same before anything is known about a link"""
+LEAST_BYTES = 32
+"""in an update"""
+FILL = 0.9
+"""the share of a round for which the link is to be busy"""
+READ_FILL = 0.2
+"""the same while a peer reads the whole model, until `READ_S` after its latest request"""
+READ_S = 2.0
+
+# What a round costs a processor core, of which it is to take two thirds at most:
+WORKER_S = 0.005
+"""the shortest round, for each worker in the run"""
+VALUE_S = 12e-9
+"""the shortest round, for each value of the model"""
+SENT_VALUE_S = 100e-9
+"""a round needs this time for each value that any worker sends"""
+LEAST_EFFORT = 0.1
+"""if rounds take longer than planned, they send down to this share of what that allows"""
+
+
+def shortest_round_s(values: int, workers: int) -> float:
+    """Return how long a round takes at least, so that it does not occupy a processor core."""
+    return max(WORKER_S * workers, VALUE_S * values)
+
+
+class Budget:
+    """What the worker with this `replica` may send, in payloads of at most `limit` bytes."""
+
+    def __init__(
+        self, replica: Replica, limit: int, is_training_paused: Callable[[], bool]
+    ) -> None:
+        self._replica = replica
+        self._context = replica.context
+        self._limit = limit
+        self._is_training_paused = is_training_paused
+        self._effort = 1.0  # the share of the usual processor time that a round gets here
+
+    @property
+    def least_round_s(self) -> float:
+        """The duration of the shortest round that the processor allows now."""
+        replica = self._replica
+        return shortest_round_s(replica.slots.values, replica.workers) / self._allowed_effort
+
+    def on_round(self, planned_s: float, took_s: float) -> None:
+        """Send less after a late round: sparser rounds that come in time are worth more."""
+        in_time = planned_s / max(planned_s / 1.25, took_s)
+        self._effort = min(1.0, max(LEAST_EFFORT, self._effort * in_time))
+
+    def bytes_per_second(self, round_s: float) -> float:
+        """Return the bytes per second that each peer is sent. The slowest link decides, because all
+        peers need the same updates."""
+        values = self._replica.slots.values
+        receivers = self._replica.alive
+
+        def rate_to(other: Other) -> float:
+            if self._context.local_peers.sees(other.peer.id):
+                return math.inf
+            return other.link.rate or FIRST_BITS * values / 8 / round_s
+
+        allowed = self._context.limits.bandwidth / max(1, len(receivers))
+        least = LEAST_BYTES * len(self._replica.common.spans) / round_s
+        more_than_enough = 2 * max(least, MOST_BITS * values / 8 / round_s)
+        measured = min(map(rate_to, receivers), default=math.inf)
+        if not (receivers or self._is_training_paused()):
+            measured = self._replica.breaks.bytes_per_second(self._replica.history)
+        return min(allowed, more_than_enough, max(least, measured))
+
+    def share_for_all(self, rate: float, round_s: float, size: int) -> float:
+        """Return the share of the values that all peers can be sent, of a piece of this `size`."""
+        bits = self._fill * 8 * rate * round_s / self._replica.slots.values
+        bits = min(bits, FILL * 8 * self._limit / size)
+        return self._affordable_share(bits, round_s, 1 + len(self._replica.alive))
+
+    def share_of_blocks(self, rate: float, round_s: float, values: float) -> float:
+        """Return the share of so many `values` that a peer can be sent in half of a round."""
+        return self._affordable_share(self._fill * 8 * rate * round_s / 2 / values, round_s, 3)
+
+    @property
+    def _fill(self) -> float:
+        return READ_FILL if self._context.now_s < self._replica.read_s + READ_S else FILL
+
+    def _affordable_share(self, bits: float, round_s: float, models: int) -> float:
+        """Return the share that takes these `bits` for each value, or less if a round is too short
+        to encode or decode so many sparse `models`."""
+        affordable = round_s / (SENT_VALUE_S * self._replica.slots.values * models)
+        share = sparse.share_for(min(MOST_BITS, bits))
+        return min(share, self._effort * self._allowed_effort * affordable)
+
+    @property
+    def _allowed_effort(self) -> float:
+        """The share of the usual processor time; all of it while no step needs the processor."""
+        return 1.0 if self._is_training_paused() else self._context.limits.effort
