@@ -8,21 +8,21 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from decent.formats import renamed
+from decent.compat import renamed
 from decent.version import VERSION
 
 __version__ = VERSION
 
 _HOMES = {
-    "Gossip": "decent.runtime.training.gossip",
+    "Gossip": "decent.runtime.training_process.gossip",
     "Config": "decent.config",
     "Topology": "decent.topology",
     "View": "decent.schedule",
     "DecentError": "decent.errors",
     "run": "decent.execution",
     "world": "decent.runtime.world:here",
-    "shard": "decent.runtime.training.sharding",
-    "first": "decent.runtime.training.preparing",
+    "shard": "decent.runtime.training_process.sharding",
+    "first": "decent.runtime.training_process.preparing",
 }
 """where each name is, and what it is called there if otherwise"""
 
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from decent.config import Config as Config
     from decent.errors import DecentError as DecentError
     from decent.execution import run as run
-    from decent.runtime.training.gossip import Gossip as Gossip
-    from decent.runtime.training.preparing import first as first
-    from decent.runtime.training.sharding import shard as shard
+    from decent.runtime.training_process.gossip import Gossip as Gossip
+    from decent.runtime.training_process.preparing import first as first
+    from decent.runtime.training_process.sharding import shard as shard
     from decent.runtime.world import here as here
     from decent.schedule import View as View
     from decent.topology import Topology as Topology

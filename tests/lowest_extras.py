@@ -13,7 +13,7 @@ from PIL import Image
 from decent import config as configs
 from decent.experts.data import decoding, hub
 from decent.files.run_folder import RunFolder
-from decent.runtime.training import tracker
+from decent.runtime.training_process import tracker
 from decent.runtime.world import World
 
 

@@ -21,7 +21,7 @@ TREES = {file: ast.parse(file.read_text(), file) for file in FILES}
 
 LAYERS = [
     {"errors", "version"},
-    {"extras", "formats", "system"},
+    {"extras", "compat", "system"},
     {"files"},
     {"inputs"},
     {"topology"},
@@ -29,7 +29,7 @@ LAYERS = [
     {"dynamics", "merge"},
     {"config", "worker"},
     {"model", "transport"},
-    {"learning", "merging"},
+    {"learning", "merge_files"},
     {"runtime"},
     {"tasks"},
     {"simulation"},
@@ -43,7 +43,7 @@ LAYERS = [
 ANYTHING = {"testing", "", "__main__"}  # the public tools of tests; the package itself, lazily
 INNER_LAYERS = {
     "runtime": [
-        *("data", "shared", "communicator", "world", "training"),
+        *("data", "shared", "communicator", "world", "training_process"),
         *("attached", "replay", "process"),
     ],
     "experts": [
@@ -55,7 +55,7 @@ INNER_LAYERS = {
 RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
 
 TORCH = {
-    *("model", "learning", "merging", "tasks", "runtime", "simulation"),
+    *("model", "learning", "merge_files", "tasks", "runtime", "simulation"),
     *("experts", "integrations", "plan", "dev"),
 }
 BELOW_TORCH = ["topology", "schedule", "dynamics", "merge", "worker", "transport", "config"]
@@ -167,7 +167,7 @@ def test_no_module_imports_itself_through_others() -> None:
         ("click", {"cli"}),
         ("rich", {"cli", "observe", "experts", "plan", "dev"}),
         ("networkx", {"topology"}),
-        ("scipy", {"topology", "simulation", "merging"}),
+        ("scipy", {"topology", "simulation", "merge_files"}),
         ("cvxpy", {"topology"}),
         ("matplotlib", {"observe", "experts"}),
         ("xxhash", {"files", "worker", "experts"}),

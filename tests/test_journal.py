@@ -14,10 +14,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decent.compat import FORMAT
 from decent.errors import DamagedFile, NewerFormat
 from decent.files import journal
 from decent.files.journal import Journal
-from decent.formats import FORMAT
 
 Lines = list[dict[str, Any]]
 
@@ -144,7 +144,7 @@ def upgraded(monkeypatch: pytest.MonkeyPatch) -> Lines:
         seen.append(line)
         return {"k": line["old"]} if "old" in line else line
 
-    module = ModuleType("decent.formats.sample")
+    module = ModuleType("decent.compat.sample")
     module.from_1 = from_1  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, module.__name__, module)
     return seen

@@ -12,8 +12,8 @@ from decent.cli import options
 from decent.cli.options import FILE
 
 if TYPE_CHECKING:
-    from decent.merging.adapter_merge import MergedLayers, Rank
-    from decent.merging.file_merge import MergedFile
+    from decent.merge_files.adapter_merge import MergedLayers, Rank
+    from decent.merge_files.file_merge import MergedFile
 
 
 @click.command(short_help="Merge model files into one.")
@@ -98,8 +98,8 @@ def merge(
     else:
         check_file(out)
     from decent.experts.owners import adapters  # late: the checks above work without torch
-    from decent.merging import folder_merge
-    from decent.merging.file_merge import merge_models
+    from decent.merge_files import folder_merge
+    from decent.merge_files.file_merge import merge_models
 
     def merge_files(files: Sequence[Path], target: Path, start: Path | None) -> MergedFile:
         return merge_models(files, target, numbers, operator, start, wanted_rank)

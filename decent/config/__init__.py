@@ -1,4 +1,4 @@
-"""The configuration of a run, for the command line, TOML files and the library.
+"""The settings of a run: every key, its default, and the checks between keys.
 
     seed, workers, steps, batch_size
     [task]  [optimizer]  or  [script]    what is trained
@@ -29,11 +29,12 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from decent import compat
 from decent import dynamics as _dynamics
-from decent import formats
 from decent import merge as _merge
 from decent import schedule as _schedule
 from decent import topology as _topology
+from decent.compat import configuration
 from decent.config import averaging as _averaging
 from decent.config import overrides as _overrides
 from decent.config.averaging import AUTO, Keys
@@ -41,7 +42,6 @@ from decent.errors import ConfigError, TopologyError, closest_match
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
-from decent.formats import configuration
 from decent.inputs import finder, numbers, toml, validation
 from decent.inputs import script as _script
 from decent.inputs.numbers import Amount, Count, Fraction, Positive, Rate, Spread, Whole
@@ -514,7 +514,7 @@ class Config(Strict, frozen=True):
     def to_toml(self) -> str:
         """Return the complete configuration as TOML: enough to run it again."""
         return toml.dumps(
-            formats.add_format_number(_script.without_unused_tables(msgspec.to_builtins(self)))
+            compat.add_format_number(_script.without_unused_tables(msgspec.to_builtins(self)))
         )
 
 
@@ -566,7 +566,7 @@ def _read_tables(source: Source) -> dict[str, Any]:
     if source is None:
         return {}
     if isinstance(source, Mapping):
-        data = formats.upgrade_data("configuration", deepcopy(dict(source)))
+        data = compat.upgrade_data("configuration", deepcopy(dict(source)))
     elif isinstance(source, tuple):
         data, changes = map(_read_tables, source)
         _remove_replaced_defaults(data, changes, chosen_by_user=True)
@@ -574,7 +574,7 @@ def _read_tables(source: Source) -> dict[str, Any]:
     else:
         path = finder.find_file("configuration", source, "launch", ConfigError)
         data = _with_absolute_paths(
-            formats.upgrade_data("configuration", toml.read(path), path), path.parent
+            compat.upgrade_data("configuration", toml.read(path), path), path.parent
         )
         if path in finder.included_files("launch").values():  # the user has not set its keys
             data.setdefault("defaulted", [*_averaging.keys_in(data)])
@@ -641,7 +641,7 @@ def _with_task(
 
 def from_dict(data: dict[str, Any]) -> Config:
     """Return the configuration in nested tables, as a TOML parser returns them."""
-    tables = formats.upgrade_data("configuration", data)
+    tables = compat.upgrade_data("configuration", data)
     return validation.convert(_script.with_steps_unknown(tables), Config)
 
 

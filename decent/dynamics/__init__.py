@@ -1,4 +1,4 @@
-"""HOW an exchange and a gradient change the state of a worker: linear systems with jumps.
+"""Update rules: how an exchange and a gradient step change the state of a worker.
 
 `System` holds the constants, and defines what they do. A `Dynamics` returns the system for a
 graph's χ₁ and χ₂. There is one method per file, with its paper in the docstring. `get` returns a

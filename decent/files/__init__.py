@@ -1,1 +1,1 @@
-"""The files that decent reads and writes: their names, records, digests and encodings."""
+"""The files that decent itself writes: their names, their records, and safe ways to write them."""

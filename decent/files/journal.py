@@ -27,7 +27,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from decent import formats
+from decent import compat
 from decent.errors import DamagedFile
 from decent.files import digests
 from decent.system.files import BINARY, NO_LINKS, replace
@@ -36,7 +36,7 @@ PENDING = 1 << 16
 """bytes that are buffered before they are written"""
 CLOSED = -1
 """instead of a file descriptor, while no file is open"""
-NUMBERED = b'{"%s"' % formats.KEY.encode()
+NUMBERED = b'{"%s"' % compat.KEY.encode()
 """how a line with the number of its format begins"""
 
 
@@ -158,7 +158,7 @@ def _with_number(data: bytes) -> bytes:
     """Return lines with the number of the format in the first one, unless that is a list."""
     if not data.startswith(b'{"'):
         return data
-    return b'{"%s":%d,%s' % (formats.KEY.encode(), formats.FORMAT, data[1:])
+    return b'{"%s":%d,%s' % (compat.KEY.encode(), compat.FORMAT, data[1:])
 
 
 def _bytes_before(beginning: bytes) -> int:
@@ -181,7 +181,7 @@ def read(
 ) -> Iterator[Any]:
     """Yield the lines of a journal of this `kind` in the present format, as the type `shape`.
 
-    `kind` is a module of `decent.formats`, `hook` msgspec's `dec_hook`. Only the last `max_bytes`
+    `kind` is a module of `decent.compat`, `hook` msgspec's `dec_hook`. Only the last `max_bytes`
     are read. An incomplete last line is left out: a process may be writing it, or has died
     doing so. A missing file has no lines. Raises NewerFormat for lines of a newer decent,
     DamagedFile for invalid ones.
@@ -192,12 +192,12 @@ def read(
         return
     decode = msgspec.json.Decoder(shape, dec_hook=hook).decode
     with DamagedFile.about(path, "a journal that can be read"), path.open("rb") as file:
-        upgrades = formats.upgrade_steps(kind, 1)
+        upgrades = compat.upgrade_steps(kind, 1)
         skipped = path.stat().st_size - max_bytes
         if skipped > 0:
             first = file.readline()
             if first.startswith(NUMBERED):
-                upgrades = formats.upgrade_steps(kind, _split_number(first, path)[0])
+                upgrades = compat.upgrade_steps(kind, _split_number(first, path)[0])
             file.seek(int(skipped))
             file.readline()
         for count, line in enumerate(file, 1):
@@ -206,7 +206,7 @@ def read(
             try:
                 if line.startswith(NUMBERED):
                     number, line = _split_number(line, path)
-                    upgrades = formats.upgrade_steps(kind, number)
+                    upgrades = compat.upgrade_steps(kind, number)
                 if upgrades:
                     data = msgspec.json.decode(line)
                     for upgrade in upgrades:
@@ -223,5 +223,5 @@ def _split_number(line: bytes, path: Path) -> tuple[int, bytes]:
     """Return the number of the format that a line begins with, and the line without it."""
     beginning, comma, rest = line.partition(b",")
     alone = beginning + b"}" if comma else line
-    number = formats.check_format_number(json.loads(alone)[formats.KEY], path)
+    number = compat.check_format_number(json.loads(alone)[compat.KEY], path)
     return number, b"{" + (rest if comma else b"}")

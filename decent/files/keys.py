@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from operator import mul
 from pathlib import Path
 
-from decent import formats
+from decent import compat
 from decent.errors import ConfigError
 from decent.files import text_files
 from decent.system.files import others_can_read
@@ -53,7 +53,7 @@ def write_keys(keys: Keys, name: str) -> tuple[Path, Path]:
     for path in (secret, public):
         if path.exists():
             raise ConfigError(f"{path} exists already", remedy="choose another name with -o")
-    number = f"{formats.KEY} = {formats.FORMAT}\n"
+    number = f"{compat.KEY} = {compat.FORMAT}\n"
     pair = f'public = "{keys.public}"\nsecret = "{keys.secret}"\n'
     _create_with_mode(secret, 0o600, SECRET + number + pair)
     _create_with_mode(public, 0o644, f'{PUBLIC}key = "{keys.public}"\n')
@@ -89,7 +89,7 @@ def _parse_keys(path: Path, data: bytes) -> Keys:
         table = tomllib.loads(text_files.decode(data))
     except (ValueError, RecursionError):
         table = {}
-    table = formats.upgrade_data("keys", table, path)
+    table = compat.upgrade_data("keys", table, path)
     if set(table) != {"public", "secret"} or not all(
         isinstance(key, str) and is_key(key) for key in table.values()
     ):

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from decent import formats
+from decent import compat
 from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
 from decent.files.text_files import printable
@@ -151,5 +151,5 @@ def read_machines(folder: Path) -> list[Member]:
 
 def write_machines(folder: Path, members: Sequence[Member]) -> None:
     """Write the machines of the run in a folder."""
-    content = formats.add_format_number({"machines": members})
+    content = compat.add_format_number({"machines": members})
     write_atomic(RunFolder(folder).machines, msgspec.json.encode(content))

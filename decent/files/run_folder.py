@@ -103,7 +103,7 @@ class WorkerFolder:
         """exists if it was asked to end the training of all workers"""
         self.checkpoints = path / "checkpoints"
         self.checkpoint_list = path / "checkpoints.json"
-        self.contact = path / "endpoint.json"
+        self.endpoint = path / "endpoint.json"
         """its address and public key"""
         self.first_model = path / "initial.json"
         """the shape of its model at the start"""
@@ -133,7 +133,7 @@ class WorkerFolder:
         """The files that the other machines of the run receive."""
         return [
             self.terms,
-            self.contact,
+            self.endpoint,
             self.first_model,
             self.ready,
             self.alive,

@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from decent import formats
+from decent import compat
 from decent.errors import ConfigError, DamagedFile
 from decent.system.files import flush_to_disk, replace
 from decent.system.locks import PathLock
@@ -127,11 +127,11 @@ def read_json(path: Path, kind: Any = Any) -> Any:
 
 def write_stored(path: Path, value: Mapping[str, Any]) -> None:
     """Write `value` as JSON with the number of the present format, atomically."""
-    write_json(path, formats.add_format_number(value))
+    write_json(path, compat.add_format_number(value))
 
 
 def read_stored(path: Path, kind: str, shape: Any = Any) -> Any:
-    """Return what a JSON file of this `kind` (a module of `decent.formats`) holds in the present
+    """Return what a JSON file of this `kind` (a module of `decent.compat`) holds in the present
     format, as the type `shape`.
 
     Raises NewerFormat for a file of a newer decent, DamagedFile for anything else that does not
@@ -141,4 +141,4 @@ def read_stored(path: Path, kind: str, shape: Any = Any) -> Any:
 
     data = path.read_bytes()
     with DamagedFile.about(path, "JSON, as decent has written it"):
-        return msgspec.convert(formats.upgrade_data(kind, json.loads(data), path), shape)
+        return msgspec.convert(compat.upgrade_data(kind, json.loads(data), path), shape)

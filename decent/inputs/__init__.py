@@ -1,4 +1,4 @@
-"""Read what users write: numbers, TOML tables, and the names of code.
+"""Parse and check what users type: numbers with units, TOML, deadlines and the names of code.
 
-Graphs and schedules need these too, so they lie below `config`.
+Nothing here knows the keys of a run, which are in `config`.
 """

@@ -20,8 +20,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from decent.compat import renamed
 from decent.errors import InputError, did_you_mean
-from decent.formats import renamed
 from decent.inputs import trust
 from decent.inputs.trust import is_reference
 

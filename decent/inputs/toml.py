@@ -9,7 +9,7 @@ from typing import Any
 
 import tomli_w
 
-from decent import formats
+from decent import compat
 from decent.errors import ConfigError
 from decent.files import text_files
 from decent.inputs.validation import Table, convert
@@ -20,12 +20,12 @@ CURLY_QUOTES = "“”„‘’"
 def load(path: Path, kind: type[Table], stored: str = "") -> Table:
     """Return the content of a TOML file as the struct `kind`.
 
-    If `stored` names a module of `decent.formats`, the file may have an older format. Raises
+    If `stored` names a module of `decent.compat`, the file may have an older format. Raises
     ConfigError, which names the file and the field.
     """
     data = read(path)
     if stored:
-        data = formats.upgrade_data(stored, data, path)
+        data = compat.upgrade_data(stored, data, path)
     try:
         return convert(data, kind)
     except ConfigError as error:

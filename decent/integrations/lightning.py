@@ -29,7 +29,7 @@ from decent.integrations.lightning_callbacks import (
     replace_averages,
     skip_epochs,
 )
-from decent.runtime.training import gossip
+from decent.runtime.training_process import gossip
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer

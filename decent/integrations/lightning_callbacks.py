@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.optim.swa_utils import AveragedModel
 
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process.gossip import Gossip
 
 WEIGHT_AVERAGING = {"StochasticWeightAveraging", "WeightAveraging"}
 

@@ -30,7 +30,7 @@ from torch.utils.data import IterableDataset
 
 from decent.errors import ConfigError, MissingExtra
 from decent.extras import install_hint
-from decent.runtime.training import gossip
+from decent.runtime.training_process import gossip
 from decent.runtime.world import here
 
 try:

@@ -24,12 +24,12 @@ from typing import Any
 import msgspec
 
 from decent import __version__
+from decent.compat import FORMAT
 from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile, InputWarning
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
-from decent.formats import FORMAT
 from decent.inputs import script
 from decent.inputs.trust import is_reference
 from decent.launcher.resume import digest_of, flatten_settings

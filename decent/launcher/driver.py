@@ -37,7 +37,7 @@ from decent.launcher.mirror import Mirror
 from decent.launcher.resume import Run, read_run_file, with_checkpoints
 from decent.launcher.worker_process import STARTING
 from decent.runtime.shared.checkpoint_files import Checkpoints
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
 
 POLL_S = 0.1
 FIRST_MODEL = "first model"
@@ -244,9 +244,9 @@ class Driver(supervisor.Control):
             remove_published(self._out, own.workers, also_own=not start.follows)
             self._machine.on_start()
         for worker in run.returning:  # its epoch has to be higher than any before at this place
-            epochs = _epochs_in(self._mirror.versions_of(self._files.worker(worker).contact))
+            epochs = _epochs_in(self._mirror.versions_of(self._files.worker(worker).endpoint))
             if epochs:
-                Contacts(self._out).publish(worker, Contact(epoch=max(epochs)))
+                Endpoints(self._out).publish(worker, Endpoint(epoch=max(epochs)))
         return run
 
     def _fetch_first_model(self, leader: str) -> None:
@@ -278,11 +278,11 @@ def _times_of_exchanges(statuses: Sequence[Status]) -> dict[int, float]:
     return times
 
 
-def _epochs_in(contacts: Sequence[str]) -> list[int]:
+def _epochs_in(endpoints: Sequence[str]) -> list[int]:
     epochs = []
-    for text in contacts:
+    for text in endpoints:
         with suppress(msgspec.DecodeError):
-            epochs.append(msgspec.json.decode(text, type=Contact).epoch)
+            epochs.append(msgspec.json.decode(text, type=Endpoint).epoch)
     return epochs
 
 

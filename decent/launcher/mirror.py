@@ -1,6 +1,6 @@
 """Keeps the run folders of several machines equal, as far as workers and users need it.
 
-A worker publishes small files in its folder of the run: its address and key (`contacts`), the shape
+A worker publishes small files in its own folder: its address and key (`endpoints`), the shape
 of its model (`common_start`), and its result (`learning.result`). A `Mirror` sends these files to
 the other machines, and writes theirs. It also writes which machines and relays there are.
 """
@@ -24,7 +24,7 @@ from decent.files.writing import write_atomic, write_secret
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import Roster
 from decent.launcher.servers import SYNC_S, Message, Place, Servers, places_in
-from decent.runtime.shared.contacts import Relays
+from decent.runtime.shared.endpoints import Relays
 from decent.system.resources import machine_tag
 from decent.transport.rendezvous_server import Leaving
 

@@ -20,14 +20,14 @@ from typing import Annotated, Any
 
 import msgspec
 
+from decent import compat
 from decent import config as configs
-from decent import formats
+from decent.compat.run import with_script
 from decent.config import NAMED, Config, Strict
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
-from decent.formats.run import with_script
 from decent.inputs import toml, trust
 from decent.inputs.script import NONE, Script
 from decent.launcher.machine.stored import best_cut, covering
@@ -134,7 +134,7 @@ class Run(Strict, frozen=True):
         stored = {key: value for key, value in fields.items() if key not in NOT_STORED}
         path = RunFolder(out).identity
         with digests.updating_digest(path):
-            write_json(path, formats.add_format_number(stored))
+            write_json(path, compat.add_format_number(stored))
 
     def prepare_folder(self, out: Path, config: Config, workers: Iterable[int]) -> float:
         """Write the run's files, and remove what `workers` wrote after their checkpoints.
@@ -159,7 +159,7 @@ class Run(Strict, frozen=True):
         for worker in {*workers} - {*self.returning}:
             own = files.worker(worker)
             own.path.mkdir(parents=True, exist_ok=True)
-            outdated = [own.contact, own.result, own.ready]
+            outdated = [own.endpoint, own.result, own.ready]
             if self.rejoins(worker):  # it does not continue at its own checkpoint
                 outdated += [own.ledger, own.trace, own.older_trace]
             for path in outdated:
@@ -211,7 +211,7 @@ def read_run_file(out: Path) -> Run:
     """Return the content of `run.json`. Raises DamagedFile if it was changed or is invalid."""
     path = RunFolder(out).identity
     digests.check_digest(path)
-    data = formats.upgrade_data("run", read_json(path), path)
+    data = compat.upgrade_data("run", read_json(path), path)
     with DamagedFile.about(path):
         return msgspec.convert(data, Run)
 
@@ -380,7 +380,7 @@ def with_stored_method(out: Path, config: Config) -> Config:
     An earlier release had other defaults, and its command has to continue its run.
     """
     path = RunFolder(out).identity
-    if not path.is_file() or read_json(path, dict[str, Any]).get(formats.KEY) == formats.FORMAT:
+    if not path.is_file() or read_json(path, dict[str, Any]).get(compat.KEY) == compat.FORMAT:
         return config
     stored = read_configuration(out)
     names = {key.partition(".")[0] for key in config.defaulted if key in METHOD_KEYS}

@@ -30,7 +30,7 @@ from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess
 from decent.merge import sets
 from decent.runtime.process import entry
 from decent.runtime.shared.assignment import Assignment
-from decent.runtime.shared.contacts import NOT_STARTED, Contact, Contacts
+from decent.runtime.shared.endpoints import NOT_STARTED, Endpoint, Endpoints
 from decent.runtime.shared.processes import as_interrupts
 from decent.system.channel import wait
 from decent.system.children import Child
@@ -242,11 +242,11 @@ class Supervisor:
         absent = [
             worker
             for worker in workers
-            if worker not in self._here and not self._files.worker(worker).contact.exists()
+            if worker not in self._here and not self._files.worker(worker).endpoint.exists()
         ]
         if len(workers) - len(absent) >= least:
             for worker in absent:
-                Contacts(self.out).publish(worker, Contact(gone=NOT_STARTED))
+                Endpoints(self.out).publish(worker, Endpoint(gone=NOT_STARTED))
 
     def _open_start_gate(self, control: Control) -> None:
         """Let all workers begin to train at the same time, when the last one is ready."""
@@ -309,7 +309,7 @@ class Supervisor:
                 what = f"its script ended after training {process.phase}, but others train again"
                 at_s = round(time.perf_counter() - self._origin_s, 3)
                 self.faults.append({"worker": process.worker, "at_s": at_s, "what": what})
-                Contacts(self.out).publish(process.worker, Contact(gone=what))
+                Endpoints(self.out).publish(process.worker, Endpoint(gone=what))
 
     def _release_stopped_workers(self) -> None:
         """Let a worker leave that has saved its state because of a signal to it alone.
@@ -375,7 +375,7 @@ class Supervisor:
             process.status["state"] = "done"
             if result and result.get("ended") == "left":
                 process.status["state"] = "left"
-                Contacts(self.out).publish(process.worker, Contact(gone=LEFT))
+                Endpoints(self.out).publish(process.worker, Endpoint(gone=LEFT))
             if result:
                 self._merged.update(result["merged_among"])
             return
@@ -396,7 +396,7 @@ class Supervisor:
             if process.restarts_left and not reason.final and self._trains_again(process):
                 event["what"] += f". {NOT_RESTARTED}"
             self.faults.append(event)
-            Contacts(self.out).publish(process.worker, Contact(gone=reason.text))
+            Endpoints(self.out).publish(process.worker, Endpoint(gone=reason.text))
 
     def _start_with_whole_batches(self, process: WorkerProcess) -> None:
         """Start a worker as before, whose script has failed at its first smaller batches."""

@@ -1,4 +1,4 @@
-"""The training of one worker on a task: its trainer, optimizer, data and results."""
+"""Training code that real and simulated runs share: the `Task` interface, its loop, optimizers."""
 
 from __future__ import annotations
 

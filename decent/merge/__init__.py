@@ -1,4 +1,4 @@
-"""INTO what the models are merged: merge operators, and the weighted mean.
+"""Merge operators, such as the weighted mean: arithmetic on vectors, without files or messages.
 
 A *reducible* operator is defined by the weight of each worker. The merged vector is
 

@@ -24,7 +24,7 @@ from safetensors.torch import _TYPES, save_file
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from decent import formats
+from decent import compat
 from decent.errors import ModelError
 from decent.files import digests
 from decent.files.writing import replacing
@@ -75,7 +75,7 @@ def save_model(
         for name, tensor in state.items()
         if name not in aliases
     }
-    own = {**FOR_TRANSFORMERS, **formats.METADATA, ALIASES: json.dumps(aliases)}
+    own = {**FOR_TRANSFORMERS, **compat.METADATA, ALIASES: json.dumps(aliases)}
     texts = {**(metadata or {}), **own}
     with replacing(path, durable=True) as temporary:
         try:
@@ -246,7 +246,7 @@ def open_model(path: Path) -> Iterator[Any]:
         problem, remedy = _why_not_readable(path, str(error))
         raise ModelError(f"{path} {problem}", remedy=remedy) from None
     with file as handle:
-        formats.check_format_number((handle.metadata() or {}).get(formats.TEXT, 1), path)
+        compat.check_format_number((handle.metadata() or {}).get(compat.TEXT, 1), path)
         yield handle
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from decent.config import Config
 from decent.files.records import MethodNames
-from decent.runtime.training.method import choose_method
+from decent.runtime.training_process.method import choose_method
 from decent.simulation import round_names
 
 AVERAGING = {

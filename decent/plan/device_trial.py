@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from decent.errors import RuntimeFault
 from decent.execution import run
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process.gossip import Gossip
 from decent.runtime.world import here
 
 STEPS = 100

@@ -1,4 +1,4 @@
-"""WHEN workers communicate: seeded sequences of contacts. numpy only."""
+"""Schedules: when each worker communicates, and with whom. This package imports no torch."""
 
 from __future__ import annotations
 

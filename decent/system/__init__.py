@@ -1,4 +1,4 @@
-"""All that differs between Linux, macOS and Windows. No other package uses such names.
+"""Code that differs between Linux, macOS and Windows. Other packages are portable.
 
 Linux has *fast paths*: forks, descriptors that are passed on, the memory of other processes, and
 `splice`. The other systems take the portable ones, and so does Linux with DECENT_PORTABLE=1.

@@ -40,7 +40,7 @@ from xml.etree import ElementTree
 
 import msgspec
 
-from decent import formats
+from decent import compat
 from decent.errors import InputError, NewerFormat, TopologyError
 from decent.files import text_files
 from decent.files.text_files import find_name
@@ -154,13 +154,13 @@ COLUMNS = {"name": "names", "address": "addresses", "region": "regions", "key": 
 
 def from_toml(data: bytes) -> Topology:
     """Return the topology in the text of a TOML file."""
-    tables = formats.upgrade_data("topology", toml.loads(text_files.decode(data)))
+    tables = compat.upgrade_data("topology", toml.loads(text_files.decode(data)))
     return _topology_from_file(validation.convert(tables, _File, TopologyError))
 
 
 def to_toml(topology: Topology) -> bytes:
     """Return the text of a TOML file that lists every edge with its rate."""
-    return toml.dumps(formats.add_format_number(_as_tables(topology))).encode()
+    return toml.dumps(compat.add_format_number(_as_tables(topology))).encode()
 
 
 def _topology_from_file(file: _File) -> Topology:
@@ -327,7 +327,7 @@ def from_networkx(graph: networkx.Graph) -> Topology:
                 remedy="remove the weight",
             )
         edges.append({"rate": weight, **attributes, "between": (numbers[a], numbers[b])})
-    tables = formats.upgrade_data("topology", {**graph.graph, "edge": edges})
+    tables = compat.upgrade_data("topology", {**graph.graph, "edge": edges})
     tables["edge"] = [_known_attributes(edge, _EdgeTable) for edge in tables["edge"]]
     tables["worker"] = workers
     return _topology_from_file(
@@ -338,7 +338,7 @@ def from_networkx(graph: networkx.Graph) -> Topology:
 def _graph_with_format(topology: Topology) -> networkx.Graph:
     """Return the graph of a topology with the number of the format among its attributes."""
     graph = to_networkx(topology)
-    graph.graph[formats.KEY] = formats.FORMAT
+    graph.graph[compat.KEY] = compat.FORMAT
     return graph
 
 

@@ -32,7 +32,7 @@ from typing import Literal
 import msgspec
 import zmq
 
-from decent.formats import FORMAT
+from decent.compat import FORMAT
 from decent.system.sockets import LocalAddress, unused_local_address
 from decent.transport import tcp
 from decent.transport.relay import Relay

@@ -219,7 +219,7 @@ class Worker:
     # events
 
     def start(self, now_s: float) -> None:
-        """Begin to contact the neighbours."""
+        """Begin to greet the neighbours."""
         for peer in self.peers.values():
             peer.begin(now_s)
         self.context.clock.advance(self.context.clock.steps, now_s)

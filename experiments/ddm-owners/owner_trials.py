@@ -26,7 +26,7 @@ from decent.experts.owners import adapters, ensemble
 from decent.experts.owners.base import Base
 from decent.experts.owners.learning import Lesson, learn
 from decent.experts.owners.mixture import STRATEGY, Mixture
-from decent.merging.file_merge import merge_models
+from decent.merge_files.file_merge import merge_models
 
 OWNERS = {"trousers": 1, "pullovers": 2, "sneakers": 7, "bags": 8}
 """their classes in Fashion-MNIST"""

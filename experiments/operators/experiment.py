@@ -24,7 +24,7 @@ from decent import config as configs
 from decent import merge
 from decent.dev.reproduce import Progress, style
 from decent.merge.joint import Joint, merge_vectors
-from decent.merging import data_merge
+from decent.merge_files import data_merge
 from decent.model.vector import learnable
 from decent.simulation.ideal.run import IdealRun
 from decent.topology import one_peer_exponential

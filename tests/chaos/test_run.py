@@ -14,13 +14,13 @@ from launcher.jobs import alive
 from msgspec.structs import replace
 
 from decent import config as configs
+from decent.compat import add_format_number
 from decent.config import Config
 from decent.dev.chaos import FaultSettings, plan, prepare, run_chaos
 from decent.dev.chaos.faults import KINDS, RARE, SILENCING
 from decent.dev.chaos.run import undisturbed_loss
 from decent.dev.chaos.verdict import NOT_FINITE
 from decent.errors import ConfigError
-from decent.formats import add_format_number
 from decent.simulation import simulate
 
 PATIENCE_S = 120.0

@@ -10,8 +10,8 @@ import pytest
 
 from cli.conftest import Engine, decent
 from decent import config as configs
+from decent.compat import add_format_number
 from decent.errors import CommunicatorError, ModelError
-from decent.formats import add_format_number
 from decent.inputs.script import Script
 from decent.observe import has_failed
 

@@ -13,7 +13,7 @@ import time
 import torch
 
 import decent
-from decent.runtime.training import async_model_sync
+from decent.runtime.training_process import async_model_sync
 
 device = sys.argv[1]
 values, steps, step_s, shrink = map(json.loads, sys.argv[2:])

@@ -54,7 +54,7 @@ def python(strict: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Pyth
 PROPERTIES = """
 import os, pytest, torch
 from decent.model.devices import most_precise
-from decent.runtime.training.storable import random_states, restore_random_states
+from decent.runtime.training_process.storable import random_states, restore_random_states
 
 ones = torch.ones(2, device="strict")
 with pytest.raises(RuntimeError, match="(?i)cpu"):

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decent.compat import FORMAT, configuration, renamed
 from decent.config import Config, from_dict, load, write_config
 from decent.errors import ConfigError, DamagedFile, NewerFormat
-from decent.formats import FORMAT, configuration, renamed
 
 OLD_KEYS = [
     ("simulation.fidelity", "ideal", "method.name"),

@@ -26,6 +26,7 @@ from experts.remote.serving import hosts, running_server
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 
+from decent.compat import FORMAT, KEY, TEXT
 from decent.errors import InputError, NewerFormat
 from decent.experts.data import sources
 from decent.experts.folder import manifest, store
@@ -34,7 +35,6 @@ from decent.experts.model import settings
 from decent.experts.output import picture_grid
 from decent.experts.remote import connect, server
 from decent.files import digests
-from decent.formats import FORMAT, KEY, TEXT
 from decent.inputs import toml
 from formats import RELEASES
 from formats.conftest import Stored, relocate

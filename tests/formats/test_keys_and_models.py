@@ -10,9 +10,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+from decent.compat import FORMAT, TEXT
 from decent.errors import ConfigError, ModelError, NewerFormat
 from decent.files import keys
-from decent.formats import FORMAT, TEXT
 from decent.model.model_file import load_metadata, load_state, save_model
 from formats import RELEASES
 

@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 from cli.conftest import decent
+from compat.conftest import Stored
 
-from decent import formats
+from decent import compat
+from decent.compat import tape
 from decent.files import digests
-from decent.formats import tape
 from decent.model.arithmetic import arithmetic_environment
 from decent.runtime.replay.replay import recorded_on
 from decent.worker.wire import frames
 from formats import RELEASES, archives
-from formats.conftest import Stored
 
 RECORDED = [
     (release, name)
@@ -41,7 +41,7 @@ def rewrite(file: Path, text: str) -> None:
 
 def test_every_earlier_format_has_its_protocol() -> None:
     versions = {2: 9, 3: 10, 4: 11}
-    assert [*versions] == [*range(2, formats.FORMAT)]
+    assert [*versions] == [*range(2, compat.FORMAT)]
     changed = {number: each for number, each in versions.items() if each != frames.VERSION}
     assert {number: each.version for number, each in tape.PROTOCOLS.items()} == changed
 
@@ -83,7 +83,7 @@ def test_another_model_than_the_recorded_one_is_noticed(stored: Stored) -> None:
 def test_a_recording_of_a_newer_version_is_refused_as_such(stored: Stored) -> None:
     run = stored("2bbe3a4", "recorded-pairs")
     file = run / "workers/0/tape.jsonl"
-    rewrite(file, file.read_text().replace('["format",3]', f'["format",{formats.FORMAT + 1}]'))
+    rewrite(file, file.read_text().replace('["format",3]', f'["format",{compat.FORMAT + 1}]'))
     done = decent("dev", "replay", run)
     assert done.exit_code == 2
     assert "newer" in done.stderr

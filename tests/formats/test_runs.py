@@ -13,10 +13,10 @@ import pytest
 from cli.conftest import decent
 from click.testing import Result
 
+from decent.compat import FORMAT
 from decent.errors import DamagedFile, NewerFormat
 from decent.files.machines import read_machines
 from decent.files.writing import read_stored
-from decent.formats import FORMAT
 from decent.observe import curves
 from decent.observe.audit.render import audit_as_dict, audit_run
 from decent.observe.summary import read_summary

@@ -15,11 +15,12 @@ import pytest
 import torch
 from cli.conftest import decent
 from click.testing import Result
+from compat.conftest import Stored
 from safetensors.torch import load_file, save_file
 from worker.ledgers import as_written
 from worker.test_checkpoints import busy, stride
 
-from decent import formats
+from decent import compat
 from decent.dynamics import Acid
 from decent.files import digests
 from decent.model.model_file import load_metadata
@@ -29,7 +30,6 @@ from decent.schedule import stream
 from decent.worker import checkpoint as trees
 from decent.worker import codecs
 from formats import RELEASES
-from formats.conftest import Stored
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -90,14 +90,14 @@ def renumber(path: Path, number: int) -> None:
     """Write the same file with another number of its format."""
     with digests.updating_digest(path):
         if path.suffix == ".json":
-            path.write_text(json.dumps(json.loads(path.read_text()) | {formats.KEY: number}))
+            path.write_text(json.dumps(json.loads(path.read_text()) | {compat.KEY: number}))
         elif path.suffix == ".pt":
-            torch.save(torch.load(path, weights_only=True) | {formats.KEY: number}, path)
+            torch.save(torch.load(path, weights_only=True) | {compat.KEY: number}, path)
         elif path.suffix == ".safetensors":
-            texts = load_metadata(path) | {formats.TEXT: str(number)}
+            texts = load_metadata(path) | {compat.TEXT: str(number)}
             save_file(load_file(path), path, texts)
         else:
-            values, arrays = trees.pack(checkpoint_files.read(path) | {formats.KEY: number})
+            values, arrays = trees.pack(checkpoint_files.read(path) | {compat.KEY: number})
             np.savez(path, **{checkpoint_files.TREE: np.frombuffer(values, np.uint8)}, **arrays)
 
 
@@ -108,11 +108,11 @@ def resume(run: Path) -> Result:
 @pytest.mark.parametrize("name", FILES)
 def test_a_newer_file_is_refused_as_such(name: str, stored: Stored) -> None:
     run, path = run_with(name, stored)
-    renumber(path, formats.FORMAT + 1)
+    renumber(path, compat.FORMAT + 1)
     refused = resume(run)
     assert refused.exit_code == 2, refused.output
     assert isinstance(refused.exception, SystemExit)
-    assert f"format {formats.FORMAT + 1}" in refused.stderr
+    assert f"format {compat.FORMAT + 1}" in refused.stderr
     assert path.name in refused.stderr
 
 
@@ -157,5 +157,5 @@ def test_what_is_written_has_its_number(tmp_path: Path) -> None:
     path = tmp_path / "x.gossip.npz"
     checkpoint_files.write(path, {"me": 1, "exchanges": {}})
     with np.load(path) as file:
-        assert trees.unpack(file[checkpoint_files.TREE].tobytes())[formats.KEY] == formats.FORMAT
+        assert trees.unpack(file[checkpoint_files.TREE].tobytes())[compat.KEY] == compat.FORMAT
     assert checkpoint_files.read(path) == {"me": 1, "exchanges": {}}

@@ -7,8 +7,8 @@ from pathlib import Path
 import networkx
 import pytest
 
+from decent.compat import FORMAT
 from decent.errors import NewerFormat, TopologyError
-from decent.formats import FORMAT
 from decent.topology import from_networkx, load, save
 from formats import RELEASES
 

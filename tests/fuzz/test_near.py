@@ -17,7 +17,7 @@ import pytest
 
 from decent.errors import ConfigError, ProtocolError
 from decent.files.writing import write_json
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.transport.shared import ArenaLocation, PeerArena, SharedPayloads, machine_id
 from decent.transport.zeromq import ZeroMQ
 from decent.worker import codecs
@@ -135,7 +135,7 @@ NONSENSE: list[Any] = [
 @near
 def test_the_location_of_memory_may_be_invalid(tmp_path: Path) -> None:
     random, tally = Random(mutations.seed()), Tally("places of shared memory")
-    contacts, file = Contacts(tmp_path), tmp_path / "workers/0/endpoint.json"
+    endpoints, file = Endpoints(tmp_path), tmp_path / "workers/0/endpoint.json"
     there, _ = beside()
     assert there.arena.location is not None
     good = msgspec.to_builtins(there.arena.location)
@@ -146,7 +146,7 @@ def test_the_location_of_memory_may_be_invalid(tmp_path: Path) -> None:
             bad[name] = random.choice([*NONSENSE, reading, writing, 0, 1, 2])
         known = random.choice([bad, bad, bad, random.choice(NONSENSE) or {}])
         write_json(file, {"arena": known})
-        place = contacts.find(0).arena
+        place = endpoints.find(0).arena
         if place is None:
             tally.count("no place")
             continue
@@ -172,9 +172,9 @@ def test_a_pipe_in_place_of_the_file_does_not_block(tmp_path: Path) -> None:
 
 
 def test_an_invalid_file_counts_as_missing(tmp_path: Path) -> None:
-    contacts, tally = Contacts(tmp_path), Tally("endpoint.json")
+    endpoints, tally = Endpoints(tmp_path), Tally("endpoint.json")
     transport = ZeroMQ("run/1/1", "tcp://127.0.0.1:*", 4096)
-    contacts.publish(0, Contact("tcp://127.0.0.1:5555"))
+    endpoints.publish(0, Endpoint("tcp://127.0.0.1:5555"))
     file = tmp_path / "workers" / "0" / "endpoint.json"
     texts = [json.dumps(each) for each in NONSENSE] + ["{", "[" * 5000, '{"address": NaN}', "\0"]
     whole = [
@@ -182,7 +182,7 @@ def test_an_invalid_file_counts_as_missing(tmp_path: Path) -> None:
     ]
     for text in [*texts, *whole, "x" * 200_000]:
         file.write_text(text)
-        found = contacts.find(0)
+        found = endpoints.find(0)
         assert found.arena is None or isinstance(found.arena, ArenaLocation)
         assert found.key is None or isinstance(found.key, str)
         assert 0 <= found.epoch < 2**62
@@ -196,9 +196,9 @@ def test_an_invalid_file_counts_as_missing(tmp_path: Path) -> None:
         tally.count("ConfigError")
         assert not transport.knows(0)
     file.write_bytes(b"\xff\xfe")
-    assert contacts.find(0) == Contact()
+    assert endpoints.find(0) == Endpoint()
     file.unlink()
     file.mkdir()
-    assert contacts.find(0) == Contact()
+    assert endpoints.find(0) == Endpoint()
     transport.close(0)
     tally.show()

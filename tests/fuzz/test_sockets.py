@@ -149,7 +149,7 @@ def test_wrong_keys_at_full_rate_do_not_disturb_two_workers(
     nodes = [start(me, encrypt=True, shared_memory=False) for me in range(2)]
     ready(nodes)
     quiet = work(nodes, 2.0)
-    key = read_json(RunFolder(tmp_path / "run").worker(0).contact)["key"]
+    key = read_json(RunFolder(tmp_path / "run").worker(0).endpoint)["key"]
     attackers = [
         attack(kind, nodes[0].address(), key, WARM_S + ATTACK_S / 2) for kind in ("curve", "tcp")
     ]
@@ -180,7 +180,7 @@ def test_workers_wait_until_an_invalid_file_is_replaced(
     home.mkdir(parents=True)
     (home / "endpoint.json").write_bytes(nonsense)
     one = start(1)
-    until(lambda: RunFolder(tmp_path / "run").worker(1).contact.exists(), "1 has started")
+    until(lambda: RunFolder(tmp_path / "run").worker(1).endpoint.exists(), "1 has started")
     time.sleep(0.7)  # it has tried to greet worker 0 once more
     assert one.process.poll() is None
     nodes = [start(0), one]

@@ -67,7 +67,7 @@ def _refused(job: Job) -> str:
 LOW_PRECISION = """
 import time, torch, decent
 from pathlib import Path
-from decent.runtime.training import async_model_sync
+from decent.runtime.training_process import async_model_sync
 from runtime.test_async_model_sync import DelayedCopies
 
 me = decent.world().me

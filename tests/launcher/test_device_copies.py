@@ -10,7 +10,7 @@ from .jobs import Job, Statuses
 pytestmark = pytest.mark.real
 
 DELAYED = """
-from decent.runtime.training import async_model_sync
+from decent.runtime.training_process import async_model_sync
 from runtime.test_async_model_sync import DelayedCopies
 
 async_model_sync.copies_for = lambda inventory, several: DelayedCopies(looks=3)

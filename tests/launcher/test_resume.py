@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from cli.conftest import decent
 
+from decent.compat import add_format_number
 from decent.files import digests
 from decent.files.writing import write_json
-from decent.formats import add_format_number
 from decent.launcher import prepare_resume
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints, resume_points

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from decent.errors import ConfigError, InputError, ModelError
 from decent.merge import get
-from decent.merging.file_merge import MergedFile, merge_models
+from decent.merge_files.file_merge import MergedFile, merge_models
 from decent.model.model_file import load_state, save_model
 
 State = dict[str, Tensor]

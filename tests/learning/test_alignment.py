@@ -7,8 +7,13 @@ import torch
 from torch import nn
 
 from decent.errors import ModelError
-from decent.merging.alignment import expand_order, find_permutations, hidden_layers, reorder_tensor
-from decent.merging.data_merge import (
+from decent.merge_files.alignment import (
+    expand_order,
+    find_permutations,
+    hidden_layers,
+    reorder_tensor,
+)
+from decent.merge_files.data_merge import (
     fisher_information,
     fisher_mean,
     gram_matrices,

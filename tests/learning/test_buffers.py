@@ -22,7 +22,7 @@ from torch.nn.utils import parametrizations, spectral_norm
 from decent.config import MergeTable
 from decent.errors import ModelError
 from decent.merge import average
-from decent.merging.file_merge import merge_files
+from decent.merge_files.file_merge import merge_files
 from decent.model import buffers
 from decent.model.model_file import load_state, save_model
 from decent.model.vector import load_vector, to_vector

@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.merging.file_merge import merge_files
+from decent.merge_files.file_merge import merge_files
 from decent.model.model_file import load_state, save_model
 
 State = dict[str, Tensor]

@@ -16,7 +16,7 @@ from decent.errors import ModelError
 from decent.files import digests
 from decent.merge import get
 from decent.merge.joint import merge_vectors
-from decent.merging import file_merge
+from decent.merge_files import file_merge
 from decent.model.model_file import load_metadata, load_state
 
 

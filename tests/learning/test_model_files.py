@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from decent.errors import DamagedFile, ModelError
 from decent.files import digests
-from decent.merging.file_merge import merge_files
-from decent.merging.merge_inputs import file_name, model_in_folder
+from decent.merge_files.file_merge import merge_files
+from decent.merge_files.merge_inputs import file_name, model_in_folder
 from decent.model.model_file import (
     DTYPES,
     check_savable,
@@ -27,7 +27,7 @@ from decent.model.model_file import (
     save_run_model,
 )
 from decent.model.vector import Layout, bind
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process.gossip import Gossip
 
 
 def tied() -> nn.Module:

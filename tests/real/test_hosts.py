@@ -73,7 +73,7 @@ def test_hosts_end_with_the_common_model_if_it_is_too_large_to_send(
         assert all(each["exchanges"]["means"] for each in run.summary["workers"])
         for me in range(3):
             assert run.files.worker(me).log.exists() == (me in workers)
-            assert read_json(run.files.worker(me).contact)["key"]
+            assert read_json(run.files.worker(me).endpoint)["key"]
         for me in workers:
             assert torch.equal(run.model_of(me)["rows"], merged)
             assert run.said(me, "total") == [merged.double().sum().item()]

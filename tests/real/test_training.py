@@ -121,7 +121,7 @@ def test_whole_means_over_sockets_end_with_a_rounded_merge(project: Project) -> 
 
 
 ON_A_DEVICE = """
-from decent.runtime.training import async_model_sync
+from decent.runtime.training_process import async_model_sync
 from runtime.test_async_model_sync import DelayedCopies
 
 async_model_sync.copies_for = lambda inventory, several: DelayedCopies(looks=3)

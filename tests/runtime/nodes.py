@@ -108,7 +108,7 @@ class Node:
         return stats
 
     def address(self) -> str:
-        file = RunFolder(self.folder).worker(self.me).contact
+        file = RunFolder(self.folder).worker(self.me).endpoint
         until(file.exists, f"worker {self.me} publishes its address")
         return str(read_json(file)["address"])
 

@@ -16,7 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from decent.model.model_file import ORDER, load_metadata, load_state
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process.gossip import Gossip
 from decent.worker.ledger.probes import Probes
 
 

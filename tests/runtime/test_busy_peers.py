@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from decent.runtime.communicator.connections import BUSY_S, Connections
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.worker import Limits
 from tests.worker.test_exchanges import acquainted
 
@@ -34,12 +34,12 @@ def pid() -> Iterator[int]:
 def silent_after_s(folder: Path, pid: int, here: tuple[int, ...] = ()) -> float:
     """Return when worker 0 takes worker 1 for silent, of which it hears nothing."""
     worker, _ = acquainted(limits=LIMITS)
-    contacts = Contacts(folder)
-    contacts.publish(1, Contact(pid=pid))
+    endpoints = Endpoints(folder)
+    endpoints.publish(1, Endpoint(pid=pid))
     settings = SimpleNamespace(limits=LIMITS)
     spec: Any = SimpleNamespace(settings=settings, me=0, here=here, announced="")
     spec.encrypt = False
-    connections = Connections(spec, Mock(), contacts, Contact("tcp://127.0.0.1:5555"))
+    connections = Connections(spec, Mock(), endpoints, Endpoint("tcp://127.0.0.1:5555"))
     for beat in range(1, 1000):
         now_s = beat * LIMITS.beat_s
         worker.poll(now_s)
@@ -66,5 +66,5 @@ def test_the_process_number_of_another_machine_means_nothing(tmp_path: Path, pid
 
 
 def test_a_link_through_a_proxy_may_be_cut(tmp_path: Path, pid: int) -> None:
-    Contacts(tmp_path).publish_via("tcp://127.0.0.1:5556")
+    Endpoints(tmp_path).publish_via("tcp://127.0.0.1:5556")
     assert silent_after_s(tmp_path, pid) == AT_ONCE

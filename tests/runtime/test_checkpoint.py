@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 import torch
 
-from decent import dynamics, formats
+from decent import compat, dynamics
 from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, DamagedFile, ModelError
 from decent.files import digests
@@ -24,8 +24,8 @@ from decent.learning import Trainer
 from decent.runtime.communicator.communicator_files import CommunicatorFiles
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import BackgroundWriter, Checkpoints, resume_points
-from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
+from decent.runtime.training_process.gossip import Gossip
 from decent.runtime.world import World
 from decent.schedule import Poisson
 from decent.testing import Network, cluster
@@ -42,11 +42,11 @@ def world(folder: Path, span: Span | None = None) -> World:
 def test_a_restarted_worker_has_a_higher_epoch_even_if_the_clock_was_set_back(
     tmp_path: Path,
 ) -> None:
-    contacts, records = Contacts(tmp_path), Mock(found={"epoch": 9}, _rejoins=True)
-    found = CommunicatorFiles.epoch(records, contacts.find(0).epoch)
+    endpoints, records = Endpoints(tmp_path), Mock(found={"epoch": 9}, _rejoins=True)
+    found = CommunicatorFiles.epoch(records, endpoints.find(0).epoch)
     assert found == pytest.approx(1e3 * time.time(), rel=1e-6)
-    contacts.publish(0, Contact(epoch=2**60))  # from before the clock was set back
-    assert CommunicatorFiles.epoch(records, contacts.find(0).epoch) == 2**60 + 1
+    endpoints.publish(0, Endpoint(epoch=2**60))  # from before the clock was set back
+    assert CommunicatorFiles.epoch(records, endpoints.find(0).epoch) == 2**60 + 1
     records._rejoins = False
     assert CommunicatorFiles.epoch(records, 2**60) == 9
 
@@ -103,7 +103,7 @@ def test_a_script_resumes_to_the_bit(tmp_path: Path) -> None:
         assert torch.equal(ours, theirs)
     whole_lines, lines_ = (
         [
-            {key: value for key, value in json.loads(line).items() if key != formats.KEY}
+            {key: value for key, value in json.loads(line).items() if key != compat.KEY}
             for line in (tmp_path / name / "workers/0/metrics.jsonl").open()
         ]
         for name in ("whole", "broken")

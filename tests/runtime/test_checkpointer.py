@@ -21,8 +21,8 @@ from decent.config import Config, RuntimeTable
 from decent.errors import ConfigError, DamagedFile, ModelError
 from decent.files import digests
 from decent.runtime.shared.checkpoint_files import resume_points
-from decent.runtime.training.gossip import Gossip
-from decent.runtime.training.storable import CONTAINERS, FACTORIES, storable
+from decent.runtime.training_process.gossip import Gossip
+from decent.runtime.training_process.storable import CONTAINERS, FACTORIES, storable
 from decent.runtime.world import World
 from decent.worker import Span
 

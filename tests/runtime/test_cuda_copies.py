@@ -23,8 +23,8 @@ from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training import async_model_sync
-from decent.runtime.training.async_model_sync import AsyncModelSync
+from decent.runtime.training_process import async_model_sync
+from decent.runtime.training_process.async_model_sync import AsyncModelSync
 from runtime.scripts import net
 
 GPU = torch.device("cuda", 1)

@@ -20,7 +20,7 @@ from decent.dynamics import Gossip
 from decent.model.inventory import inspect_model
 from decent.runtime.communicator.demand import MAX_AGE, Demand
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training.model_sync import ModelSync
+from decent.runtime.training_process.model_sync import ModelSync
 from decent.schedule import Never, Poisson, Schedule
 from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network

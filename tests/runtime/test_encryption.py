@@ -14,7 +14,7 @@ from decent.files import keys
 from decent.files.keys import Keys
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.topology import Topology, family
 from decent.transport.configured import is_local
 from decent.transport.curve import new_keys
@@ -56,23 +56,23 @@ def listed(pairs: list[Keys], topology: Topology = RING) -> Topology:
     return replace(topology, keys=tuple(pair.public for pair in pairs))
 
 
-def test_contacts_are_read_again_for_unknown_keys(tmp_path: Path) -> None:
+def test_endpoints_are_read_again_for_unknown_keys(tmp_path: Path) -> None:
     reads: list[int] = []
 
-    class Counted(Contacts):
-        def find(self, worker: int) -> Contact:
+    class Counted(Endpoints):
+        def find(self, worker: int) -> Endpoint:
             reads.append(worker)
             return super().find(worker)
 
-    contacts = Counted(tmp_path, family("ring", 50))
+    endpoints = Counted(tmp_path, family("ring", 50))
     for me in range(50):
-        contacts.publish(me, Contact("tcp://x", key=f"key {me}"))
-    assert [contacts.owner_of(f"key {me}") for me in range(50)] == list(range(50))
+        endpoints.publish(me, Endpoint("tcp://x", key=f"key {me}"))
+    assert [endpoints.owner_of(f"key {me}") for me in range(50)] == list(range(50))
     assert len(reads) < 50 + 2 * 50
-    contacts.publish(7, Contact("tcp://x", key="another"))
-    assert contacts.owner_of("another") == 7
-    assert contacts.owner_of("key 7") is None  # its former self's
-    assert contacts.owner_of("a stranger's") is None
+    endpoints.publish(7, Endpoint("tcp://x", key="another"))
+    assert endpoints.owner_of("another") == 7
+    assert endpoints.owner_of("key 7") is None  # its former self's
+    assert endpoints.owner_of("a stranger's") is None
 
 
 def works(nodes: list[Node]) -> None:
@@ -90,7 +90,7 @@ def works(nodes: list[Node]) -> None:
 def test_workers_publish_the_keys_that_they_make(start: Start, tmp_path: Path) -> None:
     nodes = [start(me) for me in range(3)]
     ready(nodes)
-    found = [read_json(RunFolder(tmp_path / "run").worker(me).contact) for me in range(3)]
+    found = [read_json(RunFolder(tmp_path / "run").worker(me).endpoint) for me in range(3)]
     assert all(keys.is_key(each["key"]) for each in found)
     assert len({each["key"] for each in found}) == 3
     works(nodes)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler
 
-from decent.runtime.training.schedulers import Schedulers
+from decent.runtime.training_process.schedulers import Schedulers
 
 pytestmark = pytest.mark.filterwarnings("ignore:Detected call of")
 STEPS = 40

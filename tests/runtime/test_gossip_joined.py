@@ -20,7 +20,7 @@ from torch import nn
 from decent.config import Config, RuntimeTable
 from decent.errors import CommunicatorError, ConfigError, ModelError, PeerRefused
 from decent.files.writing import read_json
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process.gossip import Gossip
 from decent.runtime.world import World
 from decent.topology import family
 from runtime.nodes import until

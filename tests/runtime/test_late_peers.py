@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from decent.runtime.communicator.connections import Connections, Finding
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.topology import family
 from decent.worker import Limits
 from decent.worker.peers.peer import Peer
@@ -26,8 +26,8 @@ def test_a_connected_peer_is_kept_although_it_was_reported() -> None:
     spec: Any = SimpleNamespace(
         settings=SimpleNamespace(limits=Limits()), me=0, here=(), announced=""
     )
-    contacts = Mock(find=lambda peer: Contact(gone="it was not started"))
-    connections = Connections(spec, Mock(), contacts, Contact("tcp://127.0.0.1:5555"))
+    endpoints = Mock(find=lambda peer: Endpoint(gone="it was not started"))
+    connections = Connections(spec, Mock(), endpoints, Endpoint("tcp://127.0.0.1:5555"))
     peers = {1: Peer(1, 0.0), 2: Peer(2, 0.0, epoch=0, state="alive", heard_s=5.0)}
     worker = Mock(peers=peers, reductions=Mock(tree_neighbours={}), context=Mock(now_s=5.0))
     assert connections.check(worker, 5.0) == [Finding(1, "gone", "it was not started")]
@@ -37,7 +37,7 @@ def test_a_connected_peer_is_kept_although_it_was_reported() -> None:
 def test_a_worker_that_starts_late_is_merged(tmp_path: Path, late: int) -> None:
     """Whether it has to connect to its peers, or they to it."""
     topology = family("complete", 3)
-    Contacts(tmp_path).publish(late, Contact(gone="it was not started"))
+    Endpoints(tmp_path).publish(late, Endpoint(gone="it was not started"))
     first = [
         nodes.Node(me, topology, np.full(4, me, np.float32), tmp_path)
         for me in range(3)

@@ -13,7 +13,7 @@ from decent.config import Config
 from decent.dynamics import Acid, Diloco
 from decent.errors import ConfigError
 from decent.inputs.script import Script
-from decent.runtime.training.method import choose_method
+from decent.runtime.training_process.method import choose_method
 from decent.schedule import Contact, Everyone, Modulated, Poisson, View
 from decent.topology import family
 

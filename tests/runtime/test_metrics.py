@@ -22,8 +22,8 @@ from decent.config import from_dict
 from decent.errors import InputError, MissingExtra
 from decent.files.journal import Journal
 from decent.files.writing import read_json
-from decent.runtime.training import tracker
-from decent.runtime.training.metrics import Metrics, numbers
+from decent.runtime.training_process import tracker
+from decent.runtime.training_process.metrics import Metrics, numbers
 from decent.runtime.world import World
 from decent.topology import family
 
@@ -122,7 +122,7 @@ def test_first_tenth_and_last_of_every_row_are_kept_in_order(rows: list[set[str]
 def test_a_loss_with_its_graph_is_reported_as_a_number(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("decent.runtime.training.gossip.REPORT_S", -1.0)
+    monkeypatch.setattr("decent.runtime.training_process.gossip.REPORT_S", -1.0)
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     said: list[dict[str, Any]] = []

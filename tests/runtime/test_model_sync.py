@@ -17,8 +17,8 @@ from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training import model_sync
-from decent.runtime.training.model_sync import ModelSync
+from decent.runtime.training_process import model_sync
+from decent.runtime.training_process.model_sync import ModelSync
 from runtime.scripts import mix_sparsely, net
 
 VALUES = 26

@@ -16,8 +16,8 @@ from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.locks import TrainingLock
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training.model_sync import ModelSync
-from decent.runtime.training.optimizer_hooks import OptimizerHooks
+from decent.runtime.training_process.model_sync import ModelSync
+from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from runtime.scripts import net
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from decent.config import load
 from decent.files.run_folder import RunFolder
-from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.training import phases
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
+from decent.runtime.training_process import phases
 from decent.runtime.world import Phase, World
 
 NEVER = 1e9
@@ -53,16 +53,16 @@ def test_how_long_a_worker_waits(
 ) -> None:
     """The other worker shows that it is alive until `alive_s`, trains again at `trains_s`, and has
     failed at `gone_s`."""
-    contacts = Contacts(tmp_path)
-    contacts.publish(1, Contact())
+    endpoints = Endpoints(tmp_path)
+    endpoints.publish(1, Endpoint())
 
     def act(now_s: float) -> None:
         if now_s < alive_s:
             RunFolder(tmp_path).worker(1).alive.write_text(str(now_s // phases.ALIVE_S))
         if now_s >= trains_s:
-            contacts.publish(1, Contact(phase=2))
+            endpoints.publish(1, Endpoint(phase=2))
         if now_s >= gone_s:
-            contacts.publish(1, Contact(gone="killed"))
+            endpoints.publish(1, Endpoint(gone="killed"))
 
     clock = Clock(act)
     monkeypatch.setattr(phases, "time", clock)

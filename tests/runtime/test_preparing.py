@@ -12,8 +12,8 @@ import decent
 from decent.errors import RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.training import preparing
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
+from decent.runtime.training_process import preparing
 from decent.runtime.world import Phase, World, set_current
 
 
@@ -58,7 +58,7 @@ def test_waiting_ends_with_the_launcher_or_the_first_worker(
     begin(me=1, n=2, folder=tmp_path, report=report)
     with pytest.raises(RuntimeFault, match="launcher"), decent.first():
         pass
-    Contacts(tmp_path).publish(0, Contact(gone="killed"))
+    Endpoints(tmp_path).publish(0, Endpoint(gone="killed"))
     with decent.first():
         pass
 

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from decent.observe import find_warnings
-from decent.runtime.training.first_batch import Batches, FirstBatch, digest
+from decent.runtime.training_process.first_batch import Batches, FirstBatch, digest
 
 DATA = torch.arange(12.0).view(6, 2)
 

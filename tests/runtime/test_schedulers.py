@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch.optim.lr_scheduler import ExponentialLR
 
-from decent.runtime.training.schedulers import Schedulers
+from decent.runtime.training_process.schedulers import Schedulers
 
 
 def scheduler() -> ExponentialLR:

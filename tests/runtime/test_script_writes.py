@@ -16,10 +16,10 @@ from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training import async_model_sync
-from decent.runtime.training.async_model_sync import AsyncModelSync
-from decent.runtime.training.model_sync import ModelSync
-from decent.runtime.training.optimizer_hooks import OptimizerHooks
+from decent.runtime.training_process import async_model_sync
+from decent.runtime.training_process.async_model_sync import AsyncModelSync
+from decent.runtime.training_process.model_sync import ModelSync
+from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from runtime.scripts import net
 from runtime.test_training_scripts import ACTS, Act, to_all
 

@@ -20,8 +20,8 @@ from torch.multiprocessing import reductions
 from torch.nn.utils import parametrizations, parametrize, prune, vector_to_parameters
 
 from decent.errors import ModelError
-from decent.runtime.training import session as session_module
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process import session as session_module
+from decent.runtime.training_process.gossip import Gossip
 from decent.runtime.world import World
 from decent.topology import family
 from runtime.scripts import Always, Nothing, Peer, Script, net, vector_in

@@ -12,7 +12,7 @@ from torch.optim import swa_utils
 from torch.utils.data import DataLoader
 
 from decent.errors import ModelError
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process.gossip import Gossip
 from runtime.scripts import Script
 
 TrainingLoop = Callable[[Script], object]

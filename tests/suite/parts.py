@@ -122,7 +122,7 @@ SEPARATE = (
         sources=(
             "decent/integrations",
             "decent/tasks/finetune",
-            "decent/merging",
+            "decent/merge_files",
             "examples",
             "tests/devices",
         ),
@@ -181,7 +181,7 @@ SEPARATE = (
         tests=("*",),
         sources=(
             "decent/cli/*.py",
-            "decent/formats",
+            "decent/compat",
             "tests/formats",
         ),
         only_real=True,

@@ -14,8 +14,8 @@ from click.shell_completion import ShellComplete
 
 from decent.cli import main
 from decent.cli.old import aliases as old_commands
+from decent.compat import aliases, renamed
 from decent.dev.reproduce.experiment import find_experiment
-from decent.formats import aliases, renamed
 
 TABLES = ("MODULES", "NAMES", "MEMBERS", "ARGUMENTS")
 
@@ -27,7 +27,7 @@ def run(program: str, **tables: dict[str, str]) -> tuple[list[str], list[str]]:
     """
     start = f"""
 import sys, decent
-from decent.formats import aliases, renamed
+from decent.compat import aliases, renamed
 for name, table in {tables!r}.items():
     getattr(aliases, name).update(table)
 sys.meta_path.pop(0)

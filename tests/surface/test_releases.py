@@ -11,7 +11,7 @@ import pytest
 from formats import RELEASES, archives
 
 import decent
-from decent.formats import FORMAT
+from decent.compat import FORMAT
 
 ROOT = Path(__file__).resolve().parents[2]
 CHANGELOG = (ROOT / "CHANGELOG.md").read_text()

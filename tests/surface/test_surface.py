@@ -1,7 +1,7 @@
 """What released versions offered is still there: commands, flags, keys, and names of the library.
 
 Each file COMMIT.json beside this one lists what a release offered; `make surface RELEASE=COMMIT`
-writes it. If a test fails after something was renamed, add a line to decent/formats/aliases.py.
+writes it. If a test fails after something was renamed, add a line to decent/compat/aliases.py.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ releases = pytest.mark.parametrize("release", RELEASES)
 
 def require_none(problems: list[str], tables: str) -> None:
     """Fail with all `problems` and what to do about them."""
-    remedy = f"a release offered this; add it to {tables} in decent/formats/aliases.py"
+    remedy = f"a release offered this; add it to {tables} in decent/compat/aliases.py"
     assert not problems, "\n".join([remedy, *problems])
 
 

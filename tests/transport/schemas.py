@@ -13,22 +13,22 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
+from decent.compat import FORMAT
 from decent.experts.remote import protocol as experts
 from decent.files.records import WorkerResult
-from decent.formats import FORMAT
 from decent.launcher.agreement import Terms
 from decent.launcher.friends import data, invitation, upload
 from decent.launcher.servers import Message
-from decent.runtime.shared.contacts import Contact
-from decent.runtime.training import schedulers
-from decent.runtime.training.common_start import FirstModel
+from decent.runtime.shared.endpoints import Endpoint
+from decent.runtime.training_process import schedulers
+from decent.runtime.training_process.common_start import FirstModel
 from decent.transport.local_network import Announcement
 from decent.transport.rendezvous_server import Request, Response
 from decent.worker.wire import frames, messages
 
 PUBLISHED = {
     "terms.json": Terms,
-    "endpoint.json": Contact,
+    "endpoint.json": Endpoint,
     "initial.json": FirstModel,
     "ready.json": dict[str, bool],
     "alive.txt": str,

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from decent.files.writing import write_json
-from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.endpoints import Endpoints
 from decent.transport.shared import (
     Arena,
     ArenaLocation,
@@ -117,7 +117,7 @@ def test_only_arenas_are_opened(tmp_path: Path) -> None:
 def told(folder: Path, known: Any) -> ArenaLocation | None:
     """Return the arena location that a worker's file contains."""
     write_json(folder / "workers/0/endpoint.json", {"arena": known})
-    return Contacts(folder).find(0).arena
+    return Endpoints(folder).find(0).arena
 
 
 @pytest.mark.parametrize("known", [None, 3, [], {}, {"machine": "x"}, {"values": {"fd": 1}}])

@@ -257,13 +257,13 @@ def _train_networks(
 
     `given` are further arguments of `experts.launch.parallel.train`.
     """
+    from decent.compat import unfinished
     from decent.experts.folder import manifest, preview_page, store
     from decent.experts.launch.live import TrainingsView
     from decent.experts.launch.parallel import run_folder, train
     from decent.experts.model.settings import read_settings
     from decent.experts.output import tables
     from decent.experts.training import previews
-    from decent.formats import unfinished
     from decent.model.devices import find_devices
     from decent.observe.console import make_console
 

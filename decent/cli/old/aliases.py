@@ -1,4 +1,4 @@
-"""Make the old commands and flags in `decent.formats.aliases` work.
+"""Make the old commands and flags in `decent.compat.aliases` work.
 
 Each is added as a hidden command or option. It warns once, then does what its replacement does. An
 old command that is still defined does what it always did: its replacement does more than it.
@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from decent.formats import aliases, renamed
+from decent.compat import aliases, renamed
 
 
 def add(main: click.Group) -> None:

@@ -1,7 +1,7 @@
 """Commands of earlier releases that are now an option or a part of another command.
 
 They do what they always did. `decent.cli.old.aliases` hides them, and lets them warn. Commands that
-only moved are not here: `decent.formats.aliases` is enough for them.
+only moved are not here: `decent.compat.aliases` is enough for them.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ def bench_files(
     from safetensors.torch import save_file
 
     from decent import merge
-    from decent.merging.file_merge import merge_files
+    from decent.merge_files.file_merge import merge_files
 
     if models < 2:
         raise ConfigError(f"--models {models}", "2 or more")

@@ -34,7 +34,7 @@ from decent.errors import RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Status
 from decent.launcher.worker_process import ENDED
-from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.endpoints import Endpoints
 from decent.topology.edges import Edge
 from decent.transport import configured
 from decent.transport.proxy import Proxy
@@ -75,12 +75,12 @@ class FaultInjector:
         self._paused: dict[int, float] = {}  # process → when it resumes
         self._start_s = time.perf_counter()
         self._journal = Journal(run / FILE)
-        self._contacts = contacts = Contacts(run)
+        self._endpoints = endpoints = Endpoints(run)
         self._epochs = [0] * topology.n
         chunk_kib = configured.choose_chunk_kib(config, remote=False, nbytes=2**62)
         frame_bytes = max(1024 * chunk_kib, HEADER_BYTES)
-        self._proxy = Proxy(lambda worker: contacts.find(worker).address or None, frame_bytes)
-        contacts.publish_via(self._proxy.address)
+        self._proxy = Proxy(lambda worker: endpoints.find(worker).address or None, frame_bytes)
+        endpoints.publish_via(self._proxy.address)
         self._listener = StepListener(run)
         self._next_refresh_s = 0.0
         self._error: BaseException | None = None
@@ -153,9 +153,9 @@ class FaultInjector:
         """Give the proxy a new address when a worker has restarted. Without a proxy, that worker's
         own new address makes its peers connect again at once."""
         self._proxy.refresh()
-        epochs = [self._contacts.find(worker).epoch for worker in range(len(self._epochs))]
+        epochs = [self._endpoints.find(worker).epoch for worker in range(len(self._epochs))]
         if any(0 < before < now for before, now in zip(self._epochs, epochs, strict=True)):
-            self._contacts.publish_via(self._proxy.add_address())
+            self._endpoints.publish_via(self._proxy.add_address())
         self._epochs = list(map(max, self._epochs, epochs))
 
     # the thread for steps

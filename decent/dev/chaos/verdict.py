@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decent import formats
+from decent import compat
 from decent.dev.chaos.faults import DAMAGING, MAGNIFYING, RESTARTING, Fault
 from decent.dev.chaos.injector import FaultInjector
 from decent.dev.chaos.render import LABELS
@@ -102,7 +102,7 @@ def judge(
         "audit": None if report is None else _audit_figures(report),
         "merged_among": next(iter(merged.values()), []),
     }
-    return formats.with_former_keys("chaos", found)
+    return compat.with_former_keys("chaos", found)
 
 
 # findings
@@ -242,4 +242,4 @@ def _audit_figures(report: AuditReport) -> dict[str, Any]:
         "one_sided": len(report.one_sided),
         "incomplete": report.incomplete,
     }
-    return formats.with_former_keys("audit of chaos", figures)
+    return compat.with_former_keys("audit of chaos", figures)

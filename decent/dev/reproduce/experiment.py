@@ -22,9 +22,9 @@ from typing import Any
 
 import msgspec
 
+from decent.compat.aliases import EXPERIMENTS
 from decent.config import Strict
 from decent.errors import ConfigError, InputError
-from decent.formats.aliases import EXPERIMENTS
 from decent.inputs import finder, toml
 
 Settings = dict[str, Any]

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from PIL import Image as pillow
 from PIL import ImageOps, UnidentifiedImageError
 
-from decent import formats
+from decent import compat
 from decent.errors import TaskError
 from decent.experts.data import layout
 from decent.files import text_files
@@ -114,7 +114,7 @@ def write_image_archive(
         if captions:
             arrays["texts"] = np.array([item.text.encode() for item in train.items])
         with replacing(out) as temporary, temporary.open("wb") as archive:
-            np.savez(archive, **formats.add_format_number(arrays))
+            np.savez(archive, **compat.add_format_number(arrays))
 
 
 class _Part:

@@ -35,7 +35,7 @@ from numpy.typing import NDArray
 from safetensors import safe_open
 from torch import Tensor
 
-from decent import formats
+from decent import compat
 from decent.errors import TaskError
 from decent.inputs import finder, trust
 from decent.schedule import stream
@@ -438,7 +438,7 @@ def _map_safetensors(path: Path) -> dict[str, NDArray[Any]]:
             raise ValueError(f"{name} is of type {kind}; expected integers or floats")
         dtype = f"<{size[1].lower()}{int(size[2]) // 8}"
         found[name] = np.memmap(path, dtype, "r", 8 + length + start, tuple(shape))
-    return formats.upgrade_tensors("samples", found, metadata, path)
+    return compat.upgrade_tensors("samples", found, metadata, path)
 
 
 def _read_npz(path: Path) -> dict[str, NDArray[Any]]:
@@ -448,9 +448,9 @@ def _read_npz(path: Path) -> dict[str, NDArray[Any]]:
             info.filename.removesuffix(".npy"): _read_npz_array(path, archive, info)
             for info in archive.infolist()
         }
-    if formats.KEY in arrays:
-        arrays[formats.KEY] = arrays[formats.KEY].item()
-    found: dict[str, NDArray[Any]] = formats.upgrade_data("images", arrays, path)
+    if compat.KEY in arrays:
+        arrays[compat.KEY] = arrays[compat.KEY].item()
+    found: dict[str, NDArray[Any]] = compat.upgrade_data("images", arrays, path)
     return found
 
 

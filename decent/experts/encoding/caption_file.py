@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from safetensors import safe_open
 from torch import Tensor
 
-from decent import formats
+from decent import compat
 from decent.config import Strict
 from decent.errors import DecentError, TaskError
 from decent.experts.data.cache import Indices, work_through
@@ -139,7 +139,7 @@ def write_captions(
         arrays = {"starts": np.array(starts)}
         if complete:
             arrays |= {"samples": found.samples, "numbers": found.numbers}
-        write_atomic(folder / INDEX, safetensors.numpy.save(arrays, formats.METADATA))
+        write_atomic(folder / INDEX, safetensors.numpy.save(arrays, compat.METADATA))
         longest = int(np.diff(arrays["starts"]).max(initial=2)) - 1
         now = {"captions": done, "complete": complete, "tokens": longest}
         write_stored(folder / RECORD, msgspec.to_builtins(record) | now)
@@ -229,7 +229,7 @@ def _read_index(path: Path) -> Arrays:
     """Return the arrays of captions.safetensors."""
     with safe_open(path, "np") as file:
         arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-        return formats.upgrade_tensors("rows", arrays, file.metadata() or {}, path)
+        return compat.upgrade_tensors("rows", arrays, file.metadata() or {}, path)
 
 
 def _write_header(file: BinaryIO, rows: int, width: int) -> int:

@@ -23,7 +23,7 @@ from typing import Any
 import xxhash
 from torch import nn
 
-from decent import formats
+from decent import compat
 from decent.errors import ModelError
 from decent.experts.encoding import texts
 from decent.experts.export.card import card
@@ -71,7 +71,7 @@ def export(folder: Path, out: Path, single: str = "") -> None:
         text_parts = texts.load(folder / store.TEXT, pipeline.manifest.text).save_parts(out)
     index = {
         "_class_name": [_write_code(out, "pipeline"), "ExpertPipeline"],
-        NUMBER: formats.FORMAT,
+        NUMBER: compat.FORMAT,
         MIXTURE: [_write_mixture(folder, out / MIXTURE, pipeline, experts), "ExpertMixture"],
         **text_parts,
         "strategy": "full" if single else str(pipeline.ensemble().strategy),
@@ -118,7 +118,7 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
     save_model(out / WEIGHTS, nn.ModuleDict(both))
     config = {
         "_class_name": "ExpertMixture",
-        NUMBER: formats.FORMAT,
+        NUMBER: compat.FORMAT,
         "parts": {name: _build_instructions(part) for name, part in parts.items()},
         "pi": pipeline.pi if len(experts) > 1 else [1.0],
         "classes": [*pipeline.labels.values()],

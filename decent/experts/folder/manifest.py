@@ -24,7 +24,7 @@ import xxhash
 from numpy.typing import NDArray
 from safetensors import safe_open
 
-from decent import formats
+from decent import compat
 from decent.config import Strict
 from decent.errors import TaskError
 from decent.experts.data.clusters import nearest_centroids
@@ -146,7 +146,7 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
 def write(folder: Path, facts: dict[str, Any], arrays: Arrays) -> Manifest:
     """Write both files, manifest.json last. `facts` are all of `ManifestFile` except `arrays`."""
     contiguous = {name: np.ascontiguousarray(array) for name, array in arrays.items()}
-    packed = safetensors.numpy.save(contiguous, formats.METADATA)
+    packed = safetensors.numpy.save(contiguous, compat.METADATA)
     with replacing_durably(folder / ARRAYS) as file:
         file.write(packed)
     facts = facts | {"arrays": xxhash.xxh3_128_hexdigest(packed)}
@@ -180,7 +180,7 @@ def _read_arrays(path: Path) -> Arrays:
     """Return the arrays of partition.safetensors in the present format."""
     with safe_open(path, "np") as file:
         arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-        return formats.upgrade_tensors("partition", arrays, file.metadata() or {}, path)
+        return compat.upgrade_tensors("partition", arrays, file.metadata() or {}, path)
 
 
 def check(manifest: Manifest, data: Data) -> None:

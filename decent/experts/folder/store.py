@@ -26,7 +26,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
-from decent import formats
+from decent import compat
 from decent.errors import ModelError
 from decent.experts.encoding.latent import Latent
 from decent.experts.folder import manifest
@@ -129,7 +129,7 @@ def _read_tensors(folder: Path, found: Record, digest: str | None) -> dict[str, 
             "copied completely",
             remedy="copy the folder again, or train it again",
         )
-    return formats.upgrade_tensors("weights", load_state(path), load_metadata(path), path)
+    return compat.upgrade_tensors("weights", load_state(path), load_metadata(path), path)
 
 
 def _load_base_model_tensors(folder: Path, digest: str, module: nn.Module) -> dict[str, Tensor]:

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from decent import formats
+from decent import compat
 from decent.config import Strict
 from decent.errors import ConfigError
 from decent.experts.model.records import CONFIG, PRETRAINED, SOURCE
@@ -190,7 +190,7 @@ def load(source: str | Path | None = None, overrides: Iterable[str] = ()) -> Set
         if is_data:
             data = {"data": {"source": str(source)}}
         else:
-            data = formats.upgrade_data("settings", toml.read(path), path)
+            data = compat.upgrade_data("settings", toml.read(path), path)
             _use_copied_model(data, path)
     for override in overrides:
         toml.apply_setting(data, override)
@@ -210,7 +210,7 @@ def _use_copied_model(data: dict[str, Any], path: Path) -> None:
 
 def write(settings: Settings, folder: Path) -> None:
     """Write `settings` to the ensemble's folder `folder`."""
-    tables = formats.add_format_number(msgspec.to_builtins(settings))
+    tables = compat.add_format_number(msgspec.to_builtins(settings))
     write_atomic(folder / FILE, toml.dumps(tables).encode())
 
 

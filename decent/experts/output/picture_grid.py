@@ -19,7 +19,7 @@ from safetensors import torch as safetensors
 from torch import Tensor
 from torch.nn.functional import pad
 
-from decent import formats
+from decent import compat
 from decent.errors import ConfigError, did_you_mean
 from decent.files.outputs import check_file, explaining_write_errors
 from decent.files.text_files import find_name
@@ -82,7 +82,7 @@ def write(path: Path, x: Tensor, metadata: dict[str, Any], labels: Tensor | None
             tensors = {"x": x.contiguous().cpu()}
             if labels is not None:
                 tensors["labels"] = labels.cpu()
-            texts = {"samples": json.dumps(metadata), **formats.METADATA}
+            texts = {"samples": json.dumps(metadata), **compat.METADATA}
             with replacing(path) as temporary:
                 safetensors.save_file(tensors, temporary, texts)
                 sort_header(temporary)

@@ -23,7 +23,7 @@ from decent.experts.owners.pictures import Bucket, read_pictures
 from decent.experts.owners.unfinished import UNFINISHED, Unfinished
 from decent.learning.recipe import Recipe, learning_rate_factor
 from decent.runtime.shared.waiting import format_duration
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process.gossip import Gossip
 from decent.runtime.world import here
 
 NO_CAPTION = 0.1

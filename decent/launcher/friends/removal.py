@@ -13,7 +13,7 @@ from decent.files.machines import Member, read_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
 from decent.launcher.machine.roster import Roster
-from decent.runtime.shared.contacts import REMOVED, Contact, Contacts
+from decent.runtime.shared.endpoints import REMOVED, Endpoint, Endpoints
 
 
 def ask_to_remove(out: Path, name: str) -> Member:
@@ -58,10 +58,10 @@ class Removals:
             request.unlink()
         self._roster.removed = self._roster.removed | {*self._own.removed}
         taken = {worker for each in (self._own, *self._roster.present) for worker in each.workers}
-        contacts = Contacts(self._out)
+        endpoints = Endpoints(self._out)
         for machine in self._roster.others:
             if machine.state == "removed" and (machine.id, self._own.run) not in self._done:
                 self._done.add((machine.id, self._own.run))
                 for worker in {*machine.workers} - taken:
-                    epoch = contacts.find(worker).epoch
-                    contacts.publish(worker, Contact(epoch=epoch, gone=REMOVED, removed=True))
+                    epoch = endpoints.find(worker).epoch
+                    endpoints.publish(worker, Endpoint(epoch=epoch, gone=REMOVED, removed=True))

@@ -26,7 +26,7 @@ from decent.observe.traces import (
     find_exchanges,
     read_events,
 )
-from decent.runtime.shared.contacts import LEFT_EARLY, NOT_STARTED, REMOVED
+from decent.runtime.shared.endpoints import LEFT_EARLY, NOT_STARTED, REMOVED
 from decent.worker.peers.departure import LEFT
 
 READ = 32 << 20

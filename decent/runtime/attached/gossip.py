@@ -13,8 +13,8 @@ from torch.optim import Optimizer
 from decent.files.records import Sooner
 from decent.learning.scaled_rates import power_of
 from decent.runtime.attached.parts import Peer
-from decent.runtime.training.gossip import REPORT_S, Gossip
-from decent.runtime.training.session import PeerSession
+from decent.runtime.training_process.gossip import REPORT_S, Gossip
+from decent.runtime.training_process.session import PeerSession
 from decent.runtime.world import World
 from decent.worker.wire.messages import Part
 

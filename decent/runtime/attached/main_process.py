@@ -17,7 +17,7 @@ from typing import Any
 
 from decent.files.run_folder import RunFolder
 from decent.runtime.shared.imports import after_import
-from decent.runtime.training import preparing
+from decent.runtime.training_process import preparing
 from decent.runtime.world import here
 
 PREPARED = "prepared"

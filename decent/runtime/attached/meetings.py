@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from decent.model.modules import unfrozen
 from decent.runtime.attached.model import Model
-from decent.runtime.training.session import PeerSession, Vector
+from decent.runtime.training_process.session import PeerSession, Vector
 from decent.worker.continuous.sender import end_s
 
 CREDIT_S = 2.0

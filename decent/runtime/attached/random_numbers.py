@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from decent.runtime.training.seeding import cpu_states, set_cpu_states, set_seeds
+from decent.runtime.training_process.seeding import cpu_states, set_cpu_states, set_seeds
 from decent.schedule import stream
 
 

@@ -50,7 +50,7 @@ from decent.runtime.communicator.connections import Finding
 from decent.runtime.communicator.demand import Demand
 from decent.runtime.communicator.network import Network
 from decent.runtime.shared.communicator_process import Spec, decode, encode
-from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
@@ -119,9 +119,9 @@ class Communicator:
 
     def _connected(self) -> tuple[Network, ChunkLock, int]:
         """Return the network, the lock of the shared state, and the epoch of this process."""
-        contacts = Contacts(Path(self.spec.folder), self.spec.topology, self.spec.phase)
-        epoch = self.records.epoch(contacts.find(self.spec.me).epoch)
-        network = Network(self.spec, self.shared, contacts, epoch, self.now)
+        endpoints = Endpoints(Path(self.spec.folder), self.spec.topology, self.spec.phase)
+        epoch = self.records.epoch(endpoints.find(self.spec.me).epoch)
+        network = Network(self.spec, self.shared, endpoints, epoch, self.now)
         network.poller.register(self.channel.fileno(), 1)
         self._parent = Parent()
         return network, ChunkLock(self.shared.fd), epoch

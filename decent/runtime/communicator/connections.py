@@ -19,7 +19,7 @@ import msgspec
 from decent.errors import ConfigError
 from decent.runtime.communicator.search import Route, Search
 from decent.runtime.shared.communicator_process import Spec
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.system.resources import is_running
 from decent.transport.tunnels import Tunnels
 from decent.transport.zeromq import LOOPBACK, Arrival, ZeroMQ
@@ -62,16 +62,16 @@ class Finding(NamedTuple):
 
 
 class Connections:
-    """The connections of the worker that `spec` describes, whose own contact is `own`."""
+    """The connections of the worker that `spec` describes, whose own endpoint is `own`."""
 
-    def __init__(self, spec: Spec, sockets: ZeroMQ, contacts: Contacts, own: Contact) -> None:
+    def __init__(self, spec: Spec, sockets: ZeroMQ, endpoints: Endpoints, own: Endpoint) -> None:
         self._spec = spec
         self._sockets = sockets
-        self._contacts = contacts
+        self._endpoints = endpoints
         self._host, self._port = split_address(own.address)
         outside = self._public_address(spec.announced)
         self._own = msgspec.structs.replace(own, outside=outside, pid=os.getpid())
-        contacts.publish(spec.me, self._own)
+        endpoints.publish(spec.me, self._own)
         self._searches: dict[int, Search] = defaultdict(Search)  # by peer
         self._dialled: dict[int, Route] = {}  # the latest connections that we have made
         self._tunnels: dict[tuple[str, int], Tunnels] = {}  # by host and port of the relay
@@ -112,14 +112,14 @@ class Connections:
         is_remote = bool(self._spec.here) and peer.id not in self._spec.here
         if not (is_awaited or is_remote):
             return False
-        contact = self._contacts.find(peer.id)
+        endpoint = self._endpoints.find(peer.id)
         self.removed.discard(peer.id)
-        if contact.removed:
+        if endpoint.removed:
             self.removed.add(peer.id)
-        if not (contact.gone and (is_awaited or contact.removed)):
+        if not (endpoint.gone and (is_awaited or endpoint.removed)):
             return False
         if not peer.gone:
-            self._findings.append(Finding(peer.id, "gone", contact.gone))
+            self._findings.append(Finding(peer.id, "gone", endpoint.gone))
         return True
 
     def _search_if_silent(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
@@ -147,7 +147,7 @@ class Connections:
         is_here = not self._spec.here or peer.id in self._spec.here
         if not is_here or peer.state != "alive" or self._busy_s[peer.id] > BUSY_S:
             return False
-        return not self._contacts.find_proxy() and is_running(self._contacts.find(peer.id).pid)
+        return not self._endpoints.find_proxy() and is_running(self._endpoints.find(peer.id).pid)
 
     def _avoid_link(self, worker: Worker, peer: Peer, now_s: float) -> bool:
         """Connect through a relay, because signs of life pass between two workers, but no payloads.
@@ -191,15 +191,15 @@ class Connections:
     def _routes_to(self, peer: int) -> list[Route]:
         """Return the ways to connect to a peer, in the order in which they are tried."""
         spec = self._spec
-        contact = self._contacts.find_to_dial(peer)
-        if not contact.address or (spec.encrypt and contact.key is None):
+        endpoint = self._endpoints.find_to_dial(peer)
+        if not endpoint.address or (spec.encrypt and endpoint.key is None):
             return []  # not known yet
-        key = contact.key if spec.encrypt else None
-        direct = [Route(contact.address, key)]
+        key = endpoint.key if spec.encrypt else None
+        direct = [Route(endpoint.address, key)]
         if not spec.here or peer in spec.here:
             return direct if peer < spec.me else []
-        if contact.outside:
-            direct.append(Route(contact.outside, key))
+        if endpoint.outside:
+            direct.append(Route(endpoint.outside, key))
         places = sorted(self._tunnels, key=lambda place: self._rank_of_relay(place, peer))
         relayed = [
             Route(self._tunnels[place].address_of(peer), key, relayed=True) for place in places
@@ -215,7 +215,7 @@ class Connections:
         its port may be open there."""
         if not self._spec.here:
             return
-        relays = self._contacts.find_relays()
+        relays = self._endpoints.find_relays()
         for place, owners in zip(relays.places, relays.owners, strict=False):
             self._owners[place] = owners
             if place not in self._tunnels:
@@ -229,7 +229,7 @@ class Connections:
         outside = self._public_address(seen)
         if outside and not self._own.outside:
             self._own = msgspec.structs.replace(self._own, outside=outside)
-            self._contacts.publish(self._spec.me, self._own)
+            self._endpoints.publish(self._spec.me, self._own)
 
     def _rank_of_relay(self, place: tuple[str, int], peer: int) -> tuple[bool, ...]:
         """Return a key that sorts the most promising relay first. A peer always waits at its own,

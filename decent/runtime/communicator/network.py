@@ -16,7 +16,7 @@ import numpy as np
 from decent.errors import PeerRefused, ProtocolError, WrongKey
 from decent.runtime.communicator.connections import Connections, Finding
 from decent.runtime.shared.communicator_process import Spec
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.runtime.shared.shared_state import SharedState
 from decent.transport.curve import Curve, new_keys, read_key_pair
 from decent.transport.shared import ArenaLocation, SharedPayloads, ValuesLocation
@@ -40,12 +40,12 @@ class Network:
         self,
         spec: Spec,
         state: SharedState,
-        contacts: Contacts,
+        endpoints: Endpoints,
         epoch: int,
         now: Callable[[], float],
     ) -> None:
         self._spec = spec
-        self._contacts = contacts
+        self._endpoints = endpoints
         self._now = now
         self._peers = {b"%d" % peer: peer for peer in spec.topology.neighbours(spec.me)}
         self._dtype = np.dtype(spec.dtype)
@@ -54,7 +54,7 @@ class Network:
         curve = None
         if spec.encrypt:
             keys = new_keys() if spec.key_file is None else read_key_pair(Path(spec.key_file))
-            curve = Curve(keys, contacts.owner_of, later=bool(spec.here))
+            curve = Curve(keys, endpoints.owner_of, later=bool(spec.here))
         frame_bytes = max(self._chunk_bytes, frames.HEADER_BYTES)
         self._sockets = ZeroMQ(
             f"{spec.settings.run}/{spec.me}/{epoch}", spec.address, frame_bytes, curve
@@ -70,14 +70,14 @@ class Network:
         )
         key = None if curve is None else curve.public
         arena = self.near.arena.location
-        own = Contact(self._sockets.address, key=key, arena=arena, epoch=epoch, phase=spec.phase)
-        self._connections = Connections(spec, self._sockets, contacts, own)
+        own = Endpoint(self._sockets.address, key=key, arena=arena, epoch=epoch, phase=spec.phase)
+        self._connections = Connections(spec, self._sockets, endpoints, own)
 
     def _arena_of(self, peer: int) -> ArenaLocation | None:
         """Return the shared memory of a peer; None if it is on another machine, or not known."""
         if self._spec.here and peer not in self._spec.here:
             return None
-        return self._contacts.find(peer).arena
+        return self._endpoints.find(peer).arena
 
     def flush(self) -> None:
         """Send the packets in the worker's outbox. Those that cannot be sent now are dropped; the

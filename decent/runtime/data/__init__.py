@@ -1,1 +1,1 @@
-"""Which samples a worker reads, and where it is in them."""
+"""Decide which samples a worker reads, and remember its position for a restart."""

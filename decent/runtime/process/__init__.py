@@ -1,1 +1,1 @@
-"""How the processes of a worker start and end."""
+"""Start and end the processes of a worker."""

@@ -45,8 +45,8 @@ from decent.runtime.process.program import be_main_process, end_program, run_mai
 from decent.runtime.process.ranks import other_ranks
 from decent.runtime.shared.assignment import Assignment
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
-from decent.runtime.training import preparing, seeding
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process import preparing, seeding
+from decent.runtime.training_process.gossip import Gossip
 from decent.runtime.world import World
 from decent.system import helper
 from decent.system.files import BINARY, NO_LINKS

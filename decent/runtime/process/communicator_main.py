@@ -8,7 +8,7 @@ from decent.errors import DecentError
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.replay.recording import RecordedCommunicator
 from decent.runtime.shared.communicator_process import encode, receive_spec
-from decent.runtime.shared.contacts import LEFT_EARLY
+from decent.runtime.shared.endpoints import LEFT_EARLY
 from decent.system.tuning import keep_freed_memory, use_one_thread
 
 

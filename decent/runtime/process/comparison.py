@@ -15,7 +15,7 @@ import numpy as np
 from decent.learning import Trainer
 from decent.learning.held_out import held_out_table, merged_loss
 from decent.model.vector import load_vector, to_vector
-from decent.runtime.training.gossip import Gossip
+from decent.runtime.training_process.gossip import Gossip
 
 Vector = np.ndarray[Any, Any]
 

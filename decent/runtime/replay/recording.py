@@ -3,7 +3,7 @@
 `communicator_main` runs it if `runtime.record` is true. `workers/<id>/tape.jsonl` has a
 line for each event, a list that begins with the kind of the event:
 
-    format, n         the format of this file (see `formats.tape`)
+    format, n         the format of this file (see `compat.tape`)
     limits, values    those in `EARLIER_LIMITS`, as this run has them
     epoch, n, steps   of this process; steps that were done before it started
     s, seconds        the clock was read
@@ -28,11 +28,11 @@ from typing import Any
 
 import msgspec
 
-from decent import formats
+from decent import compat
+from decent.compat.tape import earlier_protocol, is_header
 from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
 from decent.files.journal import Journal
-from decent.formats.tape import earlier_protocol, is_header
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.communicator.connections import Finding
 from decent.runtime.communicator.network import Network
@@ -98,7 +98,7 @@ class RecordedCommunicator(Communicator):
 
     def _connected(self) -> tuple[Network, ChunkLock, int]:
         network, _, epoch = super()._connected()
-        self.records.tape([formats.KEY, formats.FORMAT])
+        self.records.tape([compat.KEY, compat.FORMAT])
         limits = self.spec.settings.limits
         self.records.tape(["limits", {name: getattr(limits, name) for name in EARLIER_LIMITS}])
         self.records.tape(["epoch", epoch, self.shared.steps])

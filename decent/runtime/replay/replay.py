@@ -40,8 +40,8 @@ from decent.runtime.replay.recording import Line, Tape, described, same_message
 from decent.runtime.replay.retraining import Training, Values, distance, first_difference
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import NEVER
-from decent.runtime.training.method import choose_method
-from decent.runtime.training.session import spec_of
+from decent.runtime.training_process.method import choose_method
+from decent.runtime.training_process.session import spec_of
 from decent.runtime.world import World
 from decent.transport.shared import SharedPayloads
 from decent.worker import Packet

@@ -15,7 +15,7 @@ from decent.learning.scaled_rates import ScaledRates
 from decent.model.inventory import inspect_model
 from decent.model.vector import Layout, add_residual
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training.model_sync import ModelSync
+from decent.runtime.training_process.model_sync import ModelSync
 
 Values = dict[str, torch.Tensor]
 """parameters by name"""

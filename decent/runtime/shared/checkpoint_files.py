@@ -7,7 +7,7 @@
 their digests exist. A worker without a communicator writes the second file only.
 
 The communicator's file contains the arrays of a tree and, under the name `tree`, all other values
-as MessagePack (see `worker.checkpoint`). `decent.formats` reads the files of older versions.
+as MessagePack (see `worker.checkpoint`). `decent.compat` reads the files of older versions.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from typing import Literal
 
 import numpy as np
 
-from decent import formats
+from decent import compat
+from decent.compat import gossip, training
 from decent.errors import DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored, replacing_durably, write_stored
-from decent.formats import gossip, training
 from decent.worker import Span, Tree, consistent_cut
 from decent.worker import checkpoint as trees
 
@@ -212,7 +212,7 @@ def resume_points(
 
 def write(path: Path, tree: Tree) -> None:
     """Write a tree with the number of its format, without copying the arrays."""
-    values, arrays = trees.pack(formats.add_format_number(tree))
+    values, arrays = trees.pack(compat.add_format_number(tree))
     with digests.updating_digest(path), replacing_durably(path) as file:
         np.savez(file, **{TREE: np.frombuffer(values, np.uint8)}, **arrays)  # type: ignore[arg-type]
 
@@ -232,7 +232,7 @@ def read(path: Path, whole: bool = True) -> Tree:
         else:
             with np.load(path) as file:
                 tree = trees.unpack(file[TREE].tobytes(), file if whole else None)
-    found: Tree = formats.upgrade_data("gossip", tree, path)
+    found: Tree = compat.upgrade_data("gossip", tree, path)
     return found
 
 

@@ -22,7 +22,7 @@ import torch
 from safetensors.torch import save as to_bytes
 from torch import Tensor
 
-from decent import formats
+from decent import compat
 from decent.config import Config, from_dict
 from decent.dynamics import System, system_on, with_schedule
 from decent.errors import ConfigError, InputError, InputWarning, ModelError
@@ -171,7 +171,7 @@ class IdealRun(StackedRun):
         """Write the checkpoint."""
         assert self.out is not None
         texts = {
-            **formats.METADATA,
+            **compat.METADATA,
             "time": repr(self.engine.time),
             "curve": json.dumps(self.curve),
             "digest": self.config.to_toml(),
@@ -188,7 +188,7 @@ class IdealRun(StackedRun):
                 f"there is no usable checkpoint to resume from: {error.message}",
                 remedy="resume a run that was started with --checkpoint-every",
             ) from None
-        stored = formats.upgrade_tensors("ideal", stored, texts, path)
+        stored = compat.upgrade_tensors("ideal", stored, texts, path)
         live = self._state_tensors()
         if not self._has_configuration(texts.get("digest", "")) or stored.keys() != live.keys():
             raise ConfigError(

@@ -34,7 +34,7 @@ from decent.model.frozen import packed_names
 from decent.model.inventory import Inventory
 from decent.model.memory import digest_tensors, local_part
 from decent.model.modules import plain_name
-from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.world import World
 
@@ -226,8 +226,8 @@ def _wait_for_first(run: Path, world: World, meanwhile: Callable[[], None]) -> F
     """Return what worker 0 has written about its model in this run; None if it does not start."""
     end_s = time.perf_counter() + world.config.runtime.start_s
     path = RunFolder(run).worker(0).first_model
-    contacts = Contacts(run)
-    while time.perf_counter() < end_s and not contacts.find(0).gone:
+    endpoints = Endpoints(run)
+    while time.perf_counter() < end_s and not endpoints.find(0).gone:
         if path.is_file():
             found: FirstModel = read_json(path)
             if found["run"] == world.run:

@@ -26,7 +26,7 @@ from decent.errors import ModelError
 from decent.model.inventory import Inventory
 from decent.model.vector import add_residual
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training.model_sync import ModelSync
+from decent.runtime.training_process.model_sync import ModelSync
 
 WARN_AFTER = 100
 """local steps without a change of the model, after which the user is warned"""

@@ -20,7 +20,7 @@ from decent.files import digests
 from decent.files.run_folder import PRETRAINED, RunFolder
 from decent.files.writing import folder_lock
 from decent.runtime.shared.checkpoint_files import Checkpoints
-from decent.runtime.shared.contacts import Contact, Contacts
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.runtime.world import World
 
 POLL_S = 0.1
@@ -87,8 +87,8 @@ def _wait_for_others(world: World, folder: Path) -> None:
     If a worker ends, the supervisor of its machine publishes that. If the whole machine is lost,
     the worker has shown no sign of life for `start_s`.
     """
-    contacts = Contacts(folder, phase=world.phase)
-    contacts.publish(world.me, Contact(phase=world.phase))
+    endpoints = Endpoints(folder, phase=world.phase)
+    endpoints.publish(world.me, Endpoint(phase=world.phase))
     signs = dict[int, str]()
     logged_s = time.perf_counter()
     heard_s = dict.fromkeys(range(world.n), logged_s)
@@ -96,8 +96,8 @@ def _wait_for_others(world: World, folder: Path) -> None:
         now_s = time.perf_counter()
         missing = list[int]()
         for worker in range(world.n):
-            contact = contacts.find(worker)
-            if contact.phase >= world.phase or contact.gone:
+            endpoint = endpoints.find(worker)
+            if endpoint.phase >= world.phase or endpoint.gone:
                 continue
             sign = _sign_of_life(folder, worker)
             if sign != signs.get(worker):

@@ -14,9 +14,14 @@ from typing import NamedTuple
 
 from decent.errors import ModelError
 from decent.files.run_folder import RunFolder
-from decent.merging.file_merge import MergedFile
-from decent.merging.meanings import compare_settings
-from decent.merging.merge_inputs import WEIGHTS, copy_companion_files, file_name, model_in_folder
+from decent.merge_files.file_merge import MergedFile
+from decent.merge_files.meanings import compare_settings
+from decent.merge_files.merge_inputs import (
+    WEIGHTS,
+    copy_companion_files,
+    file_name,
+    model_in_folder,
+)
 
 MergeFiles = Callable[[Sequence[Path], Path, Path | None], MergedFile]
 """merges the files of models into a new one; the last argument is their base"""

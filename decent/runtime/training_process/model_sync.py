@@ -44,7 +44,7 @@ from decent.model.inventory import Inventory
 from decent.model.vector import check_finite
 from decent.runtime.shared.earlier_values import LISTED, MIXED, NOTHING
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training.script_writes import ScriptWrites
+from decent.runtime.training_process.script_writes import ScriptWrites
 
 Vector = np.ndarray[Any, Any]
 BLOCK = 1 << 15

@@ -25,7 +25,7 @@ from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
 from decent.inputs.script import IN_WORKER
-from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.imports import after_import
 from decent.runtime.world import World, here
 from decent.system.locks import PathLock
@@ -141,10 +141,10 @@ def _has_succeeded(folder: Path, worker: int, call: str, trainings: int) -> bool
         outcomes: dict[str, bool] = read_json(files.prepared)["calls"]
     except (OSError, DamagedFile):
         outcomes = {}
-    contact = Contacts(folder).find(worker)
-    is_past = END in outcomes or contact.phase > max(1, trainings)
+    endpoint = Endpoints(folder).find(worker)
+    is_past = END in outcomes or endpoint.phase > max(1, trainings)
     is_past |= not trainings and files.result.exists()
-    return outcomes.get(call, False if contact.gone or is_past else None)
+    return outcomes.get(call, False if endpoint.gone or is_past else None)
 
 
 @contextmanager

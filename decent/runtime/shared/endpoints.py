@@ -1,6 +1,6 @@
 """Where the workers of a run listen, and which public key belongs to which worker.
 
-The topology may list addresses and keys. Otherwise each worker publishes its own in a `Contact`,
+The topology may list addresses and keys. Otherwise each worker publishes its own in an `Endpoint`,
 the file `workers/<id>/endpoint.json` of the run folder. No process serves these files, so none can
 fail. A worker that restarts writes its file again. If there is a proxy between the workers,
 `via.json` has the address that all connect to instead.
@@ -26,7 +26,7 @@ LEFT_EARLY = "it left before the merge"
 """reasons why a worker is gone which need not be faults"""
 
 
-class Contact(msgspec.Struct, frozen=True, omit_defaults=True):
+class Endpoint(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a worker publishes about itself. All fields are empty before it has."""
 
     address: Annotated[str, msgspec.Meta(pattern="^((tcp|ipc)://.*)?$")] = ""
@@ -57,8 +57,8 @@ class Relays(msgspec.Struct, frozen=True):
     """for each place, the workers of the machine that has the relay"""
 
 
-class Contacts:
-    """The contacts of the workers in the run folder `run`. Addresses and keys in `topology` take
+class Endpoints:
+    """The endpoints of the workers in the run folder `run`. Addresses and keys in `topology` take
     precedence. Workers in another `phase` have neither."""
 
     def __init__(self, run: Path, topology: Topology | None = None, phase: int = 1) -> None:
@@ -67,39 +67,42 @@ class Contacts:
         self._topology = topology
         self._owners: dict[str | None, int] = {}  # workers by public key
 
-    def publish(self, worker: int, contact: Contact) -> None:
-        """Write the contact of a worker."""
-        write_stored(self._files.worker(worker).contact, msgspec.to_builtins(contact))
+    def publish(self, worker: int, endpoint: Endpoint) -> None:
+        """Write the endpoint of a worker."""
+        write_stored(self._files.worker(worker).endpoint, msgspec.to_builtins(endpoint))
 
     def publish_via(self, address: str) -> None:
         """Let all workers connect to `address`, a proxy, instead of each other."""
         write_stored(self._files.proxy, {"address": address})
 
-    def find(self, worker: int) -> Contact:
+    def find(self, worker: int) -> Endpoint:
         """Return what is known of a worker."""
-        contact = _read_contact(self._files.worker(worker).contact)
-        if contact.phase != self._phase:
-            return Contact(
-                epoch=contact.epoch, phase=contact.phase, gone=contact.gone, removed=contact.removed
+        endpoint = _read_endpoint(self._files.worker(worker).endpoint)
+        if endpoint.phase != self._phase:
+            return Endpoint(
+                epoch=endpoint.epoch,
+                phase=endpoint.phase,
+                gone=endpoint.gone,
+                removed=endpoint.removed,
             )
-        address = contact.address
-        key = contact.key
+        address = endpoint.address
+        key = endpoint.key
         if self._topology and self._topology.addresses:
             address = self._topology.addresses[worker] or address
         if self._topology and self._topology.keys:
             key = self._topology.keys[worker]
-        return msgspec.structs.replace(contact, address=address, key=key)
+        return msgspec.structs.replace(endpoint, address=address, key=key)
 
-    def find_to_dial(self, worker: int) -> Contact:
+    def find_to_dial(self, worker: int) -> Endpoint:
         """Return the same, but with the address of the proxy if there is one."""
-        contact = self.find(worker)
-        if contact.phase != self._phase:
-            return contact
-        return msgspec.structs.replace(contact, address=self.find_proxy() or contact.address)
+        endpoint = self.find(worker)
+        if endpoint.phase != self._phase:
+            return endpoint
+        return msgspec.structs.replace(endpoint, address=self.find_proxy() or endpoint.address)
 
     def find_proxy(self) -> str:
         """Return the address of the proxy between the workers; empty if there is none."""
-        return _read_contact(self._files.proxy).address
+        return _read_endpoint(self._files.proxy).address
 
     def find_relays(self) -> Relays:
         """Return the relays of the run. Runs on one machine have none."""
@@ -110,7 +113,7 @@ class Contacts:
 
     def owner_of(self, key: str) -> int | None:
         """Return the worker that owns a public key, or None. If no worker owned it so far, all
-        contacts are read again."""
+        endpoints are read again."""
         assert self._topology is not None
         worker = self._owners.get(key)
         if worker is None or self.find(worker).key != key:  # it may have restarted with another
@@ -119,10 +122,10 @@ class Contacts:
         return self._owners.get(key)
 
 
-def _read_contact(path: Path) -> Contact:
-    """Return the contact in a file; an empty one if the file is missing or invalid."""
+def _read_endpoint(path: Path) -> Endpoint:
+    """Return the endpoint in a file; an empty one if the file is missing or invalid."""
     try:
         with path.open("rb") as file:
-            return msgspec.json.decode(file.read(MAX_BYTES), type=Contact)
+            return msgspec.json.decode(file.read(MAX_BYTES), type=Endpoint)
     except (OSError, ValueError, RecursionError):
-        return Contact()
+        return Endpoint()

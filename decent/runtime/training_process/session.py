@@ -32,13 +32,13 @@ from decent.model.run_adapters import has_adapters, merge_adapters
 from decent.model.vector import Layout, load_vector, to_vector
 from decent.runtime.data.leases import Neighbour
 from decent.runtime.shared.communicator_process import CommunicatorProcess, Spec
-from decent.runtime.shared.contacts import Contacts
+from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
-from decent.runtime.training import async_model_sync, common_start
-from decent.runtime.training.async_model_sync import AsyncModelSync
-from decent.runtime.training.method import Method
-from decent.runtime.training.model_sync import ModelSync, ParameterAccess
-from decent.runtime.training.optimizer_hooks import OptimizerHooks
+from decent.runtime.training_process import async_model_sync, common_start
+from decent.runtime.training_process.async_model_sync import AsyncModelSync
+from decent.runtime.training_process.method import Method
+from decent.runtime.training_process.model_sync import ModelSync, ParameterAccess
+from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
 from decent.schedule import Continuous
 from decent.system.resources import cores
@@ -570,11 +570,11 @@ class PeerSession(Session):
         have noticed.
         """
         assert self._world.folder is not None
-        contacts = Contacts(self._world.folder, phase=self._world.phase)
+        endpoints = Endpoints(self._world.folder, phase=self._world.phase)
         missing = self._merged - self._averaged
         end_s = time.perf_counter() + PUBLISHED_S
         while missing and time.perf_counter() < end_s:
-            missing = {worker for worker in missing if not contacts.find(worker).gone}
+            missing = {worker for worker in missing if not endpoints.find(worker).gone}
             time.sleep(0.1)
         if missing:
             names = " and ".join(map(str, sorted(missing)))

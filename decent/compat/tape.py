@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from decent.formats import KEY, check_format_number
+from decent.compat import KEY, check_format_number
 
 WITHOUT_NUMBER = 2
 """the format of a recording that does not begin with its number"""

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from decent.errors import ModelError
-from decent.merging.merge_inputs import MODELS, MergeInput
+from decent.merge_files.merge_inputs import MODELS, MergeInput
 
 Rows = dict[str, int]
 """the row of each label or token"""

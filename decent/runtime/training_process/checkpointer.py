@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent import formats
+from decent import compat
 from decent.errors import ConfigError, DamagedFile, ModelError, UnfitCheckpoint
 from decent.files import digests
 from decent.files.journal import Journal
@@ -40,8 +40,8 @@ from decent.runtime.shared.checkpoint_files import (
     BackgroundWriter,
     Checkpoints,
 )
-from decent.runtime.training.session import Session
-from decent.runtime.training.storable import (
+from decent.runtime.training_process.session import Session
+from decent.runtime.training_process.storable import (
     CONTAINERS,
     FACTORIES,
     random_states,
@@ -318,7 +318,7 @@ class Checkpointer:
 def _write_checkpoint(files: Checkpoints, span: Span, state: TrainingState) -> None:
     path = files.path(span, "training")
     with digests.updating_digest(path), replacing_durably(path) as file:
-        torch.save(formats.add_format_number(state), file)
+        torch.save(compat.add_format_number(state), file)
     files.prune()
 
 
@@ -328,7 +328,7 @@ def _read_checkpoint(files: Checkpoints, span: Span) -> TrainingState:
     allowed = torch.serialization.safe_globals([*CONTAINERS, *FACTORIES])
     with DamagedFile.about(path, remedy=UNREADABLE), allowed:
         found = torch.load(path, map_location="cpu", weights_only=True)
-    state: TrainingState = formats.upgrade_data("training", found, path)
+    state: TrainingState = compat.upgrade_data("training", found, path)
     with DamagedFile.about(path, remedy=UNREADABLE):
         itemgetter(*KEYS)(state)  # raises KeyError if one is missing
     return state

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from decent.formats import renamed
-from decent.formats.aliases import KEYS
+from decent.compat import renamed
+from decent.compat.aliases import KEYS
 
 DEFAULTS = {"simulation.fidelity": "network", "topology.rounds": "static"}
 """what format 1 wrote into every configuration, whether or not the user had asked for it"""

@@ -32,8 +32,15 @@ from decent.model.device_copies import Copies, HasArrived, NoCopies, StreamCopie
 from decent.model.inventory import Inventory
 from decent.runtime.shared.earlier_values import LISTED, MIXED
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training.first_batch import is_capturing
-from decent.runtime.training.model_sync import ADD, READ, SET, ModelSync, ParameterAccess, PartLock
+from decent.runtime.training_process.first_batch import is_capturing
+from decent.runtime.training_process.model_sync import (
+    ADD,
+    READ,
+    SET,
+    ModelSync,
+    ParameterAccess,
+    PartLock,
+)
 
 BUCKET = 1 << 22
 """the least number of values in a bucket, except the last one"""

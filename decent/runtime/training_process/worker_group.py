@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from decent.errors import ConfigError
 from decent.model.inventory import Inventory
 from decent.model.memory import is_sharded, local_part
-from decent.runtime.training.model_sync import READ, SET, ParameterAccess, access_tensors
+from decent.runtime.training_process.model_sync import READ, SET, ParameterAccess, access_tensors
 from decent.runtime.world import World
 
 CONTINUE, ACCESS, MODEL_STATE, OPTIMIZER_STATE, LOAD_OPTIMIZER = range(5)

@@ -24,13 +24,13 @@ import torch
 from torch import Tensor
 
 from decent.errors import ConfigError, ModelError
-from decent.merging.adapter_config import (
+from decent.merge_files.adapter_config import (
     MERGE_INTO_BASE,
     SCALING,
     AdapterConfig,
     with_targets_of_all,
 )
-from decent.merging.merge_inputs import MergeInput
+from decent.merge_files.merge_inputs import MergeInput
 from decent.model.devices import torch_threads
 from decent.model.low_rank import (
     Change,

@@ -36,16 +36,16 @@ from decent.model.buffers import Replica
 from decent.model.inventory import inspect_model
 from decent.model.memory import SomeValues
 from decent.model.modules import unfrozen
-from decent.runtime.shared.contacts import Contact, Contacts
-from decent.runtime.training import phases, seeding, tracker
-from decent.runtime.training.checkpointer import Checkpointer, Stateful
-from decent.runtime.training.first_batch import FirstBatch
-from decent.runtime.training.method import choose_method
-from decent.runtime.training.metrics import Metrics
-from decent.runtime.training.progress import RunProgress
-from decent.runtime.training.schedulers import Schedulers
-from decent.runtime.training.session import PeerSession, Session, spec_of
-from decent.runtime.training.worker_group import group_of
+from decent.runtime.shared.endpoints import Endpoint, Endpoints
+from decent.runtime.training_process import phases, seeding, tracker
+from decent.runtime.training_process.checkpointer import Checkpointer, Stateful
+from decent.runtime.training_process.first_batch import FirstBatch
+from decent.runtime.training_process.method import choose_method
+from decent.runtime.training_process.metrics import Metrics
+from decent.runtime.training_process.progress import RunProgress
+from decent.runtime.training_process.schedulers import Schedulers
+from decent.runtime.training_process.session import PeerSession, Session, spec_of
+from decent.runtime.training_process.worker_group import group_of
 from decent.runtime.world import World, resolve
 from decent.schedule import Continuous
 from decent.topology import Topology
@@ -396,7 +396,7 @@ class Gossip:
         self.merge()
         self.close()
         if self.world.folder is not None:  # further means and trainings of others do without it
-            Contacts(self.world.folder).publish(self.world.me, Contact(gone=ENDED_EARLY))
+            Endpoints(self.world.folder).publish(self.world.me, Endpoint(gone=ENDED_EARLY))
         raise SystemExit(0)
 
     def _leave_run(self) -> None:

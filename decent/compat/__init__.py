@@ -1,4 +1,4 @@
-"""Formats of the files that decent stores: which one a file has, and how it becomes today's.
+"""Keep the stored files and the names of earlier releases working: migrations and aliases.
 
 Every file written for later use says its `format`, one number for all kinds of files. It increases
 when a reader of the release before could not read what is written now.
@@ -21,8 +21,8 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any
 
+from decent.compat import aliases
 from decent.errors import DamagedFile, NewerFormat
-from decent.formats import aliases
 
 FORMAT = 5
 """of everything that this version writes"""
@@ -87,7 +87,7 @@ def upgrade_steps(kind: str, number: int) -> list[Callable[[Any], Any]]:
     """Return the steps that bring a file of this `kind` from format `number` to the present one."""
     if kind in UNCHANGED:
         return []
-    module = import_module(f"decent.formats.{kind}")
+    module = import_module(f"decent.compat.{kind}")
     steps = (getattr(module, f"from_{each}", None) for each in range(number, FORMAT))
     return [step for step in steps if step is not None]
 

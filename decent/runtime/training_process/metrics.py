@@ -8,7 +8,7 @@ from typing import Any
 
 from decent.errors import InputError
 from decent.files.journal import Journal
-from decent.runtime.training.tracker import Tracker
+from decent.runtime.training_process.tracker import Tracker
 
 EVERY = 10
 """a metric that each step has is written every so many steps"""

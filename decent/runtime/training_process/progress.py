@@ -14,8 +14,8 @@ from typing import Any
 from decent.learning.fingerprint import declared_fingerprint
 from decent.runtime.data.division import PATIENCE_S, Division
 from decent.runtime.data.leases import Neighbour, Owner
-from decent.runtime.training.schedulers import Schedulers
-from decent.runtime.training.session import Session
+from decent.runtime.training_process.schedulers import Schedulers
+from decent.runtime.training_process.session import Session
 from decent.runtime.world import World
 from decent.worker.progress import Follower
 from decent.worker.wire import messages as m

@@ -5,7 +5,7 @@
 or the result of another operator of `decent.merge`, for floating-point and complex tensors. Two
 kinds of tensors are treated as in the merge of a run: variances of norm layers are pooled together
 with their means, and the vectors of spectral norm are computed again. Integers and flags are those
-of the first model. The factors of low-rank layers are merged by `decent.merging.adapter_merge`.
+of the first model. The factors of low-rank layers are merged by `decent.merge_files.adapter_merge`.
 A model of weight 0 is left out, and its file is not read.
 
 The result is written as it is computed. So memory holds a few copies of the largest tensor, or one
@@ -30,27 +30,27 @@ from numpy.typing import NDArray
 from safetensors.torch import _TYPES
 from torch import Tensor
 
-from decent import formats
+from decent import compat
 from decent.errors import ConfigError, ModelError
 from decent.files import digests
 from decent.files.writing import replacing
 from decent.merge import Mean, Merge, average, check_weights
 from decent.merge.joint import Joint, Relations
-from decent.merging.adapter_config import (
+from decent.merge_files.adapter_config import (
     check_config_fits,
     find_other_bases,
     read_configs,
     write_config,
 )
-from decent.merging.adapter_merge import (
+from decent.merge_files.adapter_merge import (
     MergedLayers,
     Rank,
     copies_of_base,
     find_layers,
     merge_layers,
 )
-from decent.merging.meanings import align_meanings
-from decent.merging.merge_inputs import MergeInput, align_names, open_tensors, weight_files
+from decent.merge_files.meanings import align_meanings
+from decent.merge_files.merge_inputs import MergeInput, align_names, open_tensors, weight_files
 from decent.model.buffers import Vector, flatten_tensors, restore_tensors, running_mean_of
 from decent.model.model_file import ALIASES, FOR_TRANSFORMERS
 from decent.model.norms import infer_dimension, leading_vectors, spectral_norms
@@ -149,7 +149,7 @@ def merge_models(
         metadata = {
             **metadata,
             **FOR_TRANSFORMERS,
-            **formats.METADATA,
+            **compat.METADATA,
             ALIASES: json.dumps(ties),
             "decent.sources": json.dumps([str(path) for path in paths]),
             "decent.digests": json.dumps(dict(zip(map(str, files), file_digests, strict=True))),

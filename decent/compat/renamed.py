@@ -1,4 +1,4 @@
-"""Make the old Python names in `decent.formats.aliases` work.
+"""Make the old Python names in `decent.compat.aliases` work.
 
 `install` runs when `decent` is imported. It puts a finder in front of Python's own finders. When a
 module of decent is imported, the finder looks it up in the tables:
@@ -23,7 +23,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import FrameType, ModuleType
 from typing import Any
 
-from decent.formats import aliases
+from decent.compat import aliases
 
 warned: set[str] = set()
 """the warnings that this process has given"""

@@ -1,0 +1,1 @@
+"""Merge saved models and adapters for `decent merge`, with the operators of `decent.merge`."""
