@@ -434,11 +434,13 @@ COMMANDS: dict[str, str] = {
 
 EXPERIMENTS: dict[str, str] = {
     "adapter-homes": "adapters",
+    "batch-norm": "single-merge",
     "ddm-emoji": "ddm-images",
     "ddm-glyphs": "ddm-partition",
     "ddm-mixed": "ddm-exact",
     "homes": "worth",
     "inner-optimizers": "worth",
+    "mergeability": "single-merge",
     "outer-race": "worth",
     "outer-steps": "worth",
     "overlap": "worth",
