@@ -88,26 +88,15 @@ def write_image_archive(
     if size < 0:
         raise TaskError(f"data.options.size = {size} is not a number of pixels")
     out.parent.mkdir(parents=True, exist_ok=True)
-    skipped = dict[str, str]()  # reasons by name
-    shape = None
+    shape: tuple[int, ...] = ()
     with TemporaryDirectory(dir=out.parent, prefix=".images-") as scratch:
         with _Part(Path(scratch) / "train") as train, _Part(Path(scratch) / "test") as test:
             for item, image in decode_all(items, source, size, tell):
-                if isinstance(image, str):
-                    skipped[item.name] = image
-                    continue
-                if shape is None:
+                if not shape:
                     shape = image.shape
                     begin(shape)
                 _check_image(item, image.shape, shape, captions)
                 (test if item.test else train).add(item, image)
-        if skipped:
-            tell(
-                describe_skipped(skipped, len(skipped) + len(train.items) + len(test.items)),
-                lasting=True,
-            )
-        if shape is None or not train.items:
-            raise_no_images(source, skipped)
         arrays = {"x": train.pixels(shape), **_label_arrays(train.items, test.items)}
         if test.items:
             arrays["test_x"] = test.pixels(shape)
@@ -243,8 +232,13 @@ def standard_path(name: str) -> str:
 
 def decode_all(
     items: Iterable[Item], source: str, size: Fit, tell: Tell
-) -> Iterator[tuple[Item, Image | str]]:
-    """Yield each item in order with its image, or with the reason why it cannot be read."""
+) -> Iterator[tuple[Item, Image]]:
+    """Decode `items` in threads, and yield each with its pixels. Skip and report unreadable files.
+
+    Raises TaskError at the end if there was no image to train on.
+    """
+    skipped = dict[str, str]()  # reasons by name
+    can_train = False
     whole = f" of {len(items):,}" if isinstance(items, list) else ""
     _support_heif()
     with ThreadPoolExecutor(os.cpu_count()) as pool, warnings.catch_warnings():
@@ -253,8 +247,17 @@ def decode_all(
         done = 0
         while some := list(islice(left, BATCH)):
             tell(f"reading {source}: {done:,}{whole} images")
-            yield from zip(some, pool.map(partial(_decode_item, size), some), strict=True)
+            for item, image in zip(some, pool.map(partial(_decode_item, size), some), strict=True):
+                if isinstance(image, str):
+                    skipped[item.name] = image
+                else:
+                    can_train |= not item.test
+                    yield item, image
             done += len(some)
+    if skipped:
+        tell(describe_skipped(skipped, done), lasting=True)
+    if not can_train:
+        raise_no_images(source, skipped)
 
 
 def _support_heif() -> None:

@@ -32,8 +32,9 @@ from decent.experts.encoding.prompts import (
     longest_text,
     make_text_pipeline,
 )
-from decent.experts.extras import check_model_path, import_extra
+from decent.experts.extras import check_model_path
 from decent.experts.model.captions import Encoded, Sizes, join_captions
+from decent.experts.model.loading import import_quietly
 from decent.experts.model.records import ROUTER, is_trained, read_record
 from decent.files import digests
 from decent.files.writing import write_json
@@ -86,7 +87,7 @@ class TextEncoder(Encoder):
 
     def __init__(self, path: str, device: str | None = None) -> None:
         place = find_device(device or best_device())
-        library = _import_quietly("transformers", path)
+        library = import_quietly("transformers", f"the text encoder {path}")
         with ConfigError.about(
             path, remedy="give a text encoder of transformers with its tokenizer"
         ):
@@ -135,8 +136,8 @@ class PipelineEncoder(Encoder):
 
     def __init__(self, path: str, device: str | None = None) -> None:
         place = find_device(device or best_device())
-        _import_quietly("transformers", path)
-        library = _import_quietly("diffusers", path)
+        import_quietly("transformers", f"the text encoder {path}")
+        library = import_quietly("diffusers", f"the text encoder {path}")
         with ConfigError.about(path, remedy="give a text-to-image pipeline of diffusers"):
             check_model_path(path)
             index = library.DiffusionPipeline.load_config(path)
@@ -255,15 +256,3 @@ def folder_digest(folder: Path) -> str:
     """Return the digest of all files in `folder`, in the order of their names."""
     files = sorted(path for path in folder.rglob("*") if path.is_file())
     return xxhash.xxh3_128_hexdigest("".join(map(digests.compute_digest, files)).encode())
-
-
-def _import_quietly(package: str, path: str) -> Any:
-    """Import the package that loads the text encoder `path`, without its progress bars.
-
-    Its warnings are about weights of CLIP that are for images, and about each text that is
-    truncated.
-    """
-    library = import_extra(package, f"the text encoder {path}")
-    library.utils.logging.disable_progress_bar()
-    library.utils.logging.set_verbosity_error()
-    return library

@@ -20,7 +20,7 @@ Without captions, they get one learned token and one learned pooled vector for e
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -234,15 +234,15 @@ def model_class(name: str) -> Any:
     return found
 
 
-def add_adapters(model: nn.Module, rank: int) -> None:
-    """Add adapters of this rank to the attention layers of `model`, and freeze everything else.
+def add_adapters(model: nn.Module, rank: int, names: Sequence[str] = ADAPTED) -> None:
+    """Add LoRA adapters to the layers of `model` with these `names`, and freeze everything else.
 
     They return 0 before training. Raises MissingExtra if peft is not installed.
     """
     peft = import_extra("peft", "expert.lora", "finetune")
     layers = [
         each
-        for each in ADAPTED
+        for each in names
         if any(name.endswith(f".{each}") for name, _ in model.named_modules())
     ]
     if not layers:

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from decent.errors import ConfigError
 from decent.experts.extras import check_model_path, import_extra
 from decent.experts.model.diffusers import model_class
+from decent.experts.model.loading import load_any_variant
 from decent.experts.model.records import CONFIG, PRETRAINED, SOURCE, WEIGHTS
 from decent.files.writing import read_json, write_atomic, write_json
 from decent.model.model_file import save_model
@@ -32,8 +33,6 @@ PARTS = ("transformer", "unet")
 """folders of a pipeline that may have the model"""
 CLASS = "_class_name"
 """key of the class in every JSON file of diffusers"""
-VARIANTS = (None, "fp16", "bf16")
-"""variants of the weights, in the order in which they are tried"""
 SCHEDULE = (
     *("num_train_timesteps", "beta_start", "beta_end", "beta_schedule", "trained_betas"),
     *("prediction_type", "rescale_betas_zero_snr", "clip_sample_range"),
@@ -203,26 +202,15 @@ def load_model(found: Pretrained) -> nn.Module:
     library.utils.logging.disable_progress_bar()
     kind = model_class(found.model)
     place = str(Path(found.path, found.subfolder))
-    errors = []
-    for variant in VARIANTS:
-        try:
-            model, info = kind.from_pretrained(
-                found.path,
-                subfolder=found.subfolder or None,
-                variant=variant,
-                use_safetensors=True,
-                torch_dtype=torch.float32,
-                output_loading_info=True,
-            )
-            break
-        except (OSError, ValueError) as error:
-            errors.append(error)
-    else:
+    options = {"subfolder": found.subfolder or None, "torch_dtype": torch.float32}
+    try:
+        model, info = load_any_variant(kind, found.path, output_loading_info=True, **options)
+    except (OSError, ValueError) as error:
         raise ConfigError(
             f"{place} has no complete weights in safetensors files: "
-            f"{' '.join(str(errors[0]).split())[:300]}",
+            f"{' '.join(str(error).split())[:300]}",
             remedy="copy the folder again, or save the model with save_pretrained of diffusers",
-        )
+        ) from None
     if info["missing_keys"]:  # they would get random values
         raise ConfigError(f"the weights in {place} lack {min(info['missing_keys'])}", remedy=REMEDY)
     made: nn.Module = model

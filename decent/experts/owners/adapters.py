@@ -21,6 +21,7 @@ from safetensors.torch import load_file, save
 
 from decent.errors import InputWarning, ModelError
 from decent.experts.extras import import_extra
+from decent.experts.model.diffusers import ADAPTED, add_adapters
 from decent.experts.owners import dora
 from decent.experts.owners.base import Base, are_same_weights
 from decent.files.run_folder import DIFFUSERS_ADAPTER
@@ -31,7 +32,6 @@ CARD = "expert.json"
 WEIGHTS = DIFFUSERS_ADAPTER
 SETTINGS = "lora_adapter_metadata"
 """the key under which diffusers stores rank and α in the file's header"""
-ATTENTION = ("to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_v_proj")
 CONVOLUTIONS = ("conv1", "conv2")
 """are adapted too in a model without texts, which has little attention"""
 
@@ -121,10 +121,8 @@ def _last_part(name: str) -> str:
 
 def add_new(base: Base, rank: int) -> None:
     """Give the denoiser an adapter to train, in float32. It changes nothing yet."""
-    peft = import_extra("peft", "an expert's adapter", "diffusers")
-    names = ATTENTION if base.has_text else (*ATTENTION, *CONVOLUTIONS)
-    config = peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=[*names])
-    peft.inject_adapter_in_model(config, base.denoiser)
+    import_extra("peft", "an expert's adapter", "diffusers")
+    add_adapters(base.denoiser, rank, ADAPTED if base.has_text else (*ADAPTED, *CONVOLUTIONS))
     for parameter in base.denoiser.parameters():
         if parameter.requires_grad:
             parameter.data = parameter.data.float()

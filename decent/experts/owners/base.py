@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from decent.experts.owners.loading import import_diffusers, load_pipeline, quantise
+from decent.experts.model.loading import import_diffusers, load_pipeline, quantise
 from decent.model.devices import find_device, inference_dtype
 
 SHARED_INPUTS = ("img_ids", "txt_ids")

@@ -12,8 +12,7 @@ import torch
 from torch import Tensor
 
 from decent.errors import TaskError
-from decent.experts.data import decoding
-from decent.experts.data.decoding import Tell
+from decent.experts.data.decoding import Tell, decode_all
 from decent.experts.folder.partition import find_source_images
 from decent.experts.owners.base import Base, Size
 
@@ -60,24 +59,12 @@ def read_pictures(source: str, base: Base, side: int, caption: str, tell: Tell) 
         raise TaskError(f"{source} is no folder or archive of pictures", remedy="check the path")
     fit = partial(nearest_size, bucket_sizes(side, base.multiple))
     buckets: dict[Size, Bucket] = {}
-    skipped = {}
-    count = 0
-    for item, pixels in decoding.decode_all(
-        (each for each in items if not each.test), source, fit, tell
-    ):
-        count += 1
-        if isinstance(pixels, str):
-            skipped[item.name] = pixels
-            continue
+    for item, pixels in decode_all((each for each in items if not each.test), source, fit, tell):
         size = Size(pixels.shape[2], pixels.shape[1])
         bucket = buckets.setdefault(size, Bucket(size))
         [latent] = base.encode(torch.from_numpy(pixels)[None] / 127.5 - 1)
         bucket.latents.append(latent.half())
         bucket.captions.append(item.text or caption)
-    if not buckets:
-        decoding.raise_no_images(source, skipped)
-    if skipped:
-        tell(decoding.describe_skipped(skipped, count), lasting=True)
     counts = Counter({size: len(each.latents) for size, each in buckets.items()})
     sizes = ", ".join(f"{n} of {size.width} × {size.height}" for size, n in counts.most_common())
     tell(f"pictures: {sizes}", lasting=True)

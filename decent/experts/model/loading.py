@@ -1,10 +1,8 @@
-"""Load a pipeline of diffusers from a folder, the hub or one file, and make its denoiser small."""
+"""Load diffusers models and pipelines from a folder, the hub or one file, and quantise them."""
 
 from __future__ import annotations
 
 import warnings
-from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +24,8 @@ PIPELINES = (
 """those whose conventions the tests compare with diffusers"""
 LIBRARIES = (None, "diffusers", "transformers", "stable_diffusion")
 """where the parts of a pipeline may come from; anything else is code in its folder"""
+VARIANTS = (None, "fp16", "bf16")
+"""variants of the weights, in the order in which they are tried"""
 
 
 def import_diffusers() -> Any:
@@ -33,14 +33,32 @@ def import_diffusers() -> Any:
     return import_extra("diffusers", "an expert of a pretrained model")
 
 
+def import_quietly(package: str, what: str, extra: str = "") -> Any:
+    """Import diffusers or transformers, and turn off its progress bars and logged warnings."""
+    library = import_extra(package, what, extra)
+    library.utils.logging.disable_progress_bar()
+    library.utils.logging.set_verbosity_error()  # they warn of every unused weight and long text
+    return library
+
+
+def load_any_variant(kind: Any, name: str, **options: Any) -> Any:
+    """Call `kind.from_pretrained` for safetensors, falling back to fp16 and bf16 weight files."""
+    errors = []
+    for variant in VARIANTS:
+        try:
+            return kind.from_pretrained(name, variant=variant, use_safetensors=True, **options)
+        except (OSError, ValueError) as error:
+            errors.append(error)
+    raise errors[0]
+
+
 def load_pipeline(name: str, dtype: torch.dtype) -> Any:
     """Return the pipeline in a folder or a file, or with this name on the hub.
 
     Raises ConfigError if it cannot be loaded, or is not one of the `PIPELINES`.
     """
-    for each in (import_diffusers(), import_extra("transformers", name, "diffusers")):
-        each.utils.logging.disable_progress_bar()
-        each.utils.logging.set_verbosity_error()
+    for package in ("diffusers", "transformers"):
+        import_quietly(package, "an expert of a pretrained model", "diffusers")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the libraries warn of their own deprecated arguments
         if Path(name).is_file():
@@ -55,13 +73,7 @@ def _load_folder(name: str, dtype: torch.dtype, **parts: nn.Module) -> Any:
     """Load a pipeline, except for the `parts` that are given."""
     kind, index = _read_index(name)
     absent = {part: None for part, value in index.items() if value == [None, None]}
-    load = partial(kind.from_pretrained, name, use_safetensors=True, **absent, **parts)
-    try:
-        return load(torch_dtype=dtype)
-    except OSError:
-        with suppress(OSError, ValueError):  # some models have only these weights
-            return load(torch_dtype=dtype, variant="fp16")
-        raise
+    return load_any_variant(kind, name, torch_dtype=dtype, **absent, **parts)
 
 
 def _load_single_file(file: Path, dtype: torch.dtype) -> Any:
