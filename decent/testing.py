@@ -97,7 +97,7 @@ def cluster(
     checkpoint_every: int = 0,
     **options: Any,
 ) -> Cluster:
-    """Return workers on a network that has no delays by default.
+    """Build a simulated cluster of workers. By default, its network has no delays.
 
     `initial` has their parameters (n, d), random normal by default. Events are appended to `trace`,
     each with its worker. `ledgers` collects each worker's lines, for `decent.observe.audit`. With
@@ -199,7 +199,7 @@ def pause(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
 
 
 def occupy(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
-    """Let a worker's optimizer hold the state for one long step."""
+    """Return a fault in which a worker's optimizer locks the parameters for `for_s` seconds."""
 
     def act(cluster: Cluster, on: bool) -> None:
         guard = cluster.workers[worker].deferred.guard
@@ -210,7 +210,7 @@ def occupy(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
 
 
 def slow(worker: int, factor: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
-    """Make the steps that a worker begins in this time take `factor` times as long."""
+    """Return a fault that makes a worker's steps take `factor` times as long, for `for_s`."""
 
     def act(cluster: Cluster, on: bool) -> None:
         cluster.slowdown[worker] = factor if on else 1.0
@@ -232,22 +232,22 @@ def cut(i: int, j: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
 
 
 def lose(share: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
-    """Lose a further share of all messages."""
+    """Return a fault that raises the fraction of lost messages by `share`."""
     return _message_fault("loss", share, at_s, for_s)
 
 
 def duplicate(share: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
-    """Deliver a further share of all messages twice."""
+    """Return a fault that raises the fraction of messages delivered twice by `share`."""
     return _message_fault("duplicate", share, at_s, for_s)
 
 
 def corrupt(share: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
-    """Flip one bit in a further share of all payloads."""
+    """Return a fault that raises the fraction of payloads with a flipped bit by `share`."""
     return _message_fault("corrupt", share, at_s, for_s)
 
 
 def _message_fault(name: str, share: float, at_s: float, for_s: float) -> Fault:
-    """Return a fault that increases the network's share of messages with this problem."""
+    """Return a fault that adds `share` to the network's error rate `name`, such as "loss"."""
 
     def act(cluster: Cluster, on: bool) -> None:
         before = getattr(cluster.network, name)
@@ -295,7 +295,7 @@ def after_step(worker: int, step: int, fault: Fault) -> Fault:
 
 
 def poison(worker: int, step: int, value: float = math.nan) -> Fault:
-    """Let step number `step` of the worker's first process set one parameter to `value`."""
+    """Return a fault that sets one parameter to `value` at `step`, unless after a restart."""
 
     def make_step(learner: Learner, stepping: Worker, number: int) -> None:
         learner(stepping)
@@ -328,7 +328,7 @@ def _replace_steps(
     learner = cluster.learner
     if learner is None:
         remedy = "pass learner=… and steps=… to cluster()"
-        raise ConfigError("a fault at a step needs workers that make steps", remedy=remedy)
+        raise ConfigError("cannot inject a fault at a step: this run does not train", remedy=remedy)
 
     def step(worker: Worker) -> None:
         if worker.me == me:
@@ -356,7 +356,7 @@ def graphs(largest: int = 10) -> SearchStrategy[Topology]:
 
 
 def systems(max_slots: int = len(SLOTS)) -> SearchStrategy[System]:
-    """Generate systems whose flow, probe, residual, message, mix and outer step are of order 1.
+    """Return a Hypothesis strategy for random update rules with coefficients of order 1.
 
     Rates of drift are 0 or at least 1e-5, so none is lost to rounding. The kick of slot 0 is 0 or
     at least 0.5, since dividing by a tiny one would amplify rounding errors.
@@ -403,7 +403,8 @@ def schedules(averaging: Averaging = "pairs") -> SearchStrategy[Schedule]:
 
 
 def methods(averaging: Averaging | None = None) -> SearchStrategy[tuple[Dynamics, Schedule]]:
-    """Generate dynamics with a schedule for them; by default of both ways to average.
+    """Return a Hypothesis strategy for matching (dynamics, schedule) pairs, which average in
+    "pairs", over "all" workers, or by default in either way.
 
     Those over "all" workers have no exchanges in pairs between their means.
     """

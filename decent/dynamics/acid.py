@@ -31,7 +31,7 @@ from decent.dynamics.system import State, System, check_chi, check_positive
 
 @dataclass(frozen=True)
 class Acid:
-    """A²CiD², with the slots x and x̃.
+    """A²CiD²: accelerated gossip, whose state is the parameters x and a momentum copy x̃.
 
     In the relative coordinate w = x̃ − x, drift is w ← e^(−2ηΔt)·w, and x gains half of what w
     loses. A gradient does not change w, and an exchange adds −(α̃ − ½)·(x_i − x_j) to it.

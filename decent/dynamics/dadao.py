@@ -37,7 +37,7 @@ from decent.errors import DynamicsError
 
 @dataclass(frozen=True)
 class Dadao:
-    """DADAO, with the slots x, x̃, y, ỹ, z and z̃.
+    """DADAO: accelerated gossip for convex problems, with the state vectors x, x̃, y, ỹ, z and z̃.
 
     With the "general" parameters, training becomes slower in proportion to √(χ₁χ₂) if exchanges are
     rare. "published" needs χ₁χ₂ ≤ ½, and diverges above it, on some graphs slightly above it.
@@ -52,7 +52,7 @@ class Dadao:
 
     @property
     def needs_curvature(self) -> bool:
-        """Whether μ and L have to come from the task."""
+        """Whether the task has to supply the strong convexity μ or the smoothness L."""
         return self.mu is None or self.L is None
 
     def __post_init__(self) -> None:
@@ -69,7 +69,7 @@ class Dadao:
     def system(self, chi_1: float, chi_2: float) -> System:
         check_chi(chi_1, chi_2)
         if self.mu is None or self.L is None:
-            message = "dadao needs the curvature of every f_i: at least mu, at most L"
+            message = "dadao needs the curvature of the loss: strong convexity mu, smoothness L"
             remedy = "set dynamics.mu and dynamics.L; the tasks ridge and logistic know theirs"
             raise DynamicsError(message, remedy=remedy)
         chi_1 = self.safety * chi_1

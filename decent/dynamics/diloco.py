@@ -61,8 +61,8 @@ class DilocoAtMeans:
 
 
 def with_schedule(dynamics: Dynamics, schedule: Schedule) -> Dynamics:
-    """Return `dynamics` for this schedule: DiLoCo follows the means over all workers, if there are
-    any."""
+    """Adapt `dynamics` to a schedule: if that averages all workers, DiLoCo makes its outer step
+    after each average. Other dynamics are returned unchanged."""
     if isinstance(dynamics, Diloco) and takes_means(schedule):
         return DilocoAtMeans(dynamics)
     return dynamics

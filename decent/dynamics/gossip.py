@@ -26,8 +26,7 @@ MOST_CONTINUOUS = 256
 
 @dataclass(frozen=True)
 class Gossip:
-    """Plain gossip, with the slot x. The χ's have no effect: an exchange removes the difference of
-    its two ends, at any rate."""
+    """Plain gossip: in each exchange, two workers replace their parameters by their average."""
 
     step: float = 1.0  # γ
 
@@ -56,12 +55,14 @@ def check_continuous(topology: Topology, dynamics: Dynamics) -> None:
     """Raise ConfigError if continuous means cannot be used with this graph or these dynamics."""
     if not isinstance(dynamics, Gossip):
         raise ConfigError(
-            f"continuous means have no momentum and no outer step, unlike {dynamics.name!r}",
+            f"cannot use {dynamics.name!r} with the continuous schedule, which supports "
+            "no momentum and no outer step",
             remedy='use the dynamics "gossip", or set schedule = "everyone"',
         )
     is_complete = all(len(topology.neighbours(me)) == topology.n - 1 for me in range(topology.n))
     if topology.n > MOST_CONTINUOUS or not is_complete:
         raise ConfigError(
-            f"continuous means need an edge between every two of up to {MOST_CONTINUOUS} workers",
+            "the continuous schedule needs an edge between every two workers, "
+            f"and at most {MOST_CONTINUOUS} workers",
             remedy='use the topology "complete", or set schedule = "everyone"',
         )

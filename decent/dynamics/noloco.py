@@ -25,7 +25,7 @@ from decent.dynamics.system import System, check_positive
 
 @dataclass(frozen=True)
 class Noloco(Outer):
-    """NoLoCo. `pull` is π, the strength of an exchange."""
+    """NoLoCo: outer steps with pairwise averaging. `pull` is π, the strength of an exchange."""
 
     momentum: float = 0.5
     pull: float = 0.7

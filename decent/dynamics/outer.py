@@ -24,8 +24,10 @@ MOMENTUM = "m"
 
 @dataclass(frozen=True)
 class Outer:
-    """Base of these methods, with the slots x, a and m. `lr` is ε and `momentum` is μ of the outer
-    step, which follows every `every` local steps."""
+    """Base class of methods that make an outer optimizer step after every `every` local steps.
+
+    The slots are x, a and m. `lr` is ε and `momentum` is μ of the outer step.
+    """
 
     every: float = 50.0
     lr: float = 0.7
@@ -41,8 +43,8 @@ class Outer:
             raise DynamicsError(message)
 
     def system_of(self, a: Array, m: Array, message: Array) -> System:
-        """Return the system whose O has the rows `a` and `m`, and which sends `message`; all are
-        [3]."""
+        """Build the update rule from the new anchor `a`, the new momentum `m` and the `message` to
+        send. Each is given as three coefficients, of the old x, a and m."""
         x = np.eye(3)[0]
         return System(
             slots=("x", ANCHOR, MOMENTUM),

@@ -27,8 +27,8 @@ from decent.dynamics.system import State, System, check_positive
 
 @dataclass(frozen=True)
 class Scaffnew:
-    """Scaffnew, with the slots x and h. `step` is the learning rate γ of the optimizer, which must
-    be plain SGD."""
+    """Scaffnew: local SGD with a control variate h. `step` is the learning rate γ of the optimizer,
+    which must be plain SGD."""
 
     step: float = 0.1
     every: float = 100.0

@@ -39,7 +39,8 @@ _SETTLED = 45.0  # e^−45 is below the rounding error of float64
 
 @dataclass(frozen=True, eq=False)
 class System:
-    """The constants of the equations above, checked and read-only.
+    """The coefficients of a linear update rule: how time, gradients and exchanges change a worker's
+    state vectors (*slots*). They are validated and read-only.
 
     With S = len(slots), `flow` A and `outer` O are [S, S]; `probe` e, `residual` r, `kick` k,
     `message` m and `mix` b are [S]; `every` H is in units of time. Raises DynamicsError for other
@@ -60,7 +61,9 @@ class System:
     def __post_init__(self) -> None:
         size = len(self.slots)
         if size == 0 or len(set(self.slots)) < size:
-            message = f"a system needs at least one slot, and different names, not {self.slots!r}"
+            message = (
+                f"a System needs at least one slot, all with different names; got {self.slots!r}"
+            )
             raise DynamicsError(message)
         object.__setattr__(self, "flow", _checked_constant("flow", self.flow, (size, size)))
         for name in ("probe", "residual", "kick", "message", "mix"):
@@ -75,13 +78,13 @@ class System:
             message = "a system with an outer step needs the number of steps between two of them"
             raise DynamicsError(message, remedy="set every")
         if not np.isfinite(self._kick_ratio_matrix).all():
-            problem = "the first entry of kick is 0 or negligible, but another one is not"
+            problem = "the first entry of kick (the gradient's coefficients) is 0 or negligible"
             remedy = "list the slot at which the gradient is computed first"
             raise DynamicsError(f"{problem}: {self.kick.tolist()}", remedy=remedy)
 
     @cached_property
     def _kick_ratio_matrix(self) -> Array:
-        """[S, S]: column 0 has k_s / k_0 for s ≥ 1; all other entries are 0."""
+        """The gradient's effect on each slot relative to slot 0, k_s/k_0, in column 0 of [S, S]."""
         shear = np.zeros_like(self.flow)
         if self.kick.any():
             with np.errstate(divide="ignore", invalid="ignore", over="ignore"):
@@ -90,18 +93,18 @@ class System:
 
     @cached_property
     def basis(self) -> Array:
-        """T [S, S]: the coordinates w_0 = slot_0, w_s = slot_s − (k_s/k_0)·slot_0. In these, a
-        gradient changes slot 0 only, so the other slots do not have to follow."""
+        """The change of basis T [S, S] after which a gradient step changes only state vector 0: w_0
+        = slot_0, w_s = slot_s − (k_s/k_0)·slot_0."""
         return _read_only(np.eye(len(self.slots)) - self._kick_ratio_matrix)
 
     @cached_property
     def inverse(self) -> Array:
-        """T⁻¹ [S, S]: from the coordinates of `basis` to the slots."""
+        """The inverse of the change-of-basis matrix `basis`, T⁻¹ [S, S]."""
         return _read_only(np.eye(len(self.slots)) + self._kick_ratio_matrix)
 
     @cached_property
     def relative(self) -> System:
-        """The same system in the coordinates of `basis`. Its own basis is the identity."""
+        """This system in the coordinates of `basis`, where a gradient changes only row 0."""
         identity = np.eye(len(self.slots))
         inverse = self.inverse
         return System(
@@ -119,8 +122,8 @@ class System:
 
     @cached_property
     def rest(self) -> Array | None:
-        """[S, S]: the limit of drift alone, lim expm(A·t), or None if there is none. For A²CiD² it
-        is (x + x̃)/2 in both slots."""
+        """The matrix [S, S] that gives the state after infinite time without events, lim expm(A·t),
+        or None if there is no limit. For A²CiD², both slots become (x + x̃)/2."""
         speeds = np.abs(np.linalg.eigvals(self.flow))
         moving = speeds[speeds > _NEGLIGIBLE * max(1.0, float(speeds.max(initial=0.0)))]
         if not len(moving):
@@ -173,7 +176,7 @@ class System:
 
 
 def exchange(system: System, state_i: State, state_j: State) -> None:
-    """Apply an exchange at both ends, from the same two snapshots."""
+    """Apply one gossip exchange to the states of two workers, in place."""
     step = np.outer(system.mix, system.message @ state_i - system.message @ state_j)
     state_i -= step
     state_j += step
@@ -213,7 +216,7 @@ def _checked_constant(name: str, value: Any, shape: tuple[int, ...]) -> Array:
     try:
         array = np.array(value, dtype=np.float64)
     except (TypeError, ValueError, OverflowError) as error:
-        raise DynamicsError(f"{name} must have numbers, not {value!r}") from error
+        raise DynamicsError(f"{name} must be an array of numbers, not {value!r}") from error
     if array.shape != shape:
         message = f"{name} must have the shape {shape}, one row for each slot, not {array.shape}"
         raise DynamicsError(message)
@@ -247,14 +250,14 @@ class Dynamics(Protocol):
         """The name in reports and configurations."""
 
     def system(self, chi_1: float, chi_2: float) -> System:
-        """Return the constants for rates with these χ's, in units of time."""
+        """Return the update rule for a graph with the spectral constants χ₁ and χ₂."""
 
     def initial(self, x: State) -> State:
-        """Return a new state [S, d], at rest at the parameters `x[d]`."""
+        """Return a worker's initial state [S, d] for the parameters `x[d]`, without momentum."""
 
 
 def system_on(dynamics: Dynamics, topology: Topology, pace: float = 1.0) -> System:
-    """Return the constants of `dynamics` for `pace` times the rates of `topology`.
+    """Return the update rule of `dynamics` on `topology`, with edge rates multiplied by `pace`.
 
     The χ's take some time to compute for thousands of workers, so they are left out if the dynamics
     has `uses_chi = False`. Raise DynamicsError if a user's dynamics does not follow the protocol.

@@ -60,8 +60,8 @@ def stream(seed: int, *names: str | int) -> np.random.Generator:
 
 
 class Clock:
-    """A schedule's own time τ(t) = ∫₀ᵗ f, in local steps. The rate f is `rates[k]` from `since[k]`
-    on, and the last rate continues for ever."""
+    """A warped time axis for a schedule: τ(t) = ∫₀ᵗ f, in local steps. The rate f is `rates[k]`
+    from `since[k]` on, and the last rate continues for ever."""
 
     def __init__(self, since: Sequence[float], rates: Sequence[float]) -> None:
         self._since = np.array(since, float)
@@ -70,12 +70,12 @@ class Clock:
         self._reached = np.concatenate([[0.0], np.cumsum(passed)])
 
     def tau(self, time: Any) -> Any:
-        """Return τ at a local time, or at each time of an array."""
+        """Convert a local time, or an array of them, to this clock's warped time τ."""
         k = np.searchsorted(self._since, time, "right") - 1
         return self._reached[k] + self._rates[k] * (time - self._since[k])
 
     def rate(self, time: float) -> float:
-        """Return dτ/dt at a local time."""
+        """Return how fast this clock runs at a local time, dτ/dt."""
         return float(self._rates[np.searchsorted(self._since, time, "right") - 1])
 
     def when(self, tau: Times) -> Times:
@@ -90,8 +90,7 @@ class Clock:
 
 @dataclass
 class Moment:
-    """The current time and progress of a worker. A view shares it with the views derived from
-    it."""
+    """A worker's current time and progress, shared by all schedule views of that worker."""
 
     time: float = 0.0
     progress: float | None = None
@@ -102,13 +101,13 @@ class Moment:
     """whether the schedule has looked at this moment. If not, its contacts do not depend on it"""
 
     def tau(self, time: Any, clocks: int | None = None) -> Any:
-        """Return what the last clock shows at a local time, or the last of the first `clocks`."""
+        """Convert a local time to schedule time, through all clocks or only the first `clocks`."""
         for clock in self.clocks[:clocks]:
             time = clock.tau(time)
         return time
 
     def intensity(self, time: float) -> float:
-        """Return dτ/dt at a local time."""
+        """Return the factor by which communication rates are scaled at a local time, dτ/dt."""
         rate = 1.0
         for clock in self.clocks:
             rate *= clock.rate(time)
@@ -144,13 +143,12 @@ class View:
 
     @property
     def progress(self) -> float:
-        """The share of the planned steps that is done, 0 … 1. Raises ScheduleError if there is no
-        plan."""
+        """The fraction of the planned steps that is done. Raises ScheduleError without a plan."""
         self.moment.seen = True
         if self.clocks and self.steps:
             return min(1.0, self.time / self.steps)
         if self.moment.progress is None:
-            message = "this schedule needs the progress, but the number of steps is not known"
+            message = "this schedule depends on progress, but the number of steps is not known"
             remedy = "pass steps=… to Gossip, or choose a schedule that does not need it"
             raise ScheduleError(message, remedy=remedy)
         return self.moment.progress
@@ -170,14 +168,14 @@ class View:
         return stream(self.seed, "common schedule", *names)
 
     def by(self, clock: Clock) -> View:
-        """Return the same view, for a schedule that runs on this clock."""
+        """Return a copy of this view whose time is measured by `clock`."""
         del self.moment.clocks[self.clocks :]
         self.moment.clocks.append(clock)
         steps = None if self.steps is None else clock.tau(self.steps)
         return replace(self, steps=steps, clocks=self.clocks + 1)
 
     def scaled(self, factor: float) -> View:
-        """Return the same view with all rates multiplied by `factor`, for another schedule."""
+        """Return a copy of this view with all exchange rates multiplied by `factor`."""
         return replace(self, rates={peer: factor * rate for peer, rate in self.rates.items()})
 
     def draw_peer(self) -> int:
@@ -207,12 +205,12 @@ class Schedule(Protocol):
 
 
 def takes_means(schedule: Schedule) -> bool:
-    """Return whether the schedule says that it yields EVERYONE."""
+    """Return whether the schedule declares that it averages over all workers (yields EVERYONE)."""
     return bool(getattr(schedule, "takes_means", False))
 
 
 def in_blocks(schedule: Schedule, view: View) -> Iterator[tuple[Times, Workers]] | None:
-    """Return the contacts of a schedule as arrays of many contacts.
+    """Return a schedule's exchanges in batches, as arrays of times and of peers.
 
     Return None if the schedule has no method `blocks`, or if a subclass overrides `contacts` only.
     """
@@ -270,7 +268,7 @@ class Agenda:
         self._name = getattr(schedule, "name", type(schedule).__name__)
         contacts = schedule.contacts(view)
         if not isinstance(contacts, Iterable):
-            message = f"schedule {self._name} returned {contacts!r} and no contacts"
+            message = f"schedule {self._name} returned {contacts!r}, which is not iterable"
             raise ScheduleError(message, remedy="yield a pair (time, peer) for each contact")
         self._contacts = iter(contacts)
         self._repeats = 0
@@ -283,7 +281,7 @@ class Agenda:
 
     @property
     def moment(self) -> Moment:
-        """The moment that the schedule sees."""
+        """The worker's current time and progress, as the schedule sees them."""
         return self._view.moment
 
     def due(
@@ -306,14 +304,14 @@ class Agenda:
                 self._unseen += 1
 
     def _record_resume_time(self, time: float, progress: float) -> None:
-        """Record what the schedule could see when it was resumed."""
+        """Log the time, progress and suspended peers, so that `restore` can replay the schedule."""
         suspended = sorted(self.moment.suspended)
         if self._suspended[-1][1:] != suspended:
             self._suspended.append([len(self._log) // 2, *suspended])
         self._log.extend((time, progress))
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs.
+        """Return the state for a checkpoint.
 
         A generator cannot be copied, but it can be run again with what it has seen. If it never
         looks, a number is enough. An iterator with a `state_dict` stores its own state.
@@ -327,7 +325,7 @@ class Agenda:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Bring a new agenda to the state of another one."""
+        """Restore a new agenda from a checkpoint's `state`, replaying the schedule if necessary."""
         if "own" in state:
             self._contacts.load_state_dict(state["own"])  # type: ignore[attr-defined]
             self.next_time, self._peer = state["next"]
@@ -366,7 +364,7 @@ class Agenda:
             order = f"time {time} after {self.next_time}"
             raise self._contact_error(order, "yield local times that never decrease")
         if peer == EVERYONE and not self._means:
-            message = f"schedule {self._name} needs means over all workers, which are not possible"
+            message = f"schedule {self._name} needs means over all workers: not supported here"
             raise ScheduleError(message, remedy='simulate it with method = "ideal"')
         if peer not in (None, EVERYONE, *self._view.rates):
             neighbours = f"yield one of its neighbours {sorted(self._view.rates)}, or None"

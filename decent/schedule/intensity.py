@@ -68,7 +68,7 @@ class AdaptiveClock(Clock):
 
 @dataclass(frozen=True)
 class Modulated:
-    """The schedule `base` with an `intensity`.
+    """A schedule that scales the communication rate of `base` by a time-varying `intensity`.
 
     `base` is a schedule, its name, or a table of its name and options. With `keep_budget` the
     intensity is scaled to a mean of 1, so that the number of contacts does not change.
@@ -91,7 +91,7 @@ class Modulated:
         return takes_means(cast(Schedule, self.base))
 
     def clock(self, view: View) -> Clock:
-        """Return the clock that the base runs on."""
+        """Return the clock that speeds up or slows down the base schedule by the intensity."""
         if callable(self.intensity):
             return AdaptiveClock()
         if view.steps is None:
@@ -103,7 +103,7 @@ class Modulated:
         clock = self.clock(view)
         contacts = cast(Schedule, self.base).contacts(view.by(clock))
         if callable(self.intensity):
-            yield from self._step_by_step(view, cast(AdaptiveClock, clock), contacts)
+            yield from self._adaptive_contacts(view, cast(AdaptiveClock, clock), contacts)
             return
         for tau, peer in contacts:
             time = float(clock.when(np.float64(tau)))  # type: ignore[arg-type]
@@ -112,8 +112,8 @@ class Modulated:
             yield time, peer
 
     def blocks(self, view: View) -> Iterator[tuple[Times, Workers]] | None:
-        """Return the same contacts as arrays, or None if the base has no arrays or the intensity is
-        a function."""
+        """Return the exchanges as batches of times and peers, or None if the base schedule has no
+        batches or the intensity is a function."""
         if callable(self.intensity):
             return None
         clock = self.clock(view)
@@ -122,10 +122,10 @@ class Modulated:
             return None
         return _until_infinite((clock.when(tau), peers) for tau, peers in blocks)
 
-    def _step_by_step(
+    def _adaptive_contacts(
         self, view: View, clock: AdaptiveClock, contacts: Iterator[Contact]
     ) -> Iterator[Contact]:
-        """Yield the contacts with the intensity that the function returns at each step."""
+        """Yield the scheduled exchanges, calling the intensity function again at every step."""
         time = 0.0
         for tau, peer in contacts:
             while True:
@@ -169,16 +169,16 @@ def normalise_intensity(intensity: Intensity, keep_budget: bool = False) -> Any:
         return intensity
     if isinstance(intensity, (int, float)):
         intensity = [[0.0, intensity]]
-    return _parse_steps(intensity, keep_budget)
+    return _parse_intensity_table(intensity, keep_budget)
 
 
-def _parse_steps(table: Any, keep_budget: bool) -> tuple[tuple[float, float], ...]:
-    remedy = "write pairs of a share of the run and a number, such as [[0, 1], [0.8, 5]]"
+def _parse_intensity_table(table: Any, keep_budget: bool) -> tuple[tuple[float, float], ...]:
+    remedy = "write pairs of a fraction of the run and a factor, such as [[0, 1], [0.8, 5]]"
     with ScheduleError.about(f"intensity {table!r}", remedy=remedy):
         rows = [(float(start), _checked_rate(rate)) for start, rate in table]
         starts = [start for start, _ in rows]
     if not starts or starts[0] != 0 or starts != sorted({*starts}) or starts[-1] > 1:
-        message = f"the shares of an intensity must increase from 0 to at most 1, not {starts}"
+        message = f"an intensity's start points must increase from 0 to at most 1, not {starts}"
         raise ScheduleError(message, remedy="write a table such as [[0, 1], [0.8, 5]]")
     if not keep_budget:
         return tuple(rows)
@@ -196,7 +196,7 @@ def _checked_rate(rate: Any) -> float:
 
 
 class Window(Modulated):
-    """The schedule `base` between the shares `start` and `stop` of the run, and nothing outside."""
+    """A schedule that runs `base` only between the fractions `start` and `stop` of the run."""
 
     def __init__(
         self,
@@ -207,7 +207,7 @@ class Window(Modulated):
     ) -> None:
         if not 0 <= start < stop <= 1:
             message = f"a window must have 0 ≤ start < stop ≤ 1, not {start} and {stop}"
-            raise ScheduleError(message, remedy="give both as shares of the run")
+            raise ScheduleError(message, remedy="give both as fractions of the run")
         rows = {0.0: 0.0, start: 1.0}
         if stop < 1:
             rows[stop] = 0.0

@@ -39,7 +39,7 @@ class Poisson:
                 yield time, peer
 
     def blocks(self, view: View) -> Iterator[tuple[Times, Workers]]:
-        """Yield the same contacts in arrays of `BLOCK`, for simulations of many workers. The gaps
+        """Yield the times and peers of exchanges in arrays of `BLOCK`, for large simulations. Gaps
         are exponential at the total rate, and the neighbours are drawn by their own rates."""
         peers = np.array([peer for peer, rate in view.rates.items() if rate > 0], dtype=np.int64)
         total = sum(view.rates.values())
@@ -107,7 +107,7 @@ class OnePeer:
 
 @dataclass(frozen=True)
 class Never:
-    """No contact before the merge: isolated workers."""
+    """A schedule without communication: workers train alone until the final merge."""
 
     def contacts(self, view: View) -> Iterator[Contact]:
         return iter(())
@@ -125,8 +125,8 @@ class Continuous:
 
     def contacts(self, view: View) -> Iterator[Contact]:
         raise ScheduleError(
-            "continuous means have no times of contacts, which another schedule, an intensity or "
-            "an ideal simulation would need",
+            "continuous means cannot be combined with another schedule, an intensity or "
+            "an ideal simulation: they have no scheduled exchange times",
             remedy='use the schedule "everyone" there',
         )
 
@@ -138,7 +138,7 @@ def averages_all(schedule: Schedule) -> bool:
 
 @dataclass(frozen=True)
 class Everyone:
-    """A mean over all workers after every `every` steps, and the contacts of `base` in between.
+    """Averages all workers every `every` steps, with the exchanges of `base` in between.
 
     Without a base this is local SGD and federated averaging (McMahan et al., AISTATS 2017). With
     one it is Gossip-PGA (Chen et al., "Accelerating Gossip SGD with Periodic Global Averaging",

@@ -1,4 +1,4 @@
-"""A forecast of what a schedule sends, from the contacts that the run will really make."""
+"""Predicts how much traffic a schedule causes during a run."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ def exchange_s(link: Link, values: float) -> float:
 
 
 def _sending_s(bandwidth_bps: float | None, values: float) -> float:
-    """Return the seconds in which so many values are sent."""
+    """Return the seconds needed to send `values` 32-bit numbers at this bandwidth."""
     return VALUE_BITS * values / bandwidth_bps if bandwidth_bps else 0.0
 
 
@@ -81,7 +81,7 @@ def merge_s(
     loads: Mapping[Edge, float],
     uplink_bps: float | None = None,
 ) -> float:
-    """Return the seconds of a mean over all workers of a topology with links.
+    """Estimate the seconds needed to average the models of all workers over the links.
 
     `loads` has the number of models that each edge carries in each direction, all at the same time.
     """
@@ -106,7 +106,7 @@ def recommended_rate(
     rates = np.array(topology.rates if topology.links else (), np.float64)
 
     def scaled_loads(times_s: Times) -> Times:
-        """Return the loads at the rate at which that of the busiest edge is `IN_USE`."""
+        """Return the load of each edge, scaled so that the busiest edge has `IN_USE`."""
         loads = rates * times_s
         return loads * (IN_USE / (loads.max(initial=0.0) or 1.0))
 
@@ -123,7 +123,8 @@ def _solve_exchange_times(
     uplink_bps: float | None,
     loads: Callable[[Times], Times],
 ) -> Times:
-    """Return the seconds T of an exchange on each edge. `loads` returns λT of the edges."""
+    """Return the seconds T of an exchange on each edge, by fixed-point iteration over contention
+    for shared links. `loads` maps these times to the edges' loads λT."""
     links = topology.links or ()
     alone_s = np.array([exchange_s(link, values) for link in links])
     round_trips_s = np.array([2 * link.latency_s for link in links])
@@ -143,9 +144,8 @@ def _solve_exchange_times(
     return times_s
 
 
-class _Use(NamedTuple):
-    """An edge's use of a shared link: the numbers of both, and the seconds of sending if no other
-    edge uses the link."""
+class _SharedLinkUse(NamedTuple):
+    """An edge that uses a shared link: both indices, and the sending time without contention."""
 
     edge: int
     link: int
@@ -154,7 +154,7 @@ class _Use(NamedTuple):
 
 def _uses_of_shared_links(
     topology: Topology, values: float, uplink_bps: float | None
-) -> Iterator[_Use]:
+) -> Iterator[_SharedLinkUse]:
     """Yield every use of a shared link by an edge.
 
     Number 0 is the relay's link; each worker has an odd one to the relay, and an even one to all.
@@ -163,9 +163,9 @@ def _uses_of_shared_links(
     uplink_s = _sending_s(uplink_bps, values)
     for k, (workers, link) in enumerate(zip(topology.edges, topology.links or (), strict=False)):
         if link.relayed:
-            yield _Use(k, 0, through_relay_s)
+            yield _SharedLinkUse(k, 0, through_relay_s)
         for worker in workers:
             if link.relayed:
-                yield _Use(k, 1 + 2 * worker, _sending_s(link.bandwidth_bps, values))
+                yield _SharedLinkUse(k, 1 + 2 * worker, _sending_s(link.bandwidth_bps, values))
             if uplink_s:
-                yield _Use(k, 2 + 2 * worker, uplink_s)
+                yield _SharedLinkUse(k, 2 + 2 * worker, uplink_s)

@@ -130,8 +130,8 @@ class _EdgeTable(msgspec.Struct, forbid_unknown_fields=True):
     relayed: bool | None = None
 
 
-class _File(msgspec.Struct, forbid_unknown_fields=True):
-    """A whole file."""
+class _TopologyFile(msgspec.Struct, forbid_unknown_fields=True):
+    """The schema of a topology file."""
 
     family: str = "custom"
     workers: int | None = None
@@ -155,7 +155,7 @@ COLUMNS = {"name": "names", "address": "addresses", "region": "regions", "key": 
 def from_toml(data: bytes) -> Topology:
     """Return the topology in the text of a TOML file."""
     tables = compat.upgrade_data("topology", toml.loads(text_files.decode(data)))
-    return _topology_from_file(validation.convert(tables, _File, TopologyError))
+    return _topology_from_file(validation.convert(tables, _TopologyFile, TopologyError))
 
 
 def to_toml(topology: Topology) -> bytes:
@@ -163,7 +163,7 @@ def to_toml(topology: Topology) -> bytes:
     return toml.dumps(compat.add_format_number(_as_tables(topology))).encode()
 
 
-def _topology_from_file(file: _File) -> Topology:
+def _topology_from_file(file: _TopologyFile) -> Topology:
     """Return the topology that a file describes."""
     n = _count_workers(file)
     fields: dict[str, Any] = _worker_columns(file.worker) | {"source": file.source}
@@ -189,7 +189,7 @@ def _topology_from_file(file: _File) -> Topology:
     return topology.with_models_per_worker(file.models_per_worker)
 
 
-def _count_workers(file: _File) -> int:
+def _count_workers(file: _TopologyFile) -> int:
     """Return the number of workers: `workers`, or the length of the list.
 
     Raises TopologyError if the file has neither, or if the two differ.
@@ -286,7 +286,7 @@ def _as_tables(topology: Topology) -> dict[str, Any]:
 
 
 def to_networkx(topology: Topology) -> networkx.Graph:
-    """Return a graph over 0 … n − 1 with the attributes above, except those that are not known."""
+    """Convert a topology to a networkx graph over 0 … n − 1, with its properties as attributes."""
     import networkx
 
     def attributes(table: dict[str, Any]) -> dict[str, Any]:
@@ -303,7 +303,7 @@ def to_networkx(topology: Topology) -> networkx.Graph:
 
 
 def from_networkx(graph: networkx.Graph) -> Topology:
-    """Return the topology of an undirected graph, from the attributes above."""
+    """Convert an undirected networkx graph and its attributes to a topology."""
     if graph.is_directed():
         raise TopologyError(
             "the graph is directed, but exchanges go both ways",
@@ -331,12 +331,12 @@ def from_networkx(graph: networkx.Graph) -> Topology:
     tables["edge"] = [_known_attributes(edge, _EdgeTable) for edge in tables["edge"]]
     tables["worker"] = workers
     return _topology_from_file(
-        validation.convert(_known_attributes(tables, _File), _File, TopologyError)
+        validation.convert(_known_attributes(tables, _TopologyFile), _TopologyFile, TopologyError)
     )
 
 
 def _graph_with_format(topology: Topology) -> networkx.Graph:
-    """Return the graph of a topology with the number of the format among its attributes."""
+    """Convert a topology to a networkx graph, and add the version of the file format."""
     graph = to_networkx(topology)
     graph.graph[compat.KEY] = compat.FORMAT
     return graph
@@ -353,7 +353,7 @@ def from_graphml(data: bytes) -> Topology:
 
     graph = networkx.read_graphml(io.BytesIO(data))
     listed = sum(1 for _ in ElementTree.fromstring(data).iterfind(".//{*}node"))
-    _check_listed(graph, listed)
+    _check_nodes_listed(graph, listed)
     return from_networkx(graph)
 
 
@@ -375,7 +375,7 @@ def from_json(data: bytes) -> Topology:
 
     parsed = json.loads(text_files.decode(data))
     graph = networkx.node_link_graph(parsed, edges="links" if "links" in parsed else "edges")
-    _check_listed(graph, len(parsed["nodes"]))
+    _check_nodes_listed(graph, len(parsed["nodes"]))
     return from_networkx(graph)
 
 
@@ -387,7 +387,7 @@ def to_json(topology: Topology) -> bytes:
     return (json.dumps(data, indent=1, ensure_ascii=False) + "\n").encode()
 
 
-def _check_listed(graph: networkx.Graph, count: int) -> None:
+def _check_nodes_listed(graph: networkx.Graph, count: int) -> None:
     """Raise TopologyError if the graph has more nodes than the `count` that the file lists.
 
     networkx adds a node for every end of an edge that is not listed.
@@ -400,7 +400,7 @@ def _check_listed(graph: networkx.Graph, count: int) -> None:
         )
 
 
-class _Form(NamedTuple):
+class _FileFormat(NamedTuple):
     """A format of files: its name, and the functions that read and write it."""
 
     name: str
@@ -409,7 +409,7 @@ class _Form(NamedTuple):
 
 
 FORMS = {
-    ".toml": _Form("TOML", from_toml, to_toml),
-    ".graphml": _Form("GraphML", from_graphml, to_graphml),
-    ".json": _Form("node-link JSON", from_json, to_json),
+    ".toml": _FileFormat("TOML", from_toml, to_toml),
+    ".graphml": _FileFormat("GraphML", from_graphml, to_graphml),
+    ".json": _FileFormat("node-link JSON", from_json, to_json),
 }

@@ -64,7 +64,7 @@ class Link:
             if not 0 <= value <= largest:
                 raise TopologyError(
                     f"{name} = {value} is not between 0 and {largest}",
-                    remedy="0.01 is one in a hundred",
+                    remedy="give a fraction, such as 0.01 for 1%",
                 )
 
 
@@ -166,22 +166,22 @@ class Topology:
         return {edge: k for k, edge in enumerate(self.edges)}
 
     def laplacian(self) -> Matrix:
-        """Return Λ = Σ_edges rate_e (e_i − e_j)(e_i − e_j)ᵀ, n × n, per unit of time."""
+        """Return the rate-weighted Laplacian Λ = Σ_edges rate_e (e_i − e_j)(e_i − e_j)ᵀ, n × n."""
         return spectrum.laplacian(self.n, as_pairs(self.edges), np.asarray(self.rates))
 
     @cached_property
     def spectral_gap(self) -> float:
-        """λ₂(Λ) per unit of time; infinite for one worker."""
+        """The Laplacian's second-smallest eigenvalue λ₂, per unit of time; inf for one worker."""
         return spectrum.spectral_gap(self.n, *self._active_edges)
 
     @cached_property
     def chi_1(self) -> float:
-        """χ₁ = 1/λ₂(Λ), in units of time; 0 for one worker."""
+        """The inverse of the spectral gap, χ₁ = 1/λ₂(Λ), in units of time; 0 for one worker."""
         return 1.0 / self.spectral_gap if self.spectral_gap > 0 else math.inf
 
     @cached_property
     def chi_2(self) -> float:
-        """χ₂ = max over edges of ½ (e_i − e_j)ᵀ Λ⁺ (e_i − e_j), units of time; 0 for one worker."""
+        """χ₂, half the largest effective resistance of an edge, in steps; 0 for one worker."""
         return spectrum.chi_2(self.n, *self._active_edges)
 
     @property

@@ -28,7 +28,7 @@ MAX_QUEUE_S = 0.2
 def with_links(
     topology: Topology, default: Link = DEFAULT_LINK, relay_bps: float | None = None
 ) -> Topology:
-    """Return the topology with all properties of its links.
+    """Return the topology with missing link properties filled in from `default`.
 
     `relay_bps` is the bandwidth of the relay, if not that in the topology. If there is one, and the
     topology has no links, all edges are relayed, and `default` leads from a worker to the relay.

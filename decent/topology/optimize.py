@@ -70,7 +70,7 @@ class Optimum:
 
     @property
     def gain(self) -> float:
-        """The factor by which the optimal rates reduce √(χ₁χ₂), 1 or more."""
+        """The factor by which the optimal rates reduce the mixing time √(χ₁χ₂), 1 or more."""
         return _mixing_time(self.uniform) / _mixing_time(self.optimised)
 
     @property
@@ -81,7 +81,8 @@ class Optimum:
 
 
 def exchanges_needed(topology: Topology) -> float:
-    """Return Σ rates · √(2χ₁χ₂), the exchanges per unit of time at which χ₁χ₂ = ½.
+    """Return the total exchange rate at which accelerated gossip reaches its full speed (χ₁χ₂ = ½):
+    Σ rates · √(2χ₁χ₂).
 
     The value depends only on the proportions of the rates. Lower is better.
     """
@@ -89,7 +90,7 @@ def exchanges_needed(topology: Topology) -> float:
 
 
 def _mixing_time(topology: Topology) -> float:
-    """Return √(2χ₁χ₂), in units of time."""
+    """Return the time scale on which accelerated gossip reaches consensus, √(2χ₁χ₂)."""
     return math.sqrt(2 * topology.chi_1 * topology.chi_2)
 
 
@@ -101,7 +102,7 @@ def optimize(
     prune: bool = True,
     progress: Callable[[str], None] = lambda text: None,
 ) -> Optimum:
-    """Find the rates that minimise √(χ₁χ₂) on the edges of `topology`, including those of rate 0.
+    """Find the edge rates that minimise the mixing time √(χ₁χ₂). Edges of rate 0 may be used too.
 
     The budget is `total` exchanges per unit of time, by default the sum of the present rates, or
     `per_worker`, one number for each worker. Without `prune` no edge is dropped. `progress` is
@@ -252,7 +253,7 @@ def _incidence_matrix(n: int, pairs: Pairs) -> Matrix:
 
 
 def _build_programme(cp: Any, incidence: Matrix, budget: _Budget) -> tuple[Any, Any]:
-    """Return the programme's variable λ and the programme.
+    """Build the semidefinite programme in cvxpy; return the variable of the rates and the problem.
 
     Its unit of rates is the budget's `uniform_rate`, so that the solver's numbers are of order 1.
     """

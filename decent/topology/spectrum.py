@@ -50,13 +50,13 @@ LARGEST_DENSE = 1000
 WELL_CONNECTED = 200.0
 """The largest λ_max/λ₂ for which Λ⁺ is computed as a polynomial."""
 PRECISION = 1e-7
-"""The relative error of that polynomial."""
+"""The relative error of the polynomial that approximates Λ⁺."""
 BLOCK = 32
 """Columns of Λ⁺ computed at a time."""
 
 
 def laplacian(n: int, pairs: Pairs, rates: Vector) -> Matrix:
-    """Return Λ per unit of time, [n, n]."""
+    """Return the graph's Laplacian Λ, weighted by the edge rates, [n, n]."""
     matrix = np.zeros((n, n))
     i, j = pairs.T
     matrix[i, j] = matrix[j, i] = -rates
@@ -89,7 +89,7 @@ def spectral_gap(n: int, edges: tuple[Edge, ...], rates: tuple[float, ...]) -> f
 
 @lru_cache(maxsize=4)
 def chi_2(n: int, edges: tuple[Edge, ...], rates: tuple[float, ...]) -> float:
-    """Return χ₂ in units of time; infinite if the graph is disconnected up to rounding.
+    """Return χ₂, half the largest effective resistance of an edge; inf if not connected.
 
     Edges are sorted, with rates above 0. Results are cached, since a run builds its graph more than
     once.
@@ -98,7 +98,7 @@ def chi_2(n: int, edges: tuple[Edge, ...], rates: tuple[float, ...]) -> float:
 
 
 def effective_resistances(n: int, pairs: Pairs, rates: Vector) -> Vector:
-    """Return (e_i − e_j)ᵀ Λ⁺ (e_i − e_j) for each edge, in units of time, [edges].
+    """Return each edge's effective resistance (e_i − e_j)ᵀ Λ⁺ (e_i − e_j), in units of time.
 
     Edges are sorted, with rates above 0. The results are infinite if the graph is disconnected up
     to rounding.
@@ -117,7 +117,7 @@ def effective_resistances(n: int, pairs: Pairs, rates: Vector) -> Vector:
         return np.asarray(inverse[i, i] + inverse[j, j] - inverse[i, j] - inverse[j, i])
     sparse = _sparse_laplacian(n, pairs, rates)
     bounds = _bounds(sparse)
-    columns = _by_factorisation(sparse) if bounds is None else _by_polynomial(sparse, *bounds)
+    columns = _inverse_by_lu(sparse) if bounds is None else _inverse_by_chebyshev(sparse, *bounds)
     diagonal = np.empty(n)  # of the inverse
     at_edges = np.empty(len(pairs))  # its entries (i, j)
     for first in range(0, n, BLOCK):
@@ -141,7 +141,7 @@ def _is_connected(n: int, pairs: Pairs, rates: Vector) -> bool:
 
 
 def _sparse_laplacian(n: int, pairs: Pairs, rates: Vector) -> Any:
-    """Return Λ as a scipy.sparse array in CSR form."""
+    """Return the Laplacian Λ as a scipy.sparse array in CSR form."""
     from scipy.sparse import coo_array
 
     workers = np.arange(n, dtype=np.int32)  # SuperLU needs indices of this type
@@ -152,7 +152,7 @@ def _sparse_laplacian(n: int, pairs: Pairs, rates: Vector) -> Any:
 
 
 def _bounds(matrix: Any) -> tuple[float, float] | None:
-    """Return λ₂ and an upper bound of λ_max, or None if they are too far apart."""
+    """Return the Laplacian's eigenvalue λ₂ and a bound on λ_max; None if it is ill-conditioned."""
     from scipy.sparse.linalg import ArpackNoConvergence
 
     n = matrix.shape[0]
@@ -188,8 +188,8 @@ def _largest_eigenvalue(
     return float(eigenvalues[0])
 
 
-def _by_polynomial(matrix: Any, low: float, high: float) -> Columns:
-    """Return the columns of Λ⁺ as a Chebyshev polynomial of Λ.
+def _inverse_by_chebyshev(matrix: Any, low: float, high: float) -> Columns:
+    """Return a function that computes columns of the pseudoinverse Λ⁺ by Chebyshev iteration.
 
     All eigenvalues of Λ except 0 are between `low` and `high`.
     """
@@ -215,14 +215,14 @@ def _by_polynomial(matrix: Any, low: float, high: float) -> Columns:
     return columns
 
 
-def _by_factorisation(matrix: Any) -> Columns:
-    """Return the columns of the inverse of Λ without its first worker, which gets zeros."""
+def _inverse_by_lu(matrix: Any) -> Columns:
+    """Return a function that computes columns of the inverse Laplacian, grounded at worker 0."""
     solve = _laplacian_solver(matrix)
     return lambda first, last: solve(np.eye(matrix.shape[0], last - first, -first))
 
 
 def _pseudoinverse(matrix: Any) -> Callable[[Vector], Vector]:
-    """Return the function x → Λ⁺x, which uses a factorisation."""
+    """Return a function that multiplies a vector by the Laplacian's pseudoinverse Λ⁺."""
     solve = _laplacian_solver(matrix)
 
     def apply(x: Vector) -> Vector:
@@ -233,7 +233,7 @@ def _pseudoinverse(matrix: Any) -> Callable[[Vector], Vector]:
 
 
 def _laplacian_solver(matrix: Any) -> Callable[[Matrix], Matrix]:
-    """Return the function b → y with (Λy)_i = b_i for all workers i except 0, and y_0 = 0."""
+    """Return a function b → y that solves the Laplacian system Λy = b, grounded at y_0 = 0."""
     from scipy.sparse.linalg import splu
 
     factors = splu(

@@ -1,4 +1,4 @@
-"""The graph of a run, in its summary."""
+"""Describes the topology for the summary of a run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ MOST_FOR_CHI_2 = 2000
 
 
 def summarise_topology(name: str, topology: Topology) -> TopologySummary:
-    """Return the size, the χ's and the traffic of the `topology`, which the run calls `name`."""
+    """Return the size, spectral constants and traffic of `topology`, for the run's summary."""
     return {
         "name": name,
         "family": topology.family,

@@ -47,7 +47,7 @@ def metropolis(n: int, edges: Edges) -> Matrix:
 
 
 class Varying:
-    """A topology with other edges in each round.
+    """A time-varying topology: each round may have different edges.
 
     `edges_of(k)` returns the edges of round k, in any order and direction. They are checked when
     the round is requested.
@@ -164,14 +164,14 @@ class _OnePeerExponential(Varying):
     """In round k worker i receives from i − 2^(k mod ⌈log₂ n⌉)."""
 
     def __init__(self, n: int) -> None:
-        super().__init__(n, "one_peer_exponential", self._both_ways)
+        super().__init__(n, "one_peer_exponential", self._undirected_edges)
 
     def _senders_of_round(self, k: int) -> Pairs:
-        """Return the worker that each worker receives from, [n]; one worker is its own."""
+        """Return the worker that each worker receives from in round k, [n]; itself if n = 1."""
         hop = 1 << (k % max(1, (self.n - 1).bit_length()))
         return (np.arange(self.n) - hop) % self.n
 
-    def _both_ways(self, k: int) -> Pairs:
+    def _undirected_edges(self, k: int) -> Pairs:
         """Return the pairs that communicate; if both send to each other, they are one pair."""
         pairs = np.sort(np.stack([self._senders_of_round(k), np.arange(self.n)], axis=1), axis=1)
         return np.unique(pairs[pairs[:, 0] < pairs[:, 1]], axis=0)

@@ -1,11 +1,11 @@
 """An encrypted stream for large transfers, which yields to other traffic on its link.
 
 Both ends send a random salt. The key of each direction follows from the two salts and the run's
-token. Then come *records*: a length of four bytes, and so many bytes of ChaCha20-Poly1305, whose
+token. Then come *records*: a length of four bytes, and that many bytes of ChaCha20-Poly1305, whose
 nonce counts the records.
 
 The receiver answers each record with an empty one. If these answers come later than they can, the
-link has a queue, and the sender keeps fewer bytes under way, as LEDBAT does (RFC 6817).
+link has a queue, and the sender keeps fewer bytes in flight, as LEDBAT does (RFC 6817).
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 SALT_BYTES = 16
 TAG_BYTES = 16
 RECORD_BYTES = 2 << 10, 256 << 10
-"""the least and the most in a full record; slow links get short ones"""
+"""the minimum and maximum size of a full record; slow links get short ones"""
 WINDOW_BYTES = 8 << 10, 32 << 20
 QUEUE_S = 0.02
 """the delay that a transfer may add to its link. Updates tolerate more (see `uplink`)"""
 
 
 class Records:
-    """One end of a `connection` that blocks. Its methods raise OSError."""
+    """Sends and receives encrypted records over a blocking socket. Its methods raise OSError."""
 
     def __init__(self, connection: socket.socket, token: str) -> None:
         self.connection = connection
@@ -42,7 +42,7 @@ class Records:
         connection.sendall(ours)
         theirs = bytes(self._read(SALT_BYTES))
         if theirs == ours:
-            raise ConnectionError("the other end repeats what this one sends")
+            raise ConnectionError("handshake failed: the other end echoed our own data")
         self._sending = _cipher(token, ours + theirs)
         self._receiving = _cipher(token, theirs + ours)
 
@@ -56,11 +56,13 @@ class Records:
         """Return the next record."""
         length = int.from_bytes(self._read(4))
         if length > RECORD_BYTES[1] + TAG_BYTES:
-            raise ConnectionError("a record is too long")
+            raise ConnectionError("received an encrypted record that is too long")
         try:
             data = self._receiving.decrypt(self._received.to_bytes(12), self._read(length), None)
         except InvalidTag:
-            raise ConnectionError("a record was changed, or has another key") from None
+            raise ConnectionError(
+                "cannot decrypt: the data is corrupt or the key is wrong"
+            ) from None
         self._received += 1
         return data
 
@@ -80,7 +82,7 @@ def _cipher(token: str, salt: bytes) -> ChaCha20Poly1305:
 
 
 class Window:
-    """How many `bytes` may be under way."""
+    """A delay-based congestion window: how many `bytes` may be in flight."""
 
     def __init__(self) -> None:
         self.bytes = float(WINDOW_BYTES[0])
@@ -92,8 +94,8 @@ class Window:
         return int(min(max(self.bytes / 8, RECORD_BYTES[0]), RECORD_BYTES[1]))
 
     def on_answer(self, size: int, took_s: float) -> None:
-        """Take the round trip of a record. In each round trip, the window changes by half of what
-        would make the queue QUEUE_S long, and at most by half of itself."""
+        """Adjust the window to a record's round-trip time. Per round trip, it changes by half of
+        what would make the queueing delay QUEUE_S, and at most by half of its size."""
         self._least_s = min(self._least_s, took_s)
         room_s = self._least_s + QUEUE_S - took_s
         change = size * min(1.0, room_s / max(took_s, 1e-9)) / 2
@@ -108,7 +110,7 @@ class Writer:
         self._window = Window()
         self._buffer = bytearray()
         self._unanswered: deque[tuple[int, float]] = deque()  # sizes, and when they were sent
-        self._under_way = 0
+        self._bytes_in_flight = 0
 
     def write(self, data: bytes) -> None:
         """Send bytes as soon as they fill a record."""
@@ -117,29 +119,29 @@ class Writer:
             self._send_record()
 
     def flush(self) -> None:
-        """Send the rest, and wait until all has arrived."""
+        """Send the buffered bytes, and wait until the receiver has acknowledged everything."""
         while self._buffer:
             self._send_record()
         while self._unanswered:
-            self._take_answer()
+            self._receive_ack()
 
     def _send_record(self) -> None:
         data = self._buffer[: self._window.record_bytes]
         del self._buffer[: len(data)]
         connection = self._records.connection
         while self._unanswered and (
-            self._under_way >= self._window.bytes or select.select([connection], [], [], 0)[0]
+            self._bytes_in_flight >= self._window.bytes or select.select([connection], [], [], 0)[0]
         ):
-            self._take_answer()
+            self._receive_ack()
         self._unanswered.append((len(data), time.perf_counter()))
-        self._under_way += len(data)
+        self._bytes_in_flight += len(data)
         self._records.send(data)
 
-    def _take_answer(self) -> None:
+    def _receive_ack(self) -> None:
         self._records.receive()
         size, sent_s = self._unanswered.popleft()
         self._window.on_answer(size, time.perf_counter() - sent_s)
-        self._under_way -= size
+        self._bytes_in_flight -= size
 
 
 class Reader:
@@ -150,7 +152,7 @@ class Reader:
         self._rest = memoryview(b"")
 
     def read_some(self, most: int) -> memoryview:
-        """Return the next bytes, at most so many."""
+        """Return up to `most` bytes of the stream."""
         if not self._rest:
             self._rest = memoryview(self._records.receive())
             self._records.send()

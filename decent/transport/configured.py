@@ -25,13 +25,13 @@ from decent.topology.capacity import CHUNK
 from decent.worker import Limits, RunSettings, codecs
 
 REMOTE_KIB = CHUNK * 4 // 1024
-"""size of a chunk between machines. Other messages, signs of life among them, wait while one is
+"""size of a chunk between machines. Other messages, heartbeats among them, wait while one is
 sent: 10 ms at 100 Mbit/s"""
 LOCAL_KIB = 512, 4096
 """least and largest size of a chunk on one machine. Larger chunks need fewer messages, but each
 takes longer; what a worker stores of chunks for each neighbour stays small compared to them"""
 LOCAL_CHUNKS = 20
-"""number of chunks of a model whose chunk size is between these limits"""
+"""number of chunks of a model on one machine, unless `LOCAL_KIB` limits their size"""
 WINDOW = {False: 4, True: 64}
 """the most chunks in flight, on one machine and between machines. On one machine, few chunks stay
 in the cache and in shared memory; between machines, flow control finds the best number below
@@ -68,8 +68,8 @@ def run_settings(config: Config, values: int, itemsize: int, remote: bool) -> Ru
 
 
 def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
-    """Return the limits of a worker whose model has so many values of `itemsize` bytes. `remote`:
-    workers are on several machines."""
+    """Return the timeouts and size limits for a model of `values` parameters of `itemsize` bytes.
+    `remote` says whether the workers are on several machines."""
     runtime = config.runtime
     exchange = config.exchange
     bandwidth = math.inf
@@ -92,8 +92,8 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
 
 
 def address_of(config: Config, topology: Topology, worker: int, announced: str = "") -> str:
-    """Return the address at which a worker has to listen. If it is `announced` with a port, that
-    port leads to the same one here, unless runtime.port is set."""
+    """Return the address at which a worker listens. If the public address `announced` has a port,
+    the worker listens on the same port, unless runtime.port is set."""
     runtime = config.runtime
     own = topology.addresses[worker] if topology.addresses else None
     if own:
@@ -109,8 +109,8 @@ def address_of(config: Config, topology: Topology, worker: int, announced: str =
 
 
 def announced_address(config: Config, worker: int, here: Sequence[int]) -> str:
-    """Return HOST or HOST:PORT at which other networks reach a worker, one of those `here`. Empty:
-    it is not announced."""
+    """Return a worker's public HOST or HOST:PORT, or "" if none is configured. `here` lists the
+    workers of this machine, which get consecutive ports."""
     announced = config.runtime.announce
     port = announced_port(announced)
     if not port:

@@ -148,7 +148,7 @@ def cause_of(event: int, value: int) -> Cause | None:
 
 
 def describe_cause(cause: Cause, own_key: str | None) -> str:
-    """Return the predicate of a sentence about the other end, such as "refuses our public key".
+    """Explain a failed handshake in words about the other end, such as "refuses our public key".
     `own_key` is our public key, or None if this end does not encrypt."""
     if cause == "key":
         return f"refuses our public key {own_key}: add this key there, or use one that is known"
@@ -181,7 +181,7 @@ class Handshakes:
         self._poller.register(monitor, zmq.POLLIN)
 
     def forget(self, peer: int | None) -> None:
-        """Stop watching, if we do. Call it before the socket is closed."""
+        """Stop monitoring the handshakes with `peer`. Call it before the socket is closed."""
         self._connected.discard(peer)
         self._unwatch(peer)
 

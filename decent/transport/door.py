@@ -1,4 +1,4 @@
-"""The door of a run: a machine of the local network asks for the code, and a person answers.
+"""Pairing on the local network: a machine asks for a run's join code, and a person approves.
 
 ```
 newcomer                                   door
@@ -42,15 +42,15 @@ AGAIN_S = 3.0
 """how long an address has to wait before it may ask again"""
 
 
-class _Keys:
-    """One end's keys, and what follows from the other's."""
+class _KeyExchange:
+    """One side of an X25519 key exchange."""
 
     def __init__(self) -> None:
         self._secret = X25519PrivateKey.generate()
         self.public = self._secret.public_key().public_bytes_raw().hex()
 
     def agree(self, other: str) -> tuple[str, Fernet]:
-        """Return the number to show, and the cipher. Raises ValueError for an invalid key."""
+        """Derive the verification number and the cipher. Raises ValueError for an invalid key."""
         shared = self._secret.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(other)))
         digest = hashlib.sha512(shared + "".join(sorted([self.public, other])).encode()).digest()
         number = int.from_bytes(digest[32:]) % 10**6
@@ -76,7 +76,7 @@ def _receive_line(connection: socket.socket, within_s: float = QUICK_S) -> str:
 
 @dataclass
 class Newcomer:
-    """A machine at the address `host` that waits at the door, and shows `number`."""
+    """A machine at `host` that waits for approval to join, and shows the verification `number`."""
 
     name: str
     host: str
@@ -85,13 +85,13 @@ class Newcomer:
     _answered: threading.Event = field(default_factory=threading.Event)
 
     def answer(self, code: str) -> None:
-        """Send it the code. An empty one turns it away."""
+        """Send the join code to the waiting machine. An empty code rejects it."""
         self._code = code
         self._answered.set()
 
 
 class Door:
-    """Listens at a free `port` until it is closed, for machines whose address `may_ask`."""
+    """A server on a free `port` for requests to join, from addresses that `may_ask` allows."""
 
     def __init__(self, may_ask: Callable[[str], bool]) -> None:
         self._may_ask = may_ask
@@ -105,7 +105,7 @@ class Door:
 
     @property
     def waiting(self) -> list[Newcomer]:
-        """The newcomers that wait for an answer."""
+        """The machines whose request to join has not been answered yet."""
         asking = self._asking.copy().values()
         return [each for each in asking if each and not each._answered.is_set()]
 
@@ -127,7 +127,7 @@ class Door:
 
     def _serve(self, connection: socket.socket, host: str) -> None:
         with suppress(OSError, ValueError), connection:
-            keys = _Keys()
+            keys = _KeyExchange()
             promised, _, name = _receive_line(connection).partition(" ")
             connection.sendall(f"{keys.public}\n".encode())
             key = _receive_line(connection)
@@ -155,11 +155,11 @@ class Door:
 
 
 def knock(host: str, port: int, name: str, show: Callable[[str], None]) -> str:
-    """Ask for the code at a door, as the machine `name`; `show` gets the number.
+    """Ask a run for its join code as the machine `name`. `show` displays the verification number.
 
     Returns an empty text if the person says no. Raises OSError if there is no answer.
     """
-    keys = _Keys()
+    keys = _KeyExchange()
     with socket.create_connection((host, port), QUICK_S) as connection:
         try:
             connection.sendall(f"{_digest(keys.public)} {printable(name)}\n".encode())
@@ -168,4 +168,4 @@ def knock(host: str, port: int, name: str, show: Callable[[str], None]) -> str:
             show(number)
             return cipher.decrypt(_receive_line(connection, PATIENCE_S + QUICK_S)).decode()
         except (ValueError, InvalidToken):
-            raise ConnectionError("this is no door of a run") from None
+            raise ConnectionError("received an invalid reply to the request to join") from None

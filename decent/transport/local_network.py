@@ -29,7 +29,7 @@ TEXT_LENGTH = 48
 
 
 class Announcement(msgspec.Struct, frozen=True):
-    """A machine of a run, with the ports of its rendezvous `server` and of its `door`."""
+    """A machine's zeroconf record, with ports for rendezvous (`server`) and pairing (`door`)."""
 
     run: str
     """the run's public id"""

@@ -22,7 +22,7 @@ class LoopThread:
         self.loop.call_soon_threadsafe(self.begin, work)
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Begin `work`. Only for callers in the loop."""
+        """Start `work` as a task. Call this only from the event loop's thread."""
         task = self.loop.create_task(work)
         self._tasks.add(task)  # the loop itself does not keep tasks
         task.add_done_callback(self._tasks.discard)

@@ -19,7 +19,7 @@ Answer = TypeVar("Answer")
 
 
 class PortMapping:
-    """The `router` forwards `outer`, a host and port, to `port` of this machine until `close`.
+    """A port forwarding from the router's public address `outer` to `port`, renewed until `close`.
 
     Raises NoAnswer and Declined.
     """
@@ -56,7 +56,7 @@ def map_port(gateway: str, own: str, port: int) -> PortMapping:
 
 
 def address_of_router(gateway: str, own: str) -> str:
-    """Return the outer address of the router at `gateway`. Raises as `map_port` does."""
+    """Return the public address of the router at `gateway`. Raises NoAnswer or Declined."""
     return _ask_router(gateway, own, lambda router: router.outer_address())
 
 

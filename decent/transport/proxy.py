@@ -38,13 +38,13 @@ class Direction(NamedTuple):
 
     @property
     def edge(self) -> tuple[int, int]:
-        """The two workers; first the one with the lower number, to which the other connects."""
+        """The two workers of this connection: the one that listens, then the one that connects."""
         _, source, _, dialled = parse_route(self.route)
         return int(dialled), int(source)
 
 
 class Proxy:
-    """Listens at `address`. `address_of` returns the current address of a worker, or None."""
+    """A ZeroMQ proxy between workers. `address_of` returns a worker's real address, or None."""
 
     def __init__(self, address_of: Callable[[int], str | None], frame_bytes: int) -> None:
         self._context = zmq.Context()
@@ -66,7 +66,7 @@ class Proxy:
         self._poller.poll(max(0, math.ceil(1000 * at_most_s)))
 
     def receive(self, at_most: int) -> Iterator[tuple[Direction, list[bytes]]]:
-        """Yield the messages that have arrived, at most so many from each connection."""
+        """Yield the messages that have arrived, up to `at_most` from each connection."""
         for frames in receive_messages(self._router, at_most):
             route, *rest = (frame.bytes for frame in frames)
             if not route.startswith(UNNAMED):
@@ -96,7 +96,7 @@ class Proxy:
 
     def _connect(self, direction: Direction) -> bool:
         """Connect to the peer, if its address is known. A worker has two connections to a peer, one
-        of them for signs of life. If it makes one again under a new name, the old one is closed."""
+        of them for heartbeats. If it makes one again under a new name, the old one is closed."""
         peer, _ = direction.edge
         address = self._address_of(peer)
         if address is None:

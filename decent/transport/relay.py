@@ -23,7 +23,7 @@ the relay sees the sender. A connection that does not begin with `relay` is pass
 rendezvous server, so both need only one open port.
 
 Strangers learn nothing: a wrong proof closes the connection. They cannot use up its connections
-either: each address may have only so many without a proof, and they have to be quick.
+either: each address may have only a few without a proof, and they have to be quick.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ LINE_BYTES = 256
 QUICK_S = 5.0
 """how long the relay waits for a line"""
 ANSWER_S = 3.0
-"""how long it waits for the answer of a worker that another one wants to reach"""
+"""timeout for the answer of a worker that another one wants to reach"""
 REFUSAL_S = 2.0
 """how long a client waits to see whether its token is refused"""
 MEET_S = 10.0
@@ -59,26 +59,26 @@ MEET_S = 10.0
 WAITING = 8
 """connections of one worker that may wait; newer ones replace older ones"""
 STRANGERS, ALL_STRANGERS = 64, 1024
-"""connections that have not shown what they want: of one address, and of all"""
+"""limits on connections that have sent no request yet: per address, and in total"""
 CLIENTS, ALL_CLIENTS = 512, 2048
-"""the same for clients of the rendezvous server"""
+"""limits on clients of the rendezvous server: per address, and in total"""
 
 
 def prove(token: str, nonce: str, request: str, name: str) -> str:
-    """Return the proof that belongs to a request."""
+    """Return the HMAC of a request, which proves that its sender knows `token`."""
     signed = f"{nonce} {request} {name}".encode()
     return hmac.new(token.encode(), signed, hashlib.sha256).hexdigest()
 
 
 def has_other_token(host: str, port: int, token: str) -> bool:
-    """Return whether the relay at a host and port refuses those who know only `token`.
+    """Return whether the relay at a host and port rejects `token`.
 
     Returns False if no relay answers.
     """
     name = f"test/{secrets.token_hex(8)}"  # no worker waits under this name
     try:
         with socket.create_connection((host.strip("[]"), port), QUICK_S) as connection:
-            _ask_for(connection, token, name)
+            _request_peer(connection, token, name)
             connection.settimeout(REFUSAL_S)
             return not connection.recv(1)
     except (OSError, UnicodeError):  # a relay with this token is silent until the time is over
@@ -92,7 +92,7 @@ def connect(relay: tuple[str, int], token: str, name: str) -> socket.socket | No
     with suppress(OSError, UnicodeError):
         connection = socket.create_connection((relay[0].strip("[]"), relay[1]), QUICK_S)
         tcp.keep_alive(connection)
-        _ask_for(connection, token, name)
+        _request_peer(connection, token, name)
         connection.settimeout(MEET_S)
         if _receive_line(connection) == "go":
             return connection
@@ -101,7 +101,7 @@ def connect(relay: tuple[str, int], token: str, name: str) -> socket.socket | No
     return None
 
 
-def _ask_for(connection: socket.socket, token: str, name: str) -> None:
+def _request_peer(connection: socket.socket, token: str, name: str) -> None:
     connection.sendall(GREETING + b"\n")
     nonce = _receive_line(connection).partition(" ")[0]
     connection.sendall(f"to {name} {prove(token, nonce, 'to', name)}\n".encode())
@@ -137,7 +137,7 @@ async def send_line(connection: socket.socket, line: str) -> None:
 
 
 class Limited:
-    """Counts connections, and allows so many `of_one` address and `of_all`."""
+    """Limits open connections to `of_one` per address and `of_all` in total."""
 
     def __init__(self, of_one: int, of_all: int) -> None:
         self._of_one = of_one
@@ -160,8 +160,8 @@ class Limited:
 
 
 class Relay:
-    """Serves at `listener` until it is closed. `behind` is the address of the rendezvous server
-    that shares this port, if there is one."""
+    """A server that forwards traffic between workers that cannot connect directly. `behind` is the
+    address of the rendezvous server that shares its port, if there is one."""
 
     def __init__(
         self, listener: socket.socket, token: str, behind: LocalAddress | None = None
@@ -211,7 +211,7 @@ class Relay:
                 if len(self.visitors) < ALL_CLIENTS:
                     self.visitors.add(host)
                 with self._clients.count(host):
-                    await self._pass_on(connection)
+                    await self._forward_to_rendezvous(connection)
             elif request == "wait":
                 await self._keep_waiting(connection, name)
             else:
@@ -223,18 +223,18 @@ class Relay:
         """Return the request of a client that knows the token, and the name in it. Raises OSError
         for all others."""
         if await read_line(connection) != GREETING.decode():
-            raise ConnectionError("no client of a relay")
+            raise ConnectionError("the client did not send the relay's greeting")
         nonce = secrets.token_hex(16)
         await send_line(connection, f"{nonce} {host}")
         found = REQUEST.fullmatch(await read_line(connection))
         if found is None:
-            raise ConnectionError("an invalid request")
+            raise ConnectionError("the client sent a malformed request")
         request, name, proof = found.groups()
         if not hmac.compare_digest(proof, prove(self._token, nonce, request, name)):
-            raise ConnectionError("a wrong proof")
+            raise ConnectionError("authentication failed: the client has the wrong token")
         return request, name
 
-    async def _pass_on(self, connection: socket.socket) -> None:
+    async def _forward_to_rendezvous(self, connection: socket.socket) -> None:
         """Connect a client with the rendezvous server."""
         if self._behind is None:
             raise ConnectionError("there is no rendezvous server")

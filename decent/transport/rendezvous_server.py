@@ -1,4 +1,4 @@
-"""The rendezvous server: stores the latest text of each machine of a run, and hands out new ones.
+"""The rendezvous server: stores the latest record (*text*) of each machine, for the others to read.
 
 A client sends its own text if that has changed, and receives the texts that others have sent since
 its last request. The server does not interpret them. While it is unreachable, clients continue
@@ -49,7 +49,7 @@ ANSWER_S = 2.0
 """how long a client waits for an answer"""
 PAGE_BYTES = 12_000
 FEW_TEXTS = 12
-"""A run with more texts may get its responses in pages of that size."""
+"""A run with more texts than this may get its responses in pages of `PAGE_BYTES`."""
 STATUS = "#status"
 """the ending of the location of a machine's second text"""
 Leaving = Literal["", "free", "ended"]
@@ -86,8 +86,8 @@ class Request(msgspec.Struct, array_like=True):
 
 
 class Response(msgspec.Struct, array_like=True):
-    """The texts of other machines since the last request. If one of the client's workers runs
-    elsewhere already, `occupied_by` is the location of that worker, and there are no texts.
+    """The server's reply, with the `texts` that other machines have published since the last
+    request. If one of the client's workers already runs elsewhere, it has only `occupied_by`.
 
     `server` tells servers apart, which may have several addresses. A client with another token than
     the run's is `refused`. `versions` are those of the clients that have just asked about the run.
@@ -103,7 +103,7 @@ class Response(msgspec.Struct, array_like=True):
 
 
 class _Run:
-    """The texts and workers of one run."""
+    """The server's state for one run: what machines have published, and where workers run."""
 
     def __init__(self, run: str) -> None:
         self.run = run or token_hex(8)
@@ -134,7 +134,7 @@ class _Run:
         return Response(self.run, count, [text for _, text in page], versions=self.versions.all)
 
     def _page_for(self, request: Request, new: list[tuple[int, str]]) -> list[tuple[int, str]]:
-        """Return the `new` texts that are sent now.
+        """Return the `new` records to send in this response: all, or one page for a slow client.
 
         A machine that asks for the same many texts again has not received them in time. Sending all
         again and again would fill a slow uplink for good, so it gets a few at a time.
@@ -156,8 +156,7 @@ class _Run:
         return any(now_s < until_s < math.inf for _, until_s in [*self._locations.values()])
 
     def is_over_for(self, request: Request) -> bool:
-        """Return whether the machine that sends `request` begins or resumes a run, and none is left
-        of this one that it could join."""
+        """Return whether this run has ended, so that `request` starts a new one in its place."""
         if request.run == self.run or not request.workers or self.active:
             return False
         left = [until_s == 0 for _, until_s in self._locations.values()]
@@ -165,8 +164,8 @@ class _Run:
 
 
 class RendezvousServer:
-    """Serves at a host and port of this machine until it is closed. Its relay is for workers that
-    know `token`. A `private` server has no guests.
+    """The server through which the machines of a run find each other. It also relays for workers
+    that know `token`. A `private` server refuses clients with any other token.
 
     Raises OSError if it cannot serve, for example because the port is in use.
     """
@@ -230,8 +229,8 @@ class RendezvousServer:
         return msgspec.msgpack.encode(response)
 
     def _refuse_without_proof(self, request: Request) -> Response | None:
-        """Return a response on which a client of the release 2bbe3a4 ends with an error; None if
-        no machine of a later version is in its run.
+        """Return a refusal that an old client (release 2bbe3a4) can display, or None if no machine
+        in its run has a newer version.
 
         Such a client sends no proof, and knows no `refused`. It checks the terms of worker 0, and
         prints `occupied_by`.
@@ -255,7 +254,7 @@ class RendezvousServer:
         return Response("", 0, [text], refused=True)
 
     def _runs_for(self, request: Request) -> dict[str, _Run] | None:
-        """Return the runs among which the sender of a request belongs; None if it is refused."""
+        """Return the table of runs that the request's token gives access to; None if refused."""
         expected = request.signed(self._token).proof
         if hmac.compare_digest(request.proof.encode(), expected.encode()):
             return self._runs

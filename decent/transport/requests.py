@@ -86,9 +86,9 @@ class Connection:
         """Yield whenever the server becomes reachable or unreachable."""
         while True:
             event = await recv_monitor_message(self._monitor)
-            yield self._in_words(event["event"], event["value"])
+            yield self._describe_event(event["event"], event["value"])
 
-    def _in_words(self, event: int, value: int) -> Change:
+    def _describe_event(self, event: int, value: int) -> Change:
         cause = cause_of(event, value)
         if cause is not None:
             return describe_cause(cause, self._own_key), cause != "closed"

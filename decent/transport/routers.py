@@ -16,9 +16,9 @@ from decent.errors import DecentError
 DELAY_S = 1
 """how long a router may delay its answer to a search by UPnP"""
 SEARCH_S = 2
-"""how long that answer is waited for"""
+"""timeout of a UPnP search"""
 REQUEST_S = 2
-"""the same for a request"""
+"""timeout of a UPnP request"""
 PORT_IN_USE = 718, 729
 ONLY_PERMANENT = 725
 """error codes of UPnP"""
@@ -44,10 +44,10 @@ class Router(Protocol):
 
     protocol: str
     lease_s: int
-    """that it has granted last; 0 if it forwards the port until it is removed"""
+    """the duration of the latest lease; 0 if the port is forwarded until it is removed"""
 
     def outer_address(self) -> str:
-        """Return its address in the internet. That forwards nothing."""
+        """Return the router's public IP address, without forwarding a port."""
 
     def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
         """Forward `outer_port` if possible, for `lease_s`. Return the outer address and port."""
@@ -57,7 +57,7 @@ class Router(Protocol):
 
 
 class NatPmpRouter:
-    """The router at the address `gateway`, by RFC 6886."""
+    """A NAT-PMP client (RFC 6886) for the router at the address `gateway`."""
 
     protocol = "NAT-PMP"
 
@@ -70,12 +70,12 @@ class NatPmpRouter:
         return socket.inet_ntoa(address)
 
     def forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
-        return self.outer_address(), self._map(port, outer_port, lease_s)
+        return self.outer_address(), self._request_mapping(port, outer_port, lease_s)
 
     def remove(self, port: int, outer_port: int) -> None:
-        self._map(port, 0, 0)
+        self._request_mapping(port, 0, 0)
 
-    def _map(self, port: int, outer_port: int, lease_s: int) -> int:
+    def _request_mapping(self, port: int, outer_port: int, lease_s: int) -> int:
         request = struct.pack("!2xHHI", port, outer_port, lease_s)
         _, granted, self.lease_s = self._ask(2, request, "HHI")
         return int(granted)
@@ -128,15 +128,15 @@ class UpnpRouter:
     async def _forward(self, port: int, outer_port: int, lease_s: int) -> tuple[str, int]:
         service, address = await self._find_connection()
         for outer in range(outer_port, outer_port + OTHER_PORTS):
-            if await self._add(service, port, outer, lease_s):
+            if await self._add_mapping(service, port, outer, lease_s):
                 return address, outer
-            if await self._is_ours(service, port, outer):  # some routers renew no lease
+            if await self._is_our_mapping(service, port, outer):  # some routers renew no lease
                 await _call(service, "DeletePortMapping", outer)
-                if await self._add(service, port, outer, lease_s):
+                if await self._add_mapping(service, port, outer, lease_s):
                     return address, outer
         raise Declined("its ports are in use")
 
-    async def _add(self, service: Any, port: int, outer: int, lease_s: int) -> bool:
+    async def _add_mapping(self, service: Any, port: int, outer: int, lease_s: int) -> bool:
         """Ask for a mapping. Return False if the outer port is in use."""
         from async_upnp_client.exceptions import UpnpActionError
 
@@ -153,14 +153,14 @@ class UpnpRouter:
             )
         except UpnpActionError as error:
             if error.error_code == ONLY_PERMANENT and lease_s:
-                return await self._add(service, port, outer, 0)
+                return await self._add_mapping(service, port, outer, 0)
             if error.error_code in PORT_IN_USE:
                 return False
             raise
         self.lease_s = lease_s
         return True
 
-    async def _is_ours(self, service: Any, port: int, outer: int) -> bool:
+    async def _is_our_mapping(self, service: Any, port: int, outer: int) -> bool:
         from async_upnp_client.exceptions import UpnpError
 
         with suppress(UpnpError, KeyError):

@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 
 
 def seal(text: str, name: str, token: str) -> str:
-    """Return `text` so that only those who know the token can read it."""
+    """Encrypt `text` with a key derived from the run's name and token."""
     return _cipher(name, token).encrypt(text.encode()).decode()
 
 
 def unseal(sealed: str, name: str, token: str) -> str | None:
-    """Return the text in a sealed one; None if it was written with another token."""
+    """Decrypt the result of `seal`. Return None if it was encrypted with another token."""
     from cryptography.fernet import InvalidToken
 
     try:

@@ -28,7 +28,7 @@ from decent.system.memory import create, machine_id, map_memory, map_own
 from decent.worker import LocalPeers
 
 DOUBTS = 8.0
-"""after so many repeated messages a peer counts as unable to read our memory"""
+"""the number of retransmissions after which a peer counts as unable to read our memory"""
 SEEN, WIRED = 1 / 8, 1 / 4096
 """by how much each new message reduces the doubts: through memory, and over the wire"""
 HEADER = 64
@@ -52,7 +52,7 @@ class ValuesLocation:
 
 @dataclass(frozen=True)
 class ArenaLocation:
-    """Where a worker's arena is: on which machine, and behind which descriptor of which process."""
+    """How to open a worker's shared memory: its machine, process, file descriptor and size."""
 
     machine: str
     pid: Count
@@ -72,7 +72,7 @@ def _slot_views(memory: mmap.mmap, slots: int, size: int) -> tuple[Bytes, Bytes]
 
 
 class Arena:
-    """This worker's own slots. `location` is None if the system has no such memory."""
+    """This worker's shared-memory buffers for outgoing payloads. `location` is None without any."""
 
     def __init__(self, size: int, slots: int, values: ValuesLocation | None = None) -> None:
         self.location: ArenaLocation | None = None
@@ -102,7 +102,7 @@ class Arena:
 
 
 class PeerArena:
-    """A peer's arena, opened for reading. Raises OSError if it cannot be opened."""
+    """A peer's shared memory, opened for reading. Raises OSError if it cannot be opened."""
 
     def __init__(self, location: ArenaLocation) -> None:
         nbytes = location.slots * (HEADER + location.size)
@@ -163,8 +163,7 @@ class SharedPayloads(LocalPeers):
         self._doubts: dict[int, float] = {}
 
     def forget(self, peer: int) -> None:
-        """Start again with a peer that has restarted: its arena is another one, and its exchanges
-        are numbered from 0."""
+        """Drop the shared-memory mapping and the counters of a peer that has restarted."""
         self._opened.pop(peer, None)
         self._doubts.pop(peer, None)
         for answer in (False, True):
@@ -224,7 +223,7 @@ class SharedPayloads(LocalPeers):
         return None if arena is None else arena.values(start, stop)
 
     def _slot_of_chunk(self, peer: int, answer: bool, chunk: int) -> int:
-        """Return the slot of a chunk; answers have lanes of their own."""
+        """Return the index of a chunk's buffer. Requests and replies use separate buffers."""
         first = self._first_slot[peer]
         if answer:
             first += self._lanes

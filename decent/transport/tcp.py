@@ -1,4 +1,4 @@
-"""Options of TCP connections that cross the networks of other people.
+"""TCP options that keep connections working across NAT routers and VPNs.
 
 **Routers forget** a connection that was idle for a minute or more, and drop its later packets. So
 an idle connection shows every `IDLE_S` that it is used, and one that gets nothing through for as
@@ -21,7 +21,7 @@ from decent.system import LINUX, sockets
 SEGMENT_BYTES = 1220
 """payload of a packet of 1280 bytes"""
 IDLE_S, AGAIN_S, TIMES = 20, 5, 4
-"""when an idle connection is tested, and again, and how often"""
+"""TCP keepalive: the idle time before the first probe, the interval, and the number of probes"""
 KEEP_ALIVE = (
     (zmq.TCP_KEEPALIVE, 1),
     (zmq.TCP_KEEPALIVE_IDLE, IDLE_S),
@@ -29,11 +29,11 @@ KEEP_ALIVE = (
     (zmq.TCP_KEEPALIVE_CNT, TIMES),
     (zmq.TCP_MAXRT, 1000 * IDLE_S if LINUX else 0),  # where it fails, ZeroMQ hangs up
 )
-"""the options of a ZeroMQ socket that do this"""
+"""the options that enable TCP keepalive on a ZeroMQ socket"""
 
 
 def keep_alive(connection: socket.socket) -> None:
-    """Do the same for an ordinary socket, and send small messages at once."""
+    """Enable TCP keepalive and TCP_NODELAY on a socket."""
     sockets.set_keep_alive(connection, IDLE_S, AGAIN_S, TIMES)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 

@@ -26,7 +26,7 @@ from decent.transport.relay import (
 )
 
 WAITING = 2
-"""connections that wait at the relay: a peer needs two, for payloads and for signs of life"""
+"""connections that wait at the relay: a peer needs two, for payloads and for heartbeats"""
 RETRY_S = 0.5
 """time between two attempts to reach the relay"""
 CONNECT_S = 10.0
@@ -49,7 +49,7 @@ class Tunnels:
         self._token = token
         self._run = run
         self._listening = listening
-        self._doors: dict[int, tuple[str, socket.socket]] = {}  # address and listener, by peer
+        self._listeners: dict[int, tuple[str, socket.socket]] = {}  # address and listener, by peer
         self._thread = LoopThread("tunnels")
         for _ in range(WAITING):
             self._thread.start(self._wait_at_relay(self._relay_name(me)))
@@ -59,16 +59,16 @@ class Tunnels:
 
     def address_of(self, peer: int) -> str:
         """Return the ZeroMQ address at which `peer` is reached through the relay."""
-        if peer not in self._doors:
+        if peer not in self._listeners:
             listener, address = listen_locally()
             listener.setblocking(False)
-            self._doors[peer] = address, listener
+            self._listeners[peer] = address, listener
             self._thread.start(self._serve(listener, self._relay_name(peer)))
-        return self._doors[peer][0]
+        return self._listeners[peer][0]
 
     def close(self) -> None:
         self._thread.close()
-        for _, listener in self._doors.values():
+        for _, listener in self._listeners.values():
             listener.close()
 
     async def _serve(self, listener: socket.socket, name: str) -> None:

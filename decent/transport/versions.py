@@ -1,4 +1,4 @@
-"""Which machines can take part in one run: those with the same `PROTOCOL`.
+"""Version checks: only machines with the same `PROTOCOL` can take part in one run.
 
 docs/protocol.md, under "Versions", says when it changes.
 """
@@ -16,7 +16,7 @@ PROTOCOL = 14_372253
 """a number, and six digits that follow from the schemas of all that machines send.
 tests/transport/test_versions.py computes the digits. Raise the number if a meaning changes"""
 MOST_VERSIONS = 8
-"""that `RecentVersions` keeps"""
+"""the maximum number of versions that `RecentVersions` keeps"""
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True):

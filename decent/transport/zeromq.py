@@ -3,7 +3,7 @@ this worker connects to.
 
 Each edge has one connection, which both ends use. If both have connected, each answers on the
 connection by which it has heard the other last. Nothing here blocks or queues without limit: a
-message that cannot be sent now is dropped, and the exchange asks again. Signs of life and receipts
+message that cannot be sent now is dropped, and the exchange asks again. Heartbeats and receipts
 have a second connection, so that they do not wait behind payloads. Without it they use the first.
 
 Every connection has the name `run/worker/epoch/peer`, where `peer` is the worker that it connects
@@ -32,9 +32,9 @@ PORTS = 65_535
 LOOPBACK = "127.0.0.1"
 BEATS = b"/beat"
 CONTROL_HIGH_WATER = 64
-"""signs of life and receipts that may wait: one for each chunk in flight"""
+"""heartbeats and receipts that may wait: one for each chunk in flight"""
 Link = tuple[int, bool]
-"""a connection: its peer, and whether it is the one for signs of life and receipts"""
+"""a connection: its peer, and whether it is the one for heartbeats and receipts"""
 
 
 class Arrival(NamedTuple):
@@ -71,8 +71,8 @@ def parse_route(route: bytes) -> list[bytes]:
 
 
 class Refusal(NamedTuple):
-    """A failed handshake: with the peer `by` that we connected to, or with None that connected to
-    us. If it is not `final`, ZeroMQ tries again, and may succeed."""
+    """A failed handshake. `by` is the peer that we connected to, or None for an incoming
+    connection. If it is not `final`, ZeroMQ retries."""
 
     by: int | None
     why: str
@@ -196,7 +196,7 @@ class ZeroMQ:
         return peer in self._endpoints or (peer, False) in self._routes
 
     def learn(self, peer: int, route: bytes) -> None:
-        """Use the connection that `peer` has made for messages to it."""
+        """Remember the incoming connection `route` of `peer`, and send to that peer over it."""
         self._routes[peer, route.endswith(BEATS)] = route
         self._answering.add(peer)
 
@@ -204,7 +204,7 @@ class ZeroMQ:
         """Send a message; return False if that is not possible now. The memory of a payload must
         not change afterwards.
 
-        `control` messages (signs of life and receipts) use the second connection if there is one.
+        `control` messages (heartbeats and receipts) use the second connection if there is one.
         We connect it when it is first needed.
         """
         if peer in self._endpoints and peer not in self._answering:
@@ -223,8 +223,8 @@ class ZeroMQ:
         return send(self._router, [route, *frames])
 
     def receive(self, at_most: int) -> Iterator[Arrival]:
-        """Yield the messages that have arrived, at most so many from each connection; those on the
-        connections for signs of life come first."""
+        """Yield the messages that have arrived, up to `at_most` from each connection. Heartbeat
+        connections come first."""
         for frames in receive_messages(self._router, at_most):
             owner = int(frames[-1].get("User-Id")) if self._curve is not None else None
             yield Arrival(None, frames[0].bytes, frame_contents(frames[1:]), owner, frames[-1])
@@ -256,13 +256,13 @@ def check_port(address: str) -> str:
     16 bits."""
     port = address.rpartition(":")[2]
     if address.startswith("tcp:") and port.isdecimal() and int(port) > PORTS:
-        raise zmq.ZMQError(errno.EINVAL, f"there is no port {port}, but 1 to {PORTS}")
+        raise zmq.ZMQError(errno.EINVAL, f"there is no port {port}: ports are 1 to {PORTS}")
     return address
 
 
 def new_socket(context: zmq.Context[Socket], kind: int, frame_bytes: int) -> Socket:
-    """Return a socket that accepts no larger frames, queues few messages, and reconnects after
-    0.1 s, later after up to 2 s."""
+    """Return a socket that limits frames to `frame_bytes`, has short queues, and reconnects with a
+    backoff from 0.1 to 2 s."""
     socket = context.socket(kind)
     for option, value in (
         (zmq.SNDHWM, HIGH_WATER),
@@ -298,7 +298,7 @@ def send(socket: zmq.Socket[bytes], frames: list[Any]) -> bool:
 
 
 def receive_messages(socket: zmq.Socket[bytes], at_most: int) -> Iterator[list[zmq.Frame]]:
-    """Yield the messages that have arrived, at most so many."""
+    """Yield up to `at_most` messages that have arrived, without blocking."""
     for _ in range(at_most):
         try:
             yield socket.recv_multipart(zmq.NOBLOCK, copy=False)

@@ -47,7 +47,7 @@ Tree = dict[str, Any]
 
 
 class Part(Protocol):
-    """A part of a worker: `restore` accepts what `state` returns, which may have live arrays."""
+    """A component of a worker that is saved in checkpoints. Its `state` need not copy arrays."""
 
     def state(self) -> Any: ...
 
@@ -55,7 +55,7 @@ class Part(Protocol):
 
 
 class Span(NamedTuple):
-    """The indices that one checkpoint covers: those after `since`, up to `cut`."""
+    """The checkpoint numbers that one checkpoint stands for: after `since`, up to `cut`."""
 
     since: int
     cut: int
@@ -104,7 +104,7 @@ class CheckpointCoordinator:
         return True
 
     def take_ready(self) -> list[m.Packet]:
-        """Remove and return the packets that do not have to wait any longer."""
+        """Remove and return the packets that were held back for a checkpoint, once it is taken."""
         if self.wanted > self.context.cut:
             return []
         ready = self.waiting

@@ -33,7 +33,7 @@ RAW_DEFLATE = -15  # without a header
 
 
 class EncodedChunk:
-    """One end's message about a chunk.
+    """A chunk of parameters as it is sent: its encoded bytes and the values that they decode to.
 
     `values` are what both ends use, after decoding. They are at the positions `where` of the chunk,
     in ascending order, or at all positions if it is None. `coded` has the bytes of the message, or
@@ -48,12 +48,12 @@ class EncodedChunk:
 
     @property
     def values(self) -> Array:
-        """All values."""
+        """The decoded values of the whole chunk."""
         with np.errstate(invalid="ignore"):
             return self.part(slice(None))
 
     def part(self, span: slice) -> Array:
-        """Return some of the values."""
+        """Return the decoded values in `span`."""
         return self._values[span]
 
     @property
@@ -62,12 +62,12 @@ class EncodedChunk:
         return self.values.view(np.uint8) if self.coded is None else self.coded
 
     def state(self) -> dict[str, Any]:
-        """Return the arguments of an equal chunk, for a checkpoint."""
+        """Return this chunk's constructor arguments, for a checkpoint."""
         return {"values": self.values, "where": self.where, "coded": self.coded}
 
 
 class RoundedChunk(EncodedChunk):
-    """A message with one short number for each value, which `widen` converts to `dtype`.
+    """A chunk sent in reduced precision, which `widen` converts back to `dtype`.
 
     Values are converted only when they are used. Then they stay in the processor's cache.
     """
@@ -94,7 +94,7 @@ class Codec:
 
     @property
     def mixed_share(self) -> float:
-        """The share of the values that an exchange mixes."""
+        """The fraction of the parameters that one exchange averages."""
         return 1.0
 
     @property
@@ -114,15 +114,15 @@ class Codec:
         return self._nbytes(size) >= size * dtype.itemsize
 
     def encode_request(self, values: Array, agreed: Array | None = None) -> EncodedChunk:
-        """Return the initiator's message about a chunk. `agreed` has what both ends agreed on when
-        the chunk was last mixed."""
+        """Encode a chunk for the request of an exchange. `agreed` has its values after the last
+        exchange with the same peer."""
         if self.sends_unchanged(values.dtype, values.size):
             return EncodedChunk(values)
         with np.errstate(over="ignore", invalid="ignore"):
             return self._decode(self._encode(values), values.size, values.dtype)
 
     def encode_reply(self, values: Array, request: EncodedChunk) -> EncodedChunk:
-        """Return the responder's message about its own `values`, in reply to `request`."""
+        """Encode the responder's own `values`, for the reply to `request`."""
         return self.encode_request(values)
 
     def decode_message(
@@ -280,7 +280,7 @@ class TopK(Codec):
     def encode_request(self, values: Array, agreed: Array | None = None) -> EncodedChunk:
         if agreed is None:
             return EncodedChunk(values)
-        count = self._count(values.size)
+        count = self._count_to_send(values.size)
         chosen = np.zeros(values.size, bool)
         largest = np.argpartition(np.abs(values - agreed), -count)[-count:]  # a NaN is largest
         chosen[largest] = True
@@ -328,7 +328,7 @@ class TopK(Codec):
             return EncodedChunk(as_values(payload, request.values.size, dtype), request.where)
         if payload.nbytes == size * dtype.itemsize:
             return EncodedChunk(payload.view(dtype))
-        count = self._count(size)
+        count = self._count_to_send(size)
         stream = zlib.decompressobj(RAW_DEFLATE)
         try:
             bitmap = np.frombuffer(stream.decompress(payload.data, size), np.uint8)
@@ -342,7 +342,7 @@ class TopK(Codec):
         values = np.frombuffer(stream.unused_data, np.uint8)
         return EncodedChunk(self._request_codec.decode_message(values, count, dtype).values, where)
 
-    def _count(self, size: int) -> int:
+    def _count_to_send(self, size: int) -> int:
         """Return how many of `size` values are sent."""
         return max(1, min(size, round(self.share * size)))
 

@@ -42,7 +42,7 @@ class Limits:
     beat_s: float = 0.5
     """interval between two heartbeats on an edge"""
     beats_per_answer: int = 4
-    """one of so many heartbeats asks for an answer, which measures the round trip"""
+    """every n-th heartbeat asks for an answer, which measures the round trip"""
     silent_s: float = 3.0
     """silence after which a peer is not contacted any more, until it is heard again"""
     dead_s: float = 15.0
@@ -79,7 +79,7 @@ class Limits:
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
     effort: float = 1.0
-    """the share of their usual processor time that continuous means take"""
+    """the fraction of their usual processor time that continuous means take"""
     weighs_by_speed: bool = False
     """whether the share of a worker in continuous means follows from its speed and its data"""
     alone: bool = False
@@ -87,8 +87,8 @@ class Limits:
 
 
 class LocalPeers:
-    """Access to the memory of peers on the same machine. Here there is none; `transport.shared`
-    has the real one."""
+    """The interface to the shared memory of peers on the same machine. This default shares nothing;
+    `transport.shared` implements it."""
 
     def sees(self, peer: int) -> bool:
         """Return whether `peer` can read this worker's parameters in shared memory."""
@@ -152,7 +152,7 @@ class Stats(Checkpointed):
 
 @dataclass
 class Context:
-    """Identity, time, outbox, counters, trace, instrument and the first fatal error."""
+    """The state shared by a worker's components: identity, time, outbox, counters and trace."""
 
     me: int
     run: str
@@ -186,7 +186,7 @@ class Context:
 
     @property
     def time(self) -> float:
-        """The local time of the current event."""
+        """The time of the current event, measured in this worker's training steps."""
         return self.clock.time(self.now_s)
 
     def send(
@@ -209,12 +209,12 @@ class Context:
         self.outbox.append(packet)
 
     def count_exchange(self, peer: int) -> None:
-        """Note that an exchange with `peer` is complete: it has the effect of all steps so far."""
+        """Record the step and the time at which an exchange with `peer` has completed."""
         self.stats.shared_steps = self.clock.steps
         self.stats.exchanged_s[str(peer)] = round(self.now_s, 3)
 
     def count_far_change(self, worker: int, left_out: bool) -> None:
-        """Note that a change of `worker` was far larger than the others', and trace the first."""
+        """Count an update of `worker` that was far larger than the others'; trace the first few."""
         counts = self.stats.left_out if left_out else self.stats.suspect
         count = counts[str(worker)] = counts.get(str(worker), 0) + 1
         if count <= MAX_TRACED_REFUSALS:

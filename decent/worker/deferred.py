@@ -1,4 +1,4 @@
-"""The queue of work that needs the worker's state while the optimizer has it.
+"""A queue for work that has to wait while the optimizer holds the lock on the parameters.
 
 Such work runs inside the guard of the state. If the guard raises `Busy`, the work waits in this
 queue, and the driver tries again: first soon, then less often, and at once when a local step has
@@ -28,7 +28,7 @@ class Busy(Exception):
 
 
 class DeferredWork:
-    """Runs actions inside `guard`, now or later. The guard must be reentrant."""
+    """Runs callbacks under the reentrant lock `guard`, and queues them while it is busy."""
 
     def __init__(self, guard: AbstractContextManager[object] | None = None) -> None:
         self.guard = guard or nullcontext()

@@ -94,7 +94,7 @@ class Window:
     _before_s: float = math.inf  # R₀ in the previous exchange
 
     def begin(self) -> None:
-        """Start to measure another exchange."""
+        """Start a new measurement of the minimum round-trip time, for the next exchange."""
         if self._least_s < math.inf:
             self._before_s = self._least_s
             self._least_s = math.inf
@@ -111,14 +111,13 @@ class Window:
         return min(whole, half + answered)
 
     def full(self, in_flight: int, limits: Limits) -> bool:
-        """Return whether the window limits the number in flight. If it does not, replies measure
-        R₀ only."""
+        """Return whether the window is full. Only then do replies adjust its size."""
         return not self.fixed and in_flight >= self._whole_window(limits)
 
     def measure(
         self, position: int, full: bool, took_s: float, deviation_s: float, limits: Limits
     ) -> None:
-        """Adjust the size to a reply.
+        """Adjust the window's size to the round-trip time of a reply.
 
         The chunk was sent as number `position` in flight and took `took_s`. `full` tells whether it
         filled the window, and `deviation_s` is the mean deviation of such times.
@@ -181,7 +180,7 @@ class Stream:
             yield chunk
 
     def next_s(self) -> float:
-        """Return when `due` has chunks next."""
+        """Return the time at which the next chunk has to be sent or retransmitted."""
         return -math.inf if self.open else self.retry_at_s()
 
     def on_sent(self, chunk: int, sent: EncodedChunk | None = None) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Handover:
-    """The default, for simulations: each step changes the worker's parameters at once.
+    """Tells how far the communicated parameters lag behind training; by default, not at all.
 
     In a real run, training has a model of its own, which is copied to the worker later.
     `communicator.demand.Demand` overrides these methods for that.
@@ -12,16 +12,16 @@ class Handover:
 
     @property
     def lag(self) -> int:
-        """The local steps that training makes before its model has the answer to a step."""
+        """The number of steps that training makes before it sees the result of communication."""
         return 0
 
     @property
     def interval(self) -> int:
-        """The least number of local steps between two arrivals of a value."""
+        """The minimum number of steps between two copies of a parameter from the training model."""
         return 1
 
     def steps_in(self, chunks: range, done: int) -> int:
-        """Return the number of local steps whose effect these chunks have, when `done` are made."""
+        """Return how many of the `done` training steps the copy of these chunks includes."""
         return done
 
     def is_under_way(self, chunks: range, step: int) -> bool:

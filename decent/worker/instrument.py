@@ -28,7 +28,7 @@ class Instrument:
         """Handle a restart of this worker, with a new epoch or with a neighbour's parameters."""
 
     def before_drift(self, chunk: int, change: Array) -> None:
-        """Handle drift before it happens: the rows of `chunk` will change by `change @ rows`.
+        """Observe a momentum or outer step just before it adds `change @ rows` to `chunk`.
 
         `change` is [S, S]. The slots' `systems[chunk]` is still the previous system.
         """
@@ -36,24 +36,24 @@ class Instrument:
     def on_mix(
         self, chunk: int, difference: Array, size: float, mix: Array, sign: float = 1.0
     ) -> None:
-        """Handle a mix: slot s of `chunk` changes by `mix[s]·sign·difference`.
+        """Observe an averaging step: state vector s of `chunk` gains `mix[s]·sign·difference`.
 
-        `size` is the norm of the difference, and `mix` refers to the slots of the paper.
+        `size` is the norm of the difference, and `mix` refers to the original basis.
         """
 
     def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
-        """Handle that this worker changes one `slot` of `chunk` by `difference`, on its own."""
+        """Observe a local write that changes state vector `slot` of `chunk` by `difference`."""
 
     def on_sparse(self, chunk: int, positions: Array, values: Array) -> None:
-        """Handle that `values` are added to the parameters at `positions`, all in `chunk`."""
+        """Observe that `values` are added to the parameters at `positions`, all in `chunk`."""
 
     def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
-        """Handle that an update of continuous means adds `values` to the common model."""
+        """Observe that a sparse update adds `values` to the common model."""
 
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]
     ) -> None:
-        """Handle that this worker has mixed `chunks` of exchange `seq` with `peer`.
+        """Observe that this worker has averaged `chunks` with `peer` in exchange `seq`.
 
         `initiator` tells whether this worker started the exchange.
         """
@@ -61,16 +61,15 @@ class Instrument:
     def on_abandoned(
         self, peer: int, peer_epoch: int, seq: int, chunks: list[int], reason: str
     ) -> None:
-        """Handle that this worker gives up `chunks`, which are in flight in exchange `seq`."""
+        """Observe that this worker gives up `chunks`, which are in flight in exchange `seq`."""
 
     def on_mean(
         self, number: int, among: tuple[int, ...], weight: float, chunks: Iterable[int]
     ) -> None:
-        """Handle part `number` of the means during the run. It is over the workers `among`, and was
-        applied in these chunks."""
+        """Observe that all-reduce `number`, over the workers `among`, was applied to `chunks`."""
 
     def sums_of(self, chunk: int, values: Array) -> Array:
-        """Return what this instrument measures of the values of a chunk, as a few sums."""
+        """Return a few linear projections of a chunk's values, for the audit; by default none."""
         return values[:0]
 
     def on_merge(

@@ -1,4 +1,4 @@
-"""Local time, the rate of exchanges that is achieved, and the constants of the dynamics for it.
+"""Measures time in training steps, and adapts the gossip momentum to the achieved exchange rate.
 
 The unit of local time is one local gradient step. Between two steps, local time advances with the
 wall clock at the measured speed, but never beyond the running step. So it stops while a worker
@@ -36,7 +36,7 @@ MIN_PACE = 1e-3
 
 @dataclass
 class StepClock(Checkpointed):
-    """The local time of a worker that reports its steps. Seconds may have any origin."""
+    """Converts seconds, from any origin, to *local time*: a fractional count of steps."""
 
     steps: int = 0
     step_s: float = 0.0  # duration of a step; 0 if it is not known
@@ -58,11 +58,11 @@ class StepClock(Checkpointed):
         self._since_s = now_s
 
     def leave_out_step(self) -> None:
-        """Do not time the running step, which includes something else."""
+        """Exclude the current step from the timing, because it includes more than training."""
         self._since_s = None
 
     def time(self, now_s: float) -> float:
-        """Return the local time at `now_s`."""
+        """Return the local time at `now_s`: finished steps plus a fraction of the current one."""
         if not self.step_s or self._since_s is None:
             return float(self.steps)
         return self.steps + min(1.0, max(0.0, (now_s - self._since_s) / self.step_s))
@@ -156,7 +156,7 @@ def check_system(name: str, system: System, isolated: bool) -> None:
 
 @dataclass
 class Momentum(Checkpointed):
-    """Updates the system of `slots` to the pace that `meter` measures.
+    """Adapts the gossip momentum of `slots` to the exchange rate that `meter` measures.
 
     An exchange mixes a `share` of the values. If `follows` is false, the pace stays the nominal
     one, as in the papers.
@@ -174,7 +174,7 @@ class Momentum(Checkpointed):
         self.pace = self.share
 
     def follow(self, time: float) -> None:
-        """Compute new constants if the pace has changed enough at local `time`."""
+        """Recompute the momentum's coefficients if the exchange rate has changed enough."""
         if not self.follows or not getattr(self.dynamics, "uses_chi", True):
             return
         intensity = self.meter.moment.intensity(time)

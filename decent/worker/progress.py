@@ -1,4 +1,4 @@
-"""One progress for the run: what workers tell each other about it, and when a slow one skips steps.
+"""Tracks the training progress of all workers, and decides when a slow one skips steps.
 
 A worker has two counts. Its *own steps* are those that it has made. The *run's step* says how far
 the planned work is done, and learning rates and the end of training follow it. They are equal
@@ -23,9 +23,9 @@ from decent.worker.peers.peer import Peer
 from decent.worker.wire import messages as m
 
 SAMPLE_S = 0.5
-"""steps are timed in groups that take at least so long"""
+"""the minimum duration of a group of steps that is timed"""
 SAMPLES = 15
-"""the speed is the median of so many groups, so that a pause for an evaluation does not count"""
+"""the number of timed groups whose median is the speed, so that an evaluation does not count"""
 AS_MUCH = 0.9
 """a plan is as large as another one if it has this share of its steps or samples"""
 SLACK_S = 2.0
@@ -61,11 +61,11 @@ class Progress:
         self._timed = self._clock.steps, now_s
 
     def leave_out_step(self) -> None:
-        """Do not time the running step, which includes something else."""
+        """Exclude the current step from the timing, because it includes more than training."""
         self._timed = None
 
     def on_steps(self, now_s: float) -> None:
-        """Note that the clock has counted further steps."""
+        """Update the measured time per step, after further steps have finished."""
         if self._timed is None:
             self.time_from(now_s)
             return
@@ -82,17 +82,17 @@ class Progress:
 
     @property
     def step(self) -> int:
-        """The run's step at this worker."""
+        """The global step at this worker: its own steps, adjusted for skipped or extra work."""
         return max(0, self._clock.steps + self.training.ahead)
 
     def report(self) -> m.Progress:
-        """Return what this worker tells its peers."""
+        """Return this worker's step count and speed, for its heartbeats."""
         steps = self._clock.steps
         return m.Progress(self.training, steps, self._step_s, self.since, self.ended, self.finish)
 
     def on_report(self, peer: int, report: m.Progress, may_use_leases: bool = True) -> None:
-        """Take the report of a peer. Its leases are not usable before this worker has taken the
-        checkpoint that the peer has taken."""
+        """Store a peer's progress. Without `may_use_leases`, ignore its new data assignments: they
+        are valid only after this worker has taken the same checkpoint as the peer."""
         before = self.reports.get(peer)
         if not may_use_leases:
             reading = None if before is None else before.training.reading
@@ -111,7 +111,7 @@ class Progress:
         return len(fingerprints - {0}) > 1
 
     def lead(self) -> float:
-        """Return the share of its plan that the foremost peer has done.
+        """Return the fraction of its planned steps that the most advanced peer has done.
 
         Peers with a smaller plan do not count, or they would end this worker's training early.
         Neither do those that divide epochs with this worker: the data set its pace.
@@ -120,17 +120,17 @@ class Progress:
         shares = [
             each.step / each.training.planned
             for _, each in self.living()
-            if _is_as_large(each.training, own) and not _share_epochs(each.training, own)
+            if _is_plan_as_large(each.training, own) and not _share_epochs(each.training, own)
         ]
         return min(1.0, max(shares, default=0.0))
 
     def lead_to_follow(self) -> float:
-        """Return the `lead` for a script. That is 0 until it has said how it reads its data: if it
-        divides epochs with its peers, skipping steps would lose its samples."""
+        """Return the fraction of training that a slow script may skip ahead to. It is 0 until the
+        script has said how it reads its data, because skipping could lose its samples."""
         return 0.0 if self.training.reading is None else self.lead()
 
     def step_to_join_at(self) -> int:
-        """Return the run's step for a worker that has just taken over a peer's model and steps."""
+        """Return the global step at which to continue after downloading a peer's model."""
         planned = self.training.planned
         others = [each.training for _, each in self.living()]
         step = round(self.lead() * planned)
@@ -149,7 +149,7 @@ class Progress:
         return left
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs, and the run's step. The driver tells the rest again."""
+        """Return the state for a checkpoint: the global step, and which restart this is."""
         return {"since": self.since, "step": self.step}
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -157,7 +157,7 @@ class Progress:
         self.since = state["since"]
 
 
-def _is_as_large(plan: m.Training, other: m.Training) -> bool:
+def _is_plan_as_large(plan: m.Training, other: m.Training) -> bool:
     if not plan.planned or not other.planned:
         return False
     samples = plan.planned * plan.batch
@@ -171,7 +171,7 @@ def _share_epochs(peer: m.Training, own: m.Training) -> bool:
 
 
 class Follower:
-    """Decides between two steps of a worker whether it skips some.
+    """Decides whether a slow worker skips steps to catch up with the most advanced one.
 
     It does if making up for the steps that it lacks would take too long. So workers of about equal
     speed make all their steps.
@@ -182,8 +182,8 @@ class Follower:
         self._before: deque[tuple[float, int]] = deque(maxlen=2)  # times, and the lead then
 
     def next_step(self, step: int, planned: int, lead: float, now_s: float) -> int:
-        """Return the run's step at which a worker continues that has reached `step`. `lead` is
-        described in `Progress`."""
+        """Return the step at which to continue: `step`, or a later one to catch up. `lead` is the
+        fraction of training that the most advanced peer has done."""
         foremost = round(lead * planned)
         if self._began_s is None:
             self._began_s = now_s

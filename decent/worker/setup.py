@@ -31,11 +31,11 @@ class RunSettings:
     lr_power: float = 0.0
     """how far continuous means may raise the step size (see `learning.scaled_rates`)"""
     first_step: int = 0
-    """that of its initial parameters. Continuous means begin with those of the highest"""
+    """the step of the initial parameters. Continuous means begin with those of the highest step"""
     merges_at_rest: bool = False
     """whether the drift reaches its limit before the final merge"""
     checkpoint_every: int = 0
-    """A checkpoint is due every so many steps, and when another worker has taken one."""
+    """the steps between checkpoints. One is also due when another worker has taken one"""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The state of one worker: S slots of d values, in chunks that drift each on its own clock.
+"""A worker's state: S vectors (*slots*) of d values, such as parameters and momentum, in chunks.
 
 Row 0 of the array holds the live parameters. The other rows are stored in the system's relative
 basis (`System.basis`), w_s = slot_s − (k_s/k_0)·slot_0, in which a gradient step changes row 0
@@ -46,14 +46,14 @@ def copy_in_slices(array: Array, between: Callable[[], None], out: Array | None 
 
 
 def _blocks(size: int) -> Iterator[slice]:
-    """Yield the consecutive blocks of a vector with so many values."""
+    """Yield slices that split a vector of length `size` into cache-sized blocks."""
     return (slice(start, min(start + BLOCK, size)) for start in range(0, size, BLOCK))
 
 
 class Slots:
-    """The state `array` (S, d), float32 or float64, which is changed in place.
+    """A worker's parameters and momentum vectors: `array` (S, d), float32 or 64, changed in place.
 
-    The array is given in the slots of the paper and converted to the relative basis here. Call the
+    The array is given in the original basis and converted to the relative basis here. Call the
     methods only inside the guard of the state (see `deferred`).
     """
 
@@ -80,7 +80,7 @@ class Slots:
         self._frozen = False
 
     def span(self, chunk: int) -> slice:
-        """Return the columns of `chunk`."""
+        """Return the slice of the flat parameter vector that `chunk` covers."""
         return slice(chunk * self.chunk, min(self.values, (chunk + 1) * self.chunk))
 
     def size(self, chunk: int) -> int:
@@ -88,8 +88,8 @@ class Slots:
         return min(self.chunk, self.values - chunk * self.chunk)
 
     def stale(self, time: float, age: float) -> list[int]:
-        """Return the chunks that drift would change, if they have not drifted for `age` or have an
-        outer step to make."""
+        """Return the chunks whose lazy momentum update is `age` or more behind `time`, or that have
+        an outer step pending."""
         return [
             chunk
             for chunk in range(self.chunks)
@@ -98,7 +98,7 @@ class Slots:
         ]
 
     def drift(self, chunk: int, time: float) -> None:
-        """Bring `chunk` to local `time` and to the current system."""
+        """Apply the pending momentum and outer steps to `chunk`, up to local `time`."""
         if self._frozen:
             return
         old = self.systems[chunk]
@@ -118,11 +118,11 @@ class Slots:
         self._times[chunk] = time
 
     def freeze(self) -> None:
-        """Stop all drift, because a merge uses row 0 as it is now."""
+        """Stop all momentum updates, because a merge reads the parameters as they are now."""
         self._frozen = True
 
     def freeze_at_rest(self) -> None:
-        """Let drift reach its limit, then freeze. Raise DynamicsError if it has no limit."""
+        """Let the momentum run out, then freeze the state. Raise DynamicsError if it never does."""
         matrix = self.system.relative.rest
         if matrix is None:
             message = 'merge.of = "rest" needs dynamics that come to rest, such as a2cid2'
@@ -145,13 +145,13 @@ class Slots:
 
     @property
     def sends_parameters(self) -> bool:
-        """Whether an exchange sends row 0 itself, and no combination of rows."""
+        """Whether an exchange sends the parameters, and not a combination of state vectors."""
         first, *others = self.system.relative.message
         return bool(first == 1) and not any(others)
 
     def message(self, chunk: int, time: float) -> Array:
-        """Return what `snapshot` does, but without a copy if that is possible. It is valid until
-        the state changes."""
+        """Return the values that an exchange sends for `chunk`, without a copy if possible. They
+        are valid until the state changes."""
         if not self.sends_parameters:
             return self.snapshot(chunk, time)
         self.drift(chunk, time)
@@ -166,9 +166,9 @@ class Slots:
         sign: float = 1.0,
         compute: Callable[[slice], object] = lambda block: None,
     ) -> float | None:
-        """Add `mix[s]·sign·difference` to slot s, and return ‖difference‖².
+        """Add `mix[s]·sign·difference` to each state vector s of `chunk`; return ‖difference‖².
 
-        `mix` refers to the slots of the paper. The chunk is processed block by block, so that its
+        `mix` refers to the original basis. The chunk is processed block by block, so that its
         values come from memory once. `compute(block)` may write each block of the difference just
         before it is used.
 
@@ -181,7 +181,7 @@ class Slots:
         coefficients = self.system.basis @ mix
         max_size = self._max_norm / max(1.0, float(np.abs(coefficients).max()))
         rows = self.array[:, self.span(chunk)]
-        multiples = _Multiples(coefficients)
+        multiples = _ScaledRowAdder(coefficients)
         squared = 0.0
         added = 0  # values
         try:
@@ -205,7 +205,7 @@ class Slots:
         return squared
 
     def step_outwards(self, chunk: int, time: float, sent: Array, mean: Array) -> float | None:
-        """Make an outer step in which row 0 is the `mean` of what all workers have `sent`.
+        """Make an outer optimizer step on `chunk`, from the `mean` of what all workers have `sent`.
 
         The local steps that were made since it was sent stay. Returns None like `add`, if the
         result would not be finite.
@@ -236,7 +236,7 @@ class Slots:
         return size * size
 
     def read(self, chunk: int, slot: str) -> Array:
-        """Return the values of `chunk` in a slot of the paper, without a copy if possible."""
+        """Return `chunk` of the state vector named `slot`, without a copy if possible."""
         number = self.system.slots.index(slot)
         rows = self.array[:, self.span(chunk)]
         coefficients = self.systems[chunk].inverse[number]
@@ -248,14 +248,14 @@ class Slots:
         return combined
 
     def overwrite(self, chunk: int, time: float, slot: str, values: Array) -> None:
-        """Give `chunk` these `values` in one slot of the paper. The other slots stay."""
+        """Set `chunk` of the state vector named `slot` to `values`. The other vectors stay."""
         self.drift(chunk, time)
         number = self.system.slots.index(slot)
         difference = values - self.read(chunk, slot)
         self.instrument.on_overwrite(chunk, number, difference)
         if number == 0:
             self.before_change(chunk, True)
-        _Multiples(self.system.basis[:, number]).add(
+        _ScaledRowAdder(self.system.basis[:, number]).add(
             1.0, difference, self.array[:, self.span(chunk)]
         )
         self._resting[chunk] = False
@@ -286,7 +286,7 @@ class Slots:
             self.array[0, span] = new
 
     def plain(self) -> Array:
-        """Return a copy of the state in the slots of the paper."""
+        """Return a copy of the state vectors, converted from the storage basis to the original."""
         result = self.array.copy()
         for chunk, system in enumerate(self.systems):
             rows = self.array[:, self.span(chunk)]
@@ -294,7 +294,7 @@ class Slots:
         return result
 
     def reset(self, state: Array, time: float) -> None:
-        """Start again at `time` with a state in the slots of the paper."""
+        """Replace all state vectors by `state`, given in the original basis, at local `time`."""
         self.array[:] = state
         _to_relative_basis(self.array, self.system)
         self.systems = [self.system] * self.chunks
@@ -302,7 +302,7 @@ class Slots:
         self._resting = [not self.array[1:].any()] * self.chunks
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs. Arrays are not copied."""
+        """Return the state for a checkpoint. Arrays are not copied."""
         used = [*self.systems, self.system]
         systems = list(dict.fromkeys(used))
         return {
@@ -314,7 +314,7 @@ class Slots:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Continue from the state of slots of the same shape."""
+        """Restore the state vectors from a checkpoint of the same shape."""
         systems = [System(**{**each, "slots": tuple(each["slots"])}) for each in state["systems"]]
         *self.systems, self.system = (systems[k] for k in state["which"])
         self._times = list(state["times"])
@@ -322,8 +322,7 @@ class Slots:
         self.array[:] = state["array"]
 
     def _changes_until(self, chunk: int, time: float) -> bool:
-        """Return whether `chunk` changes until `time`. Without an outer step, it does not if there
-        is no flow, or if only row 0 is not zero and the flow does not change that row."""
+        """Return whether momentum or an outer step would change `chunk` by local `time`."""
         system = self.systems[chunk]
         since = self._times[chunk]
         drifts = system.drifts and (
@@ -343,13 +342,13 @@ class Slots:
 
 
 def _to_relative_basis(array: Array, system: System) -> None:
-    """Convert `array` in place from the slots of the paper."""
+    """Convert state vectors in place to the basis in which a gradient step changes only row 0."""
     for row, share in zip(array[1:], system.basis[1:, 0], strict=True):
         if share:
             row += float(share) * array[0]
 
 
-class _Multiples:
+class _ScaledRowAdder:
     """Adds multiples of a vector to rows, with one of the `coefficients` for each row.
 
     Each multiple is computed in place from the one before. The largest comes first, so that no

@@ -47,7 +47,7 @@ USES_STATE = m.ChunkRequest, m.Reply, m.Decline, m.Show, m.Shown
 
 
 class Worker:
-    """Worker `me` of `topology`.
+    """The communication protocol of worker number `me`, as a state machine without I/O.
 
     `state` (S, d) is changed in place; row 0 holds the live parameters.
     """
@@ -213,7 +213,7 @@ class Worker:
 
     @property
     def progress(self) -> float | None:
-        """The share of the planned steps that is done, or None without a plan."""
+        """The fraction of the planned steps that is done, or None without a plan."""
         return None if not self.steps else min(1.0, self.run_progress.step / self.steps)
 
     # events
@@ -229,8 +229,8 @@ class Worker:
         self.poll(now_s)
 
     def on_ready(self) -> None:
-        """Note that training is told that it may begin. It may wait long for other machines, so its
-        first step says nothing about its speed, or about the length of a round of means."""
+        """Exclude the first training step from the speed measurements, because it may include a
+        long wait for other machines."""
         if not self.context.limits.waits_before_training:
             return
         self.run_progress.leave_out_step()
@@ -384,8 +384,8 @@ class Worker:
                 self.means.request()
 
     def refresh(self, now_s: float) -> None:
-        """Let every chunk drift to `now_s`, before a gradient is computed. Raise Busy if the guard
-        does."""
+        """Apply the pending momentum updates to all chunks, before a gradient is computed. Raise
+        Busy if the optimizer holds the lock."""
         self.context.now_s = now_s
         for chunk in range(self.slots.chunks):
             with self.deferred.guard:  # for each chunk, so that the optimizer waits for one only
@@ -414,7 +414,7 @@ class Worker:
         return self.checkpoints.due_step
 
     def rejoin(self, tree: Tree | None, now_s: float) -> None:
-        """Return to a run with a new epoch, before `start`.
+        """Rejoin a run after a restart of this worker. Call this before `start`.
 
         The state comes from this worker's own checkpoint `tree`, or from a neighbour if there is
         none. Exchanges that were open before the restart are settled by rule (see `membership`).
@@ -438,13 +438,13 @@ class Worker:
             self.download = Download(self.slots, self.context, self.peers, self._on_downloaded)
 
     def _on_downloaded(self, vector: Array, steps: int) -> None:
-        """Take a neighbour's parameters. The other slots are as at the start of a run."""
+        """Continue with the parameters downloaded from a neighbour, and reset the momentum."""
         self.download = None
         self._continue_at(steps, vector)
 
     def _continue_at(self, steps: int, vector: Array | None = None) -> None:
-        """Continue at the step of the peer whose parameters this worker has read: `vector`, unless
-        they are in the slots already."""
+        """Jump to the step count of the peer whose model was downloaded. `vector` has its
+        parameters, unless they are loaded already."""
         self.context.clock.advance(steps, self.context.now_s)
         self.run_progress.time_from(self.context.now_s)
         self.checkpoints.step = steps

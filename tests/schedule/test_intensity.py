@@ -143,7 +143,7 @@ def test_the_state_of_a_schedule_does_not_grow(rule: Any) -> None:
         (-1.0, "-1.0"),
         ([[0.5, 1.0]], "must increase from 0"),
         ([[0.0, 1.0], [0.5, math.nan]], "nan"),
-        ([1.0, 2.0], "pairs of a share"),
+        ([1.0, 2.0], "pairs of a fraction"),
         ([], "must increase from 0"),
         ("math:nothing", "math:nothing"),
     ],

@@ -1,4 +1,4 @@
-"""In a large run, each block of the model has a *collector*, so that traffic does not grow with N.
+"""Sharded aggregation for large runs: one worker, the *collector*, sums each block of the model.
 
 A worker that sends its update to N − 1 peers can give each only that share of its uplink. Instead
 it may *propose* its largest changes in each block to that block's collector only. The collector
@@ -25,25 +25,26 @@ from decent.worker.slots import Array
 from decent.worker.wire.messages import Layer
 
 LEAST_COLLECTORS = 12
-"""With fewer, the delay of a second hop costs more than the denser updates bring."""
+"""With fewer collectors, the delay of a second hop costs more than the denser updates bring."""
 ENOUGH_SHARE = 0.02
 """A worker that can send all peers this share of its values in a round needs no collectors."""
 MOST_LOAD = 1.25
-"""No worker collects more than so many times its equal share of the model's values."""
+"""The maximum ratio of the values that one worker collects to the mean over all workers."""
 REMNANT = 1e-3
 """A sum is forgotten when this share of it is left, and nothing more was proposed."""
 
 
 class Block(NamedTuple):
-    """Every k-th value of a `piece`, from `offset` on. So each block has a part of every layer."""
+    """A strided shard of a model `piece`: every k-th value from `offset` on, so of every layer."""
 
     piece: int
     offset: int
 
 
 def blocks_per_piece(sizes: Sequence[int], workers: int) -> int:
-    """Return into how many blocks pieces of these `sizes` are cut, so that all workers collect
-    about as many values. Each block costs two messages in a round, so they are as few as possible.
+    """Return into how many blocks to split each model piece, to balance the workers' loads.
+
+    Each block costs two messages in a round, so they are as few as possible.
     """
     for count in range(math.ceil(workers / len(sizes)), workers):
         collectors = np.arange(count * len(sizes)) % workers
@@ -54,7 +55,7 @@ def blocks_per_piece(sizes: Sequence[int], workers: int) -> int:
 
 
 class Blocks:
-    """Divides the `common` model among so many `workers`. A piece has `per_piece` blocks."""
+    """Shards each piece of the `common` model into blocks, for different workers to aggregate."""
 
     def __init__(self, common: CommonModel, workers: int) -> None:
         sizes = [common.size(piece) for piece in range(len(common.spans))]
@@ -63,7 +64,7 @@ class Blocks:
         self._workers = workers
 
     def of_piece(self, piece: int) -> list[Block]:
-        """Return the blocks of a piece."""
+        """Return the blocks into which one piece of the model is split."""
         return [Block(piece, k) for k in range(min(self.per_piece, self._common.size(piece)))]
 
     def size(self, block: Block) -> int:
@@ -71,7 +72,7 @@ class Blocks:
         return len(range(block.offset, self._common.size(block.piece), self.per_piece))
 
     def number(self, block: Block) -> int:
-        """Return the number of a block in messages. It comes after those of all pieces."""
+        """Return the id of a block in messages. Lower ids stand for whole pieces of the model."""
         return len(self._common.spans) + block.piece * self.per_piece + block.offset
 
     def with_number(self, number: int) -> Block:
@@ -83,17 +84,17 @@ class Blocks:
         return block
 
     def collector(self, block: Block, collectors: Sequence[int]) -> int:
-        """Return which of the `collectors` gets a block: its own worker, unless that is missing."""
+        """Return the worker that aggregates `block`: its owner, or else one of `collectors`."""
         number = self.number(block)
         own = number % self._workers
         return own if own in collectors else collectors[number % len(collectors)]
 
     def decode(self, block: Block, layers: Sequence[Layer], payload: Array) -> sparse.Sparse:
-        """Return a vector of a block. Raises ProtocolError if it is malformed."""
+        """Decode a sparse update of `block`. Raises ProtocolError if it is malformed."""
         return sparse.decode(layers, payload, self.size(block))
 
     def in_piece(self, block: Block, vector: sparse.Sparse) -> sparse.Sparse:
-        """Return a vector of a block with the positions that its values have in the piece."""
+        """Convert a sparse vector's indices from a block to the model piece that contains it."""
         return vector._replace(positions=vector.positions * self.per_piece + block.offset)
 
     def start(self, block: Block) -> int:
@@ -104,7 +105,7 @@ class Blocks:
 
 @dataclass
 class Sum:
-    """The sum of the proposals for one block that its collector has not sent on yet."""
+    """The accumulated updates of one block that this worker has not broadcast yet."""
 
     values: Array
     due_s: float
@@ -113,7 +114,7 @@ class Sum:
 
 
 class Sums:
-    """The sums of the `blocks` that a worker collects."""
+    """Accumulates the workers' updates for the blocks that this worker aggregates."""
 
     def __init__(self, blocks: Blocks) -> None:
         self.of_block: dict[Block, Sum] = {}
@@ -122,7 +123,7 @@ class Sums:
 
     @property
     def due_s(self) -> float:
-        """When the next sum is to be sent."""
+        """The time at which the next block's accumulated updates are to be broadcast."""
         return next((each.due_s for each in self.of_block.values()), math.inf)
 
     @property
@@ -131,7 +132,7 @@ class Sums:
         return sum(each.values.size for each in self.of_block.values())
 
     def add(self, block: Block, proposal: sparse.Sparse, now_s: float) -> None:
-        """Add a proposal."""
+        """Add a worker's sparse update to the accumulated sum of `block`."""
         if block not in self.of_block:
             self.of_block[block] = Sum(np.zeros(self._blocks.size(block), np.float32), now_s)
         total = self.of_block[block]
@@ -139,7 +140,7 @@ class Sums:
         total.full_norm = None
 
     def subtract(self, block: Block, sent: sparse.Sparse | None, due_s: float) -> None:
-        """Note what was `sent` of a sum, if anything was large enough. The rest is due later."""
+        """Subtract what was `sent` from a block's sum, and schedule the remainder for `due_s`."""
         total = self.of_block.pop(block)
         if sent is None:
             return
@@ -150,7 +151,7 @@ class Sums:
             self.of_block[block] = total
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs."""
+        """Return the state for a checkpoint."""
         return {"sums": [[*block, each.values] for block, each in self.of_block.items()]}
 
     def restore(self, state: Mapping[str, Any]) -> None:

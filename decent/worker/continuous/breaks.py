@@ -20,15 +20,15 @@ from decent.worker.wire import messages as m
 LONGEST_S = 300.0
 """for how long updates are kept for a peer that counts as dead"""
 FILL = 0.8
-"""the share of the history's room that a worker fills in that time, if it is alone"""
+"""the fraction of the history's capacity that a worker alone fills in `LONGEST_S`"""
 LEAST_SHARE = 0.25
 """A side that has made less than this share of the other's steps has not trained, but slept."""
 FEW_ROUNDS = 4
-"""A worker that lacks no more of a peer has got its updates through others."""
+"""If at most this many rounds of a peer's updates are missing, others have relayed them."""
 
 
 class Break(NamedTuple):
-    """A `peer` counts as dead since `began_s`. `status` is its last one."""
+    """An outage: `peer` has counted as dead since `began_s`. `status` is the last that it sent."""
 
     peer: Peer
     status: m.Status
@@ -51,8 +51,8 @@ class Breaks:
         own_steps = context.clock.steps - silent_steps
         self._breaks[peer.id] = Break(peer, status, context.now_s, own_steps, rate)
 
-    def _repairable(self, history: History) -> list[Break]:
-        """Return the breaks that the kept updates can still repair."""
+    def _recoverable_outages(self, history: History) -> list[Break]:
+        """Return the outages whose peers can still catch up from the buffered updates."""
         return [
             each
             for each in self._breaks.values()
@@ -63,18 +63,18 @@ class Breaks:
         ]
 
     def awaited_counts(self, history: History) -> list[tuple[int, ...]]:
-        """Return which updates each peer has for which the later ones are kept."""
-        return [each.status.counts for each in self._repairable(history)]
+        """Return the update counts of each disconnected peer that can still catch up."""
+        return [each.status.counts for each in self._recoverable_outages(history)]
 
     def bytes_per_second(self, history: History) -> float:
-        """Return how much a worker may add to the history while no peer answers."""
+        """Return the rate at which updates may be buffered while all peers are disconnected."""
         lasting = FILL * history.room / LONGEST_S
-        rates = (min(lasting, each.rate or math.inf) for each in self._repairable(history))
+        rates = (min(lasting, each.rate or math.inf) for each in self._recoverable_outages(history))
         return min(rates, default=math.inf)
 
     def on_status(self, status: m.Status, history: History, pieces: int) -> None:
-        """End the break of the peer with this status, if it has one. The model has so many
-        `pieces`."""
+        """End the outage of a peer that is heard again, and mark the updates made while both sides
+        trained apart. `pieces` is the number of pieces in the model."""
         ended = self._breaks.pop(status.src, None)
         if ended is None or not ended.status.root == status.root == history.root:
             return

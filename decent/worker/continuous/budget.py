@@ -1,4 +1,4 @@
-"""Decide how many values a round of continuous means sends: what links and processor allow."""
+"""Decide how many values each round of updates sends, within the bandwidth and CPU limits."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from decent.worker.continuous import sparse
 from decent.worker.continuous.replica import Other, Replica
 
 MOST_BITS = 2.0
-"""for each value of the model, in one round. That sends half of them, and a tenth of the squared
-difference is left"""
+"""the maximum bits per parameter in one round. That sends half of the values, and leaves a tenth of
+the squared difference"""
 FIRST_BITS = 0.03
-"""the same before anything is known about a link"""
+"""the bits per parameter in a round, before the link has been measured"""
 LEAST_BYTES = 32
-"""in an update"""
+"""the minimum budget for one update"""
 FILL = 0.9
-"""the share of a round for which the link is to be busy"""
+"""the fraction of a round for which the link is to be busy"""
 READ_FILL = 0.2
-"""the same while a peer reads the whole model, until `READ_S` after its latest request"""
+"""replaces `FILL` while a peer downloads the model, until `READ_S` after its latest request"""
 READ_S = 2.0
 
 # What a round costs a processor core, of which it is to take two thirds at most:
@@ -29,7 +29,7 @@ VALUE_S = 12e-9
 SENT_VALUE_S = 100e-9
 """a round needs this time for each value that any worker sends"""
 LEAST_EFFORT = 0.1
-"""if rounds take longer than planned, they send down to this share of what that allows"""
+"""the lowest fraction of the CPU budget to which late rounds are reduced"""
 
 
 def shortest_round_s(values: int, workers: int) -> float:
@@ -38,7 +38,7 @@ def shortest_round_s(values: int, workers: int) -> float:
 
 
 class Budget:
-    """What the worker with this `replica` may send, in payloads of at most `limit` bytes."""
+    """A worker's bandwidth and CPU budget for updates. A payload has at most `limit` bytes."""
 
     def __init__(
         self, replica: Replica, limit: int, is_training_paused: Callable[[], bool]
@@ -80,27 +80,29 @@ class Budget:
         return min(allowed, more_than_enough, max(least, measured))
 
     def share_for_all(self, rate: float, round_s: float, size: int) -> float:
-        """Return the share of the values that all peers can be sent, of a piece of this `size`."""
-        bits = self._fill * 8 * rate * round_s / self._replica.slots.values
+        """Return the fraction of a piece's `size` values that one round can send to all peers."""
+        bits = self._link_usage * 8 * rate * round_s / self._replica.slots.values
         bits = min(bits, FILL * 8 * self._limit / size)
         return self._affordable_share(bits, round_s, 1 + len(self._replica.alive))
 
     def share_of_blocks(self, rate: float, round_s: float, values: float) -> float:
-        """Return the share of so many `values` that a peer can be sent in half of a round."""
-        return self._affordable_share(self._fill * 8 * rate * round_s / 2 / values, round_s, 3)
+        """Return the fraction of `values` parameters that half a round can send to one peer."""
+        return self._affordable_share(
+            self._link_usage * 8 * rate * round_s / 2 / values, round_s, 3
+        )
 
     @property
-    def _fill(self) -> float:
+    def _link_usage(self) -> float:
         return READ_FILL if self._context.now_s < self._replica.read_s + READ_S else FILL
 
     def _affordable_share(self, bits: float, round_s: float, models: int) -> float:
-        """Return the share that takes these `bits` for each value, or less if a round is too short
-        to encode or decode so many sparse `models`."""
+        """Return the fraction of values that fits into `bits` per parameter, or less if the CPU
+        cannot encode or decode `models` sparse models in one round."""
         affordable = round_s / (SENT_VALUE_S * self._replica.slots.values * models)
         share = sparse.share_for(min(MOST_BITS, bits))
         return min(share, self._effort * self._allowed_effort * affordable)
 
     @property
     def _allowed_effort(self) -> float:
-        """The share of the usual processor time; all of it while no step needs the processor."""
+        """The fraction of the CPU budget that communication may use; 1 while training is paused."""
         return 1.0 if self._is_training_paused() else self._context.limits.effort

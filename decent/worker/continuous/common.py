@@ -1,4 +1,4 @@
-"""The common model: the same integers at all workers.
+"""The model that all workers share, in fixed-point integers so that all copies are identical.
 
 Workers add the updates of each other in whatever order they arrive. Sums of floating-point numbers
 would depend on that order, and sums of integers do not. So a value is a multiple of `UNIT`. The
@@ -26,7 +26,7 @@ MOST_CHUNKS = 16
 
 
 class CommonModel:
-    """The common model of a worker with these `slots`. It is empty until `copy_from` or `clear`.
+    """A worker's fixed-point copy of the shared model. It is empty until `copy_from` or `clear`.
 
     An update concerns one piece, which is a range of the slots' chunks.
     """
@@ -47,7 +47,7 @@ class CommonModel:
         return int(span.stop - span.start)
 
     def copy_from(self, vector: Array, between: Callable[[], None]) -> None:
-        """Take the values of `vector`. Raises ModelError if one of them is too large."""
+        """Set the model to `vector`, in fixed point. Raises ModelError if a value is too large."""
         self.pieces = []
         for span in self.spans:
             between()
@@ -66,7 +66,7 @@ class CommonModel:
         self.pieces = [np.zeros(self.size(piece), np.int32) for piece in range(len(self.spans))]
 
     def snapshot(self) -> list[Array]:
-        """Return the pieces as they are now. Each is copied only when it changes."""
+        """Return a copy-on-write snapshot of the model's pieces."""
         for values in self.pieces:
             values.flags.writeable = False
         return list(self.pieces)
@@ -74,16 +74,16 @@ class CommonModel:
     def add(self, piece: int, update: Sparse) -> None:
         """Add an update to a piece."""
         sums = self.pieces[piece][update.positions] + update.integers
-        self._room_for(piece, sums)[update.positions] = sums
+        self._writable_piece(piece, sums)[update.positions] = sums
 
     def add_run(self, piece: int, start: int, integers: Array) -> None:
         """Add `integers` to consecutive values of a piece, from `start` on."""
         run = slice(start, start + len(integers))
         sums = self.pieces[piece][run] + integers.astype(np.int64)
-        self._room_for(piece, sums)[run] = sums
+        self._writable_piece(piece, sums)[run] = sums
 
     def values(self, piece: int) -> Array:
-        """Return the values of a piece, in the precision of the slots."""
+        """Return one piece of the model as floats, in the dtype of the parameters."""
         values = self.pieces[piece].astype(self._slots.array.dtype)
         values *= UNIT
         return values
@@ -103,8 +103,8 @@ class CommonModel:
             np.subtract(own[block], out, out=out)
         return difference, squared**0.5
 
-    def _room_for(self, piece: int, integers: Array) -> Array:
-        """Return the array of a piece, after making sure that it can take these integers."""
+    def _writable_piece(self, piece: int, integers: Array) -> Array:
+        """Return a writable array for a piece, widened to int64 if `integers` would overflow."""
         values = self.pieces[piece]
         if values.dtype == np.int32 and max(integers.max(), -integers.min()) >= 2**31:
             values = values.astype(np.int64)

@@ -1,4 +1,4 @@
-"""Keep workers with very different data from training on models that only suit their own.
+"""Detect and correct client drift: workers with very different data pull the model apart.
 
 A worker's parameters are the common model a plus its unsent changes. If it has only some classes,
 these changes fit them within a step or two. Its gradients then say little about what a lacks.
@@ -32,31 +32,31 @@ from decent.worker.slots import Array
 MEMORY = 0.98
 """the weight of an update in u_j after one more round"""
 FIRST_ROUNDS = 4
-"""before O says enough"""
+"""the rounds to observe before the opposition O is trusted"""
 BEGINS = 2.0
 """the opposition above which workers count as drifting"""
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
-"""The correction needs updates that act on all gradients within so many steps."""
+"""the maximum staleness of updates, in steps, for the correction to begin and to continue"""
 
 LR_FACTOR = 0.25
 """Setting a step aside in advance is stable up to a quarter of the highest rate of one machine."""
 GAIN = 1.5 / LR_FACTOR
-"""for an update, so that the common model makes somewhat longer steps than one machine"""
+"""the factor for updates, so that the common model makes somewhat longer steps than one machine"""
 LOST_ROUNDS = 3
 """The first rounds send nothing, because their steps were made without `LR_FACTOR`."""
 LOOK_AHEAD = 3.0
-"""the parameters have the updates of the latest round so many more times than a"""
+"""the multiple of the latest round's updates by which the parameters lead the common model"""
 
 LONGEST = 1.5
 """a step is shortened to this multiple of the usual length"""
 ADAPTATION = 0.02
 """the weight of the latest step in the usual length"""
 MOST_GROWTH = 1.03
-"""of the usual length in a round, as in a warm-up"""
+"""the maximum factor by which the usual step length grows in a round, as in a warm-up"""
 
 
 class Drift:
-    """Tells from the updates of so many `workers` whether their drift has to be corrected."""
+    """Detects client drift from the workers' recent updates, and decides when to correct it."""
 
     def __init__(self, workers: int, values: int) -> None:
         self.is_strong = False
@@ -71,12 +71,12 @@ class Drift:
 
     @property
     def has_short_steps(self) -> bool:
-        """True if the unsent steps were made with `LR_FACTOR`."""
+        """True if all unsent steps were made with the learning rate reduced by `LR_FACTOR`."""
         return self._corrected_rounds > LOST_ROUNDS
 
     @property
     def gain(self) -> float:
-        """The factor for an update."""
+        """The factor that scales updates up, to compensate for the reduced learning rate."""
         return GAIN if self.has_short_steps else 1.0
 
     def on_update(self, origin: int, positions: Array, values: Array) -> None:
@@ -85,7 +85,7 @@ class Drift:
             self._updates.add(origin, positions, values)
 
     def on_round(self, delay: float) -> None:
-        """Note the end of a round. Updates act after `delay` steps."""
+        """Decide whether the next round corrects drift. Updates are `delay` steps stale."""
         self._watched_rounds += 1
         if not self.is_strong and self._watched_rounds > FIRST_ROUNDS:
             each, together = self._updates.norms()
@@ -102,16 +102,16 @@ class Drift:
 
 
 class Aside(NamedTuple):
-    """A worker's own changes to one piece until `step`, which it keeps out of its parameters."""
+    """An error-feedback buffer: unsent changes up to `step`, kept out of the parameters."""
 
     step: int
     unsent: Array
     offset: Array
     """the steps that training is expected to make until its model follows, minus the look-ahead"""
     usual: float = 0.0
-    """the length of a step"""
+    """the running average of a step's norm"""
     rounds: int = 1
-    """in which something was set aside"""
+    """the number of rounds in which changes were set aside"""
 
     @property
     def total(self) -> Array:
@@ -122,7 +122,7 @@ class Aside(NamedTuple):
 def next_aside(
     before: Aside | None, difference: Array, step: int, lag: int
 ) -> tuple[Aside, Array | float]:
-    """Return what is set aside after this `step`, and what is cut off for good.
+    """Return the error-feedback buffer after `step`, and the changes that are clipped away.
 
     `difference` has the unsent changes. It loses what is cut off, and becomes a part of the result.
     Training makes `lag` further steps before its model follows.

@@ -31,13 +31,13 @@ OVERHEAD = 500
 
 
 def room_for(values: int) -> int:
-    """Return the bytes of updates that are kept for peers: as many as the common model has. A peer
-    that lacks more is served faster with the whole model."""
+    """Return the size in bytes of the retransmission buffer, for a model of `values` parameters. A
+    peer that lacks more is served faster with the whole model."""
     return max(LEAST_ROOM, 4 * values)
 
 
 class Entry(NamedTuple):
-    """An update without its envelope."""
+    """A stored update: its metadata and its encoded values."""
 
     content: m.Content
     payload: Array
@@ -51,7 +51,7 @@ class Entry(NamedTuple):
 
 @dataclass
 class Origin:
-    """The updates of one worker, as far as this one has them."""
+    """The updates received from one worker: applied, buffered out of order, or requested again."""
 
     count: int = 0  # how many the common model has
     check: int = 0  # of the last of them
@@ -65,12 +65,12 @@ class Origin:
 
     @property
     def forgotten(self) -> int:
-        """How many of the first updates are not kept any more."""
+        """The number of old updates that were dropped from the retransmission buffer."""
         return self.count - len(self.kept)
 
 
 class History:
-    """The updates since the model at `mark`. Its root is 0 if there is no common model.
+    """The log of updates applied since the model version `mark`. `root` is 0 without a model.
 
     The latest ones are kept, in at most `room` bytes.
     """
@@ -99,12 +99,12 @@ class History:
 
     @property
     def mark(self) -> m.Mark:
-        """The description of the present common model."""
+        """The version of the common model: the count and last checksum of each worker's updates."""
         checks = tuple(origin.check for origin in self.origins)
         return m.Mark(self.root, self.generation, self.counts, checks)
 
     def offer(self, entry: Entry) -> bool:
-        """Keep an update until it is its turn. Return False if it is not new."""
+        """Buffer an update until it can be applied in order. Return False for a duplicate."""
         number = entry.content.number
         origin = self.origins[entry.content.origin]
         if number <= origin.count or number in origin.early:
@@ -114,7 +114,7 @@ class History:
         return True
 
     def ready(self) -> Entry | None:
-        """Return an update whose turn it is, if there is one."""
+        """Return a buffered update that is next in its sender's sequence, or None."""
         for origin in self.origins:
             if origin.early and origin.count + 1 in origin.early:
                 return origin.early[origin.count + 1]
@@ -131,7 +131,7 @@ class History:
         self._keep_for_peers(entry)
 
     def between(self, worker: int, first: int, last: int) -> Iterator[Entry]:
-        """Yield the updates of a worker with these numbers that are kept, a batch at most."""
+        """Yield the stored updates of `worker` numbered `first` to `last`, at most `BATCH`."""
         origin = self.origins[worker]
         start = max(first, origin.forgotten + 1)
         for number in range(start, min(last, origin.count, first + BATCH - 1) + 1):
@@ -156,7 +156,7 @@ class History:
     # checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Return what `restored` needs. Updates that are not applied yet are sent again."""
+        """Return the state for a checkpoint. Updates that are not applied yet are sent again."""
         kept = [entry for origin in self.origins for entry in origin.kept]
         return {
             "mark": msgspec.to_builtins(self.mark),

@@ -48,10 +48,10 @@ STATUS_S = 0.05
 
 
 class ContinuousMeans:
-    """The continuous means of worker `context.me`, whose `peers` are all other workers.
+    """Keeps a worker's model close to all `peers` by streaming sparse updates during training.
 
     `on_joined(steps)` is called when a worker that had no parameters has read those of a peer,
-    which has made so many steps. `lr_power` is described in `StepSize`. Of workers that begin with
+    with its number of steps. `lr_power` is described in `StepSize`. Of workers that begin with
     different parameters, those with the highest `generation` count.
     """
 
@@ -86,7 +86,7 @@ class ContinuousMeans:
 
     @property
     def weight(self) -> float:
-        """The weight of this worker."""
+        """The weight of this worker in the average of the models."""
         return self.sender.weight
 
     @weight.setter
@@ -106,8 +106,8 @@ class ContinuousMeans:
         self.recovery.has_parameters = False
 
     def return_late(self, up_to_date: bool) -> None:
-        """Continue in a run that has begun. Parameters from a peer are `up_to_date`. With those of
-        a checkpoint, this worker trains only until it has read the common model."""
+        """Rejoin a run in progress. Parameters from a peer are `up_to_date`; those from a
+        checkpoint are used only until the common model has been downloaded."""
         self._begins = False
         self.replica.came_late = True
         self.replica.start_again()
@@ -122,13 +122,13 @@ class ContinuousMeans:
     # time passes
 
     def poll(self) -> None:
-        """Do what is due."""
+        """Send the updates, retransmission requests and status messages that are due."""
         if not self._fixed:
             self.recovery.poll()
             if self.replica.screen.holds and self.replica.complete and self._has_news:
-                self.context.deferred.run("judge", self._judge_again, self.context.now_s)
+                self.context.deferred.run("judge", self._recheck_held_changes, self.context.now_s)
             self.sender.poll()
-            if self._merges and self._is_settled():
+            if self._merges and self._has_final_updates():
                 self.context.deferred.run("fix", self._fix_contribution, self.context.now_s)
         if self.context.now_s >= self._next_status_s():
             self._send_status()
@@ -139,7 +139,7 @@ class ContinuousMeans:
             return self._next_status_s()
         return min(self._next_status_s(), self.sender.next_s(), self.recovery.next_s())
 
-    def _judge_again(self) -> None:
+    def _recheck_held_changes(self) -> None:
         if self.replica.screen.holds and self.replica.complete and not self._fixed:
             self.sender.judge()
 
@@ -153,7 +153,7 @@ class ContinuousMeans:
             return m.Stage.SENT
         return m.Stage.ENDING if self.sender.ending else m.Stage.TRAINING
 
-    def _urgent_news(self) -> tuple[object, ...]:
+    def _urgent_status_fields(self) -> tuple[object, ...]:
         replica = self.replica
         return (
             self._current_stage,
@@ -167,13 +167,13 @@ class ContinuousMeans:
 
     @property
     def _usual_pause_s(self) -> float:
-        """The least time between two statuses during the training of a large run, so that a worker
-        sends as many in a second for any number of peers."""
+        """The minimum interval between status messages while a large run trains. It grows with the
+        number of workers, so that the message rate stays constant."""
         is_usual = self.replica.is_large and not (self.sender.ending or self.replica.screen.holds)
         return STATUS_S * self.replica.workers if is_usual else 0.0
 
     def _next_status_s(self) -> float:
-        if self._urgent_news() != self._announced:
+        if self._urgent_status_fields() != self._announced:
             return -math.inf
         beat_s = max(self.context.limits.beat_s, self._usual_pause_s)
         if not self._has_news:
@@ -191,7 +191,7 @@ class ContinuousMeans:
         history = replica.history
         self._status_s = context.now_s
         self._has_news = False
-        self._announced = self._urgent_news()
+        self._announced = self._urgent_status_fields()
         fields: dict[str, Any] = {
             "sent_s": context.now_s,
             "root": history.root,
@@ -348,9 +348,10 @@ class ContinuousMeans:
 
     @property
     def met(self) -> int:
-        """The run's step if the common model has what all workers have learned until then, as far
-        as they have flushed it; otherwise 0. A peer that is further need not flush, and one that
-        trains on no samples has nothing to send."""
+        """The current step if all workers' flushed updates up to it have been applied, else 0.
+
+        A peer that is further need not flush, and one without samples has nothing to send.
+        """
         step = self._progress.step
         replica = self.replica
         if self.sender.flushed != step or not replica.complete:
@@ -391,7 +392,7 @@ class ContinuousMeans:
         self.sender.end(sends_rest=True)
 
     def received_by(self) -> list[int] | None:
-        """Return the peers that have all updates of a worker that leaves; None until all have."""
+        """Return the peers that have this departing worker's updates; None while any lacks some."""
         me = self.context.me
         count = self.replica.history.origins[me].count
         statuses = self.replica.statuses(same_root=True)
@@ -409,10 +410,10 @@ class ContinuousMeans:
 
     @property
     def open(self) -> bool:
-        """True while the final merge has to wait for these means."""
+        """True until the last updates are applied, so that the final merge has to wait."""
         return not self._fixed
 
-    def _is_settled(self) -> bool:
+    def _has_final_updates(self) -> bool:
         """Return whether all workers have sent their last update, and this one has them all."""
         replica = self.replica
         statuses = [other.status for other in replica.not_dead]
@@ -434,16 +435,16 @@ class ContinuousMeans:
 
     def _fix_contribution(self) -> None:
         """Decide what this worker contributes to the final merge."""
-        if self._fixed or not self._is_settled():
+        if self._fixed or not self._has_final_updates():
             return
         if self._merges_whole:
-            self._report = self._report_on_rest()
+            self._report = self._report_unsent_changes()
         else:
             self.replica.take_common()
         self._fixed = True
 
-    def _report_on_rest(self) -> m.Report:
-        """Return the report on the largest change that this worker has not sent."""
+    def _report_unsent_changes(self) -> m.Report:
+        """Measure each piece's unsent changes, and return the outlier report of the largest."""
         screen = self.replica.screen
         reports = [screen.report] if screen.holds else []
         for piece in range(len(self.replica.common.spans)):
@@ -454,7 +455,7 @@ class ContinuousMeans:
         return replace(largest, step=self.context.clock.steps)
 
     def prepare_merge(self, merge: Reduction) -> None:
-        """Give the final `merge` its encoding or report."""
+        """Set up the final `merge` to average whole models, or only to compare their checksums."""
         merge.report = self._report
         if self._report is None:
             merge.encoding = Encoding(reference=merge.vector, is_result=True)
@@ -471,7 +472,7 @@ class ContinuousMeans:
     # checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs. A model that is being read is read again."""
+        """Return the state for a checkpoint. An unfinished model download is not saved."""
         replica = self.replica
         return {
             "history": replica.history.state() if replica.complete else None,

@@ -1,4 +1,4 @@
-"""Send updates and proposals of continuous means, and know how long the uplink is busy."""
+"""Send sparse model updates to peers, and track how long they keep the uplink busy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from decent.worker.wire.frames import largest_payload
 
 
 class Outbox:
-    """Sends for the worker that has this `replica`.
+    """Sends one worker's sparse updates to its peers, and tracks when the uplink is free again.
 
     A `rate` is in bytes per second for each peer. A `weight` is the factor that the worker's own
     changes have in what it sends.
@@ -40,7 +40,7 @@ class Outbox:
         self._send_to_all(entry, rate)
 
     def send_sum(self, block: Block, encoded: Encoded, rate: float) -> None:
-        """Do the same with changes that this worker has collected."""
+        """Add a block's aggregated updates to the common model, here and at all peers."""
         entry = self._next_entry(self._replica.blocks.number(block), encoded)
         self._replica.apply(entry, self._replica.blocks.in_piece(block, encoded.vector))
         self._send_to_all(entry, rate)
@@ -52,7 +52,7 @@ class Outbox:
         weight: float,
         rate: float,
     ) -> None:
-        """Send changes in the blocks of one piece to their collectors."""
+        """Send this worker's changes in each block to the worker that aggregates that block."""
         replica = self._replica
         context = self._context
         nbytes = 0

@@ -28,13 +28,13 @@ from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_payload
 
 FEW_STEPS = 20
-"""by so many steps a worker may always be behind another one without being outdated"""
+"""the number of steps that a worker may always lag without counting as outdated"""
 UNREAD_S = 10.0
 """a snapshot is given up after this time without a request"""
 
 
 class Recovery:
-    """Repairs one `replica`, and helps its peers to repair theirs.
+    """Fetches missed updates or the whole model for a `replica`, and serves peers that need them.
 
     `on_complete(source, kept)` is called when the whole model has been read: with the status of the
     source, and whether this worker has kept its own parameters.
@@ -62,14 +62,14 @@ class Recovery:
         return min(reading_s, self._give_up_s, ask_at_s)
 
     def poll(self) -> None:
-        """Ask for what is missing."""
+        """Request overdue updates, and start or continue a model download if one is needed."""
         now_s = self._context.now_s
         if now_s > self._replica.read_s + UNREAD_S:
             self._snapshots.clear()
         for worker, origin in enumerate(self._replica.history.origins):
             if origin.ask_at_s <= now_s:
                 self._ask_for_updates(worker, origin)
-        if self.reading is not None and not self._can_go_on(self.reading):
+        if self.reading is not None and not self._can_continue_download(self.reading):
             self._stop_reading()
         if self.reading is None and (now_s >= self._choose_at_s or not self._replica.complete):
             self._choose_source()
@@ -78,7 +78,7 @@ class Recovery:
         if self.reading is not None:
             self.reading.poll()
         if not self.has_parameters:
-            self._check_patience()
+            self._check_join_timeout()
 
     # single updates
 
@@ -97,7 +97,7 @@ class Recovery:
                 origin.ask_at_s = min(origin.ask_at_s, now_s + self._patience_s(worker))
 
     def _patience_s(self, worker: int) -> float:
-        """Return how long an update of `worker` may be under way."""
+        """Return how long to wait for an update of `worker` before requesting it again."""
         other = self._replica.others.get(worker)
         patience_s = self._context.limits.retry_least_s
         if other is not None and other.status is not None and other.peer.state == "alive":
@@ -144,7 +144,7 @@ class Recovery:
     # the whole model
 
     def on_read(self, read: m.Read) -> None:
-        """Send a peer a run of the common model."""
+        """Send the requested slice of the common model to a peer that downloads it."""
         replica = self._replica
         if not replica.complete:
             return
@@ -159,7 +159,7 @@ class Recovery:
         snapshot.answer(self._context, read)
 
     def on_values(self, values: m.Values, payload: Array) -> None:
-        """Take a run of the model that this worker reads."""
+        """Store a received slice of the model that this worker downloads."""
         replica = self._replica
         reading = self.reading
         mark = values.mark
@@ -196,12 +196,12 @@ class Recovery:
         self.has_parameters = True
 
     def _choose_source(self) -> None:
-        """Begin to read the model of a peer, if this worker has to."""
+        """Start to download a peer's model, if this worker's copy is missing or outdated."""
         replica = self._replica
         sources = [each for each in replica.statuses() if each.complete]
         sources.sort(key=lambda each: (-each.generation, each.src))
         for status in sources:
-            keeps = self._keeps_if_it_reads(status) if replica.complete else self._keeps
+            keeps = self._keeps_own_parameters(status) if replica.complete else self._keeps
             if keeps is not None:
                 replica.lose_common()
                 self._cut_off_from.clear()
@@ -212,11 +212,11 @@ class Recovery:
                 return
         self._cut_off_from.clear()
         if not replica.complete and self.has_parameters and self._is_model_lost():
-            self._context.deferred.run("begin", self._begin_again, self._context.now_s)
+            self._context.deferred.run("begin", self._restart_from_own_model, self._context.now_s)
 
-    def _keeps_if_it_reads(self, status: m.Status) -> bool | None:
-        """Return None if this worker need not read the model of the peer with this status.
-        Otherwise return whether it keeps its own parameters."""
+    def _keeps_own_parameters(self, status: m.Status) -> bool | None:
+        """Return whether this worker keeps its own parameters after downloading the model of the
+        peer with this `status`; None if no download is needed."""
         history = self._replica.history
         if status.generation != history.generation:
             return self._replica.screen.holds if status.generation > history.generation else None
@@ -232,7 +232,7 @@ class Recovery:
             return None
         return True
 
-    def _can_go_on(self, reading: Reading) -> bool:
+    def _can_continue_download(self, reading: Reading) -> bool:
         """Return whether the source still has the model that is being read."""
         status = self._replica.others[reading.source.id].status
         if status is None or not status.complete or self._cut_off_from:
@@ -252,12 +252,12 @@ class Recovery:
         statuses = [other.status for other in self._replica.not_dead]
         return all(each is not None and not each.complete for each in statuses)
 
-    def _begin_again(self) -> None:
+    def _restart_from_own_model(self) -> None:
         if not self._replica.complete and self.reading is None:
             self._keeps = False
             self._replica.begin_history(self._replica.history.generation)
 
-    def _check_patience(self) -> None:
+    def _check_join_timeout(self) -> None:
         context = self._context
         start_s = context.limits.start_s
         self._give_up_s = min(self._give_up_s, context.now_s + start_s)

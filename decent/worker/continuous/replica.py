@@ -42,8 +42,8 @@ class Other:
 
 
 class Replica:
-    """Changes the common model and the parameters in `slots` together. Call the methods that do so
-    only inside the guard of the state."""
+    """A worker's copy of the common model, updated together with its own parameters in `slots`.
+    Call the methods that change them only while holding the state's lock."""
 
     def __init__(
         self, context: Context, slots: Slots, peers: Mapping[int, Peer], power: float
@@ -82,7 +82,7 @@ class Replica:
 
     @property
     def not_dead(self) -> list[Other]:
-        """These, and the peers that are silent or expected."""
+        """The peers that are not declared dead: alive, silent, or not connected yet."""
         return [other for other in self.others.values() if other.peer.state != "dead"]
 
     def statuses(self, same_root: bool = False) -> list[m.Status]:
@@ -102,7 +102,7 @@ class Replica:
         return difference, norm
 
     def remove_proposed(self, piece: int) -> None:
-        """Take the latest proposals out of the parameters.
+        """Subtract from the parameters the changes that were last sent to aggregating workers.
 
         They stay there for a round, about until the collectors' updates come. Otherwise this worker
         would make the same steps again, and training would oscillate.
@@ -112,7 +112,7 @@ class Replica:
             self.slots.add_sparse(positions + self.common.spans[piece].start, -values)
 
     def collect(self, origin: int, block: Block, proposal: Sparse) -> None:
-        """Take what the worker `origin` proposes for a block."""
+        """Accumulate the update that worker `origin` sent for a block that is aggregated here."""
         self.sums.add(block, proposal, self.context.now_s)
         positions = proposal.positions + self.blocks.start(block)
         self._note_changes(origin, positions, proposal.integers * UNIT)
@@ -129,8 +129,8 @@ class Replica:
         return self.blocks.in_piece(block, self.blocks.decode(block, content.layers, payload))
 
     def set_aside(self, piece: int, aside: Aside | None, cut: Array | float = 0.0) -> None:
-        """Take these changes out of the parameters, and put the earlier ones of the piece back.
-        What is `cut` is taken out for good."""
+        """Replace a piece's error-feedback buffer: add the old one back to the parameters, and
+        subtract `aside`. The clipped changes `cut` are subtracted permanently."""
         before = self.aside.pop(piece, None)
         if before is None and aside is None:
             return
@@ -155,7 +155,7 @@ class Replica:
         self.start_again()
 
     def lose_common(self) -> None:
-        """Give up the common model. The parameters stay."""
+        """Discard this worker's copy of the common model, but keep its own parameters."""
         before = self.history
         self.history = History.beginning_at(0, before.generation, self.workers, before.room)
         self.common.pieces = []
@@ -173,7 +173,7 @@ class Replica:
         self.start_again()
 
     def keep_difference(self) -> None:
-        """Accept the present difference to the common model: it is no change of a local step."""
+        """Make the current difference to the common model the baseline for outlier detection."""
         self.start_again()
         for piece in range(len(self.common.spans)):
             self.context.keep_alive()

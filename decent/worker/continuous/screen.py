@@ -2,7 +2,7 @@
 
 All workers must add the same updates, so a receiver cannot refuse one for its size. Instead each
 worker reports in its status how much its steps change the model, and before it sends anything, it
-applies the rules of `merge.screening` to itself and the latest reports of its peers.
+applies the rules of `means.screening` to itself and the latest reports of its peers.
 
 The difference to the common model is no measure for that: a slow link leaves more of it unsent.
 What counts is how it has changed since the worker last looked.
@@ -28,7 +28,7 @@ from decent.worker.slots import Array
 from decent.worker.wire.messages import Degree, Report, Stage, Status
 
 SAMPLE = 4096
-"""about so many values of a piece are compared with what they were"""
+"""the approximate number of values per piece that are sampled to measure a change"""
 HALF_LIFE = 50
 """local steps after which a change counts half as much for what is usual"""
 ROUNDING = 1e-6
@@ -36,7 +36,7 @@ ROUNDING = 1e-6
 
 
 class Decision(Enum):
-    """A worker's decision about its own changes."""
+    """What a worker does with its own changes after checking whether they are outliers."""
 
     SEND = auto()
     HOLD = auto()
@@ -49,7 +49,7 @@ class Decision(Enum):
 
 @dataclass
 class Unsent:
-    """The difference that was left in a piece, after `step` local steps."""
+    """A sample and the norm of a model piece's unsent changes, after `step` local steps."""
 
     step: int
     sample: Array | float = 0.0
@@ -57,8 +57,8 @@ class Unsent:
 
 
 class Screen:
-    """Measures and judges the changes of worker `me` to a model of so many `pieces`. For
-    `allows_for_delays`, see `Limits`."""
+    """Detects whether the updates of worker `me` are far larger than its peers'. `pieces` is the
+    number of pieces in the model. For `allows_for_delays`, see `Limits`."""
 
     def __init__(self, me: int, pieces: int, allows_for_delays: bool) -> None:
         self._allows_for_delays = allows_for_delays
@@ -82,9 +82,9 @@ class Screen:
     def measure(
         self, piece: int, difference: Array, norm: float, step: int, written: bool, planned: int
     ) -> None:
-        """Report on the `difference` to the common model, whose piece has this `norm`.
+        """Measure how much a piece has changed since the last call, and store that in `report`.
 
-        The difference has the local steps up to `step`, and so many were `planned` since the last
+        The difference has the local steps up to `step`, and `planned` were expected since the last
         look. `written` says whether the script has written to it apart from optimizer steps.
         """
         unsent = self._unsent[piece]
@@ -112,20 +112,20 @@ class Screen:
         self.report = Report(me, step, size, usual, degree, written, held_at=self._held_at)
 
     def note_unsent(self, piece: int, difference: Array) -> None:
-        """Remember the difference that is left in a piece."""
+        """Remember a piece's unsent changes, as the baseline for the next measurement."""
         unsent = self._unsent[piece]
         unsent.sample = _sample_of(difference).copy()
         unsent.norm = _norm(difference)
 
     def decide(self, step: int, statuses: Sequence[Status]) -> Decision:
-        """Judge the change that was measured last, by the `statuses` of the other workers."""
+        """Decide whether to send the latest change, by comparing its size with the peers'."""
         self.recent *= 0.5 ** (max(0, step - self._recent_step) / HALF_LIFE)
         self._recent_step = step
         own = replace(self.report, step=step)
         others = [_report_at(step, status) for status in statuses]
         reports = [replace(own, usual=self.recent), *others]
         if self._allows_for_delays:
-            reports = [*map(_at_its_own_step, reports)]
+            reports = [*map(_backdate_held_report, reports)]
         verdict = judge_mean(reports)
         self.suspect = verdict.suspect
         self.holds = own.worker in verdict.held
@@ -151,7 +151,7 @@ class Screen:
 
 
 def _report_at(step: int, status: Status) -> Report:
-    """Return a peer's report as it counts at this worker's `step`.
+    """Return a peer's report on its update sizes, adjusted for a comparison at `step`.
 
     What counts as usual there is the largest that its changes may have been at that step. The
     largest of all time would let a diverging worker spoil the model a little with each step.
@@ -164,9 +164,9 @@ def _report_at(step: int, status: Status) -> Report:
     return report
 
 
-def _at_its_own_step(report: Report) -> Report:
-    """Return the report on an abrupt change that is held, with the step at which it was made. The
-    others may be judged much later, when their own changes have become small."""
+def _backdate_held_report(report: Report) -> Report:
+    """Backdate the report on a withheld outlier to the step at which it occurred. Otherwise it
+    would be compared with the peers' later, smaller changes."""
     if report.degree == Degree.ABRUPT and report.held_at is not None and not report.written:
         return replace(report, step=report.held_at)
     return report

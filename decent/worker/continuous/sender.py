@@ -38,24 +38,24 @@ ARRIVAL_S = 0.004
 """the time between two looks at whether the values of a piece have arrived from a GPU"""
 
 END_SHARE = 0.01
-"""the share of the training's time that may be spent on what is left afterwards"""
+"""the fraction of the training's time that may be spent on what is left afterwards"""
 END_S = 1.0, 12.0
-"""the least and the most time for that"""
+"""the minimum and maximum time for sending the remaining changes after training"""
 END_ROUND_S = 3.0
-"""the longest round then, unless the model is too large for that"""
+"""the longest round after training, unless the model is too large for that"""
 FLUSH_ROUNDS = 4
-"""a flush ends after so many rounds that have sent as much as a round can"""
+"""the maximum length of a flush, in rounds that send as much as a round can"""
 
 
 def end_s(training_s: float) -> float:
-    """Return how long a worker sends what is left after a training of this duration."""
+    """Return the time allowed for sending the remaining changes after `training_s` of training."""
     least, most = END_S
     return min(most, max(least, END_SHARE * training_s))
 
 
 @dataclass
 class Round:
-    """A pass over the model, of which `piece` is next. It has the effect of `steps` local steps."""
+    """One pass that sends an update for each model piece, begun after `steps` local steps."""
 
     steps: int
     seconds: float
@@ -70,7 +70,7 @@ class Round:
 
 @dataclass
 class Flush:
-    """Sends what is left after the run's `step`, until `end_s` or for so many full `rounds`."""
+    """A request to send all unsent changes up to `step`, limited by `end_s` and by `rounds`."""
 
     step: int
     end_s: float
@@ -78,7 +78,7 @@ class Flush:
 
 
 class Sender:
-    """Sends the updates of one worker, which has this `weight` among all."""
+    """Selects, encodes and paces the sparse updates that one worker sends."""
 
     def __init__(self, replica: Replica, progress: Progress) -> None:
         self.weight = 1.0
@@ -115,7 +115,7 @@ class Sender:
 
     @property
     def counted_weight(self) -> float:
-        """The weight that this worker has now; 0 while its changes are left out."""
+        """This worker's weight in the average; 0 while its updates are dropped as outliers."""
         return 0.0 if self._replica.screen.dropped else self.weight
 
     def weights(self) -> list[float]:
@@ -131,7 +131,7 @@ class Sender:
         self._difference = None
 
     def flush(self, within_s: float) -> None:
-        """Send what is left of the steps so far, for at most this time or until the next step."""
+        """Start to send all unsent changes, for at most `within_s` or until the next step."""
         self._flush = Flush(self._progress.step, self._context.now_s + within_s)
 
     @property
@@ -149,7 +149,7 @@ class Sender:
         return bool(self._round or self.ending or self._is_flushing or is_due)
 
     def send_rest_again(self) -> None:
-        """Note that the difference has become larger, although training may be over."""
+        """Resume sending after the end of training, because there are new unsent changes."""
         self.done = False
         self._end_s = None
 
@@ -177,7 +177,7 @@ class Sender:
             self._encode_update(*self._difference)
 
     def _peers_keep_up(self) -> bool:
-        """Return whether all peers that answer have said where they are, and none is far behind."""
+        """Return whether all live peers have sent a status, and none lags far behind in updates."""
         me = self._context.me
         replica = self._replica
         counts = replica.history.counts
@@ -200,9 +200,9 @@ class Sender:
         return True
 
     def _is_straggler(self) -> bool:
-        """Return whether this worker still trains, and half of the weight has ended with as many
-        steps. Then it keeps its changes until its end. Otherwise it would repeat them again and
-        again, and pull the common model all the way to its own data."""
+        """Return whether this worker still trains after half of the workers, by weight, have
+        finished. A straggler holds its changes back until its end. Otherwise it would pull the
+        common model all the way to its own data."""
         ended = [
             status.weight
             for status in self._replica.statuses()
@@ -211,13 +211,13 @@ class Sender:
         return not self.ending and bool(ended) and 2 * sum(ended) >= sum(self.weights())
 
     def _has_ended_early(self, status: m.Status) -> bool:
-        """Return whether a peer has ended because it had less to do. It only follows then."""
+        """Return whether a peer has finished training at a much earlier step than this worker's."""
         report = self._progress.reports.get(status.src)
         step = status.steps + (report.training.ahead if report else 0)
         return status.stage != m.Stage.TRAINING and step < (1 - BEHIND) * self._progress.step
 
     def share(self) -> Share:
-        """Return this worker's part in the common model."""
+        """Return how much this worker's updates count, from all workers' weights and speeds."""
         members = [Member(self.weight, self._progress.report())]
         for other in self._replica.not_dead:
             status = other.status
@@ -230,7 +230,7 @@ class Sender:
     # one piece: look at it, encode it, send it
 
     def _measure_next_piece(self) -> None:
-        """Compute the difference in the next piece, and decide whether it is sent."""
+        """Compute the unsent changes in the next model piece, and check them for outliers."""
         self._waits = False
         replica = self._replica
         if self.done or not replica.complete:
@@ -250,8 +250,8 @@ class Sender:
             self._difference = difference, replica.version
 
     def measure(self, piece: int) -> tuple[Array, float] | None:
-        """Report on a piece. Return its difference and the norm of the common model there; or stop
-        this worker, if it has diverged."""
+        """Return a piece's unsent changes and the common model's norm there, and record their size.
+        If training has diverged, stop this worker and return None."""
         replica = self._replica
         if self.ending:
             replica.set_aside(piece, None)
@@ -267,7 +267,7 @@ class Sender:
         return difference, norm
 
     def judge(self) -> bool:
-        """Judge the change that was measured last, and return whether it may be sent."""
+        """Check whether the latest change is an outlier, and return whether it may be sent."""
         replica = self._replica
         context = self._context
         steps = context.clock.steps
@@ -286,7 +286,7 @@ class Sender:
         return decision is Decision.SEND
 
     def _encode_update(self, difference: Array, version: int) -> None:
-        """Select what is sent of a piece. That takes long, so it is not done inside the guard."""
+        """Sparsify a piece's changes and send them. Encoding is slow, so it holds no lock."""
         self._difference = None
         round = self._round
         if round is None or version != self._replica.version:
@@ -333,7 +333,7 @@ class Sender:
         self._context.deferred.run("update", send, self._context.now_s)
 
     def _select_update(self, round: Round, difference: Array, weight: float) -> Action | None:
-        """Take the largest values out of `difference`. Return what sends them to all peers."""
+        """Take the largest values out of `difference`; return a callback that broadcasts them."""
         rate = self._budget.bytes_per_second(round.seconds)
         round.share = self._share_for_all(rate, round.seconds, difference.size)
         encoded = sparse.encode_within(difference, round.share, UNIT / weight, self._outbox.limit)
@@ -351,7 +351,7 @@ class Sender:
 
     @property
     def collects(self) -> bool:
-        """True if peers may propose their changes to this worker."""
+        """True if this worker is available to aggregate its peers' updates for some blocks."""
         replica = self._replica
         if not replica.is_large or self._context.limits.merges_whole:
             return False
@@ -359,7 +359,7 @@ class Sender:
         return replica.complete and not (is_pausing or replica.screen.holds)
 
     def _choose_collectors(self, round_s: float) -> list[int]:
-        """Return the collectors for the next round; none if it is better sent straight to all."""
+        """Return the workers that aggregate the next round's updates; [] to broadcast directly."""
         if not self.collects:
             return []
         peers = [each.src for each in self._replica.statuses(same_root=True) if each.collects]
@@ -370,7 +370,8 @@ class Sender:
         return sorted([self._context.me, *peers])
 
     def _select_proposals(self, round: Round, difference: Array, weight: float) -> Action | None:
-        """Take the largest values out of `difference`. Return what sends them to the collectors."""
+        """Take the largest values out of `difference`; return a callback that sends each block's
+        values to the worker that aggregates it."""
         blocks = self._replica.blocks
         rate = self._budget.bytes_per_second(round.seconds)
         for_each = self._replica.slots.values / len(round.collectors)
@@ -388,13 +389,13 @@ class Sender:
 
     @property
     def _sum_due_s(self) -> float:
-        """When the next sum is sent. That does not depend on this worker's steps."""
+        """When the next block's aggregated updates are due, regardless of this worker's steps."""
         if not self.passes_sums_on or (self._has_flushed and not self.ending):
             return math.inf
         return self._replica.sums.due_s
 
     def _send_sum(self) -> None:
-        """Send the largest values of the sum that is due."""
+        """Broadcast the largest values of the next block's aggregated updates."""
         self._waits = False
         replica = self._replica
         if self.done or not replica.complete or self._sum_due_s == math.inf:
@@ -413,8 +414,8 @@ class Sender:
 
     # data that differ
 
-    def _delay(self) -> float:
-        """Return the steps of the fastest worker that an update takes to act on all gradients."""
+    def _staleness(self) -> float:
+        """Estimate the staleness of an update, in steps of the fastest worker."""
         way_s = max((other.round_trip_s / 2 for other in self._replica.alive), default=math.inf)
         reports = [self._progress.report(), *(each for _, each in self._progress.living())]
         steps_s = [each.step_s for each in reports if each.step_s] or [self.round_s]
@@ -427,7 +428,7 @@ class Sender:
         is_sgd = 0 < replica.step_size.power < 1
         is_allowed = self._context.limits.corrects_drift and not self._has_script_written
         if is_sgd and is_allowed and self._progress.data_differ:
-            replica.drift.on_round(self._delay() + bool(round.collectors) * self._planned_steps)
+            replica.drift.on_round(self._staleness() + bool(round.collectors) * self._planned_steps)
         else:
             replica.drift.stop()
         replica.screen.scale = 1 / drift.LR_FACTOR if replica.drift.has_short_steps else 1.0
@@ -497,7 +498,7 @@ class Sender:
             context.trace("mean", number=stats.means - 1, among=sorted([context.me, *among]))
 
     def _update_step_size(self, round: Round, workers: int) -> None:
-        """Set the factors for the steps after a round, in which so many `workers` took part."""
+        """Rescale the learning rate and the updates after a round with `workers` participants."""
         step_size = self._replica.step_size
         corrects_drift = self._replica.drift.is_corrected
         training = self._progress.training

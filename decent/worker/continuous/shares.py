@@ -27,7 +27,7 @@ SAME, PRIVATE = 1.0, 0.5
 EQUAL = 0.8
 """a worker with this share of the highest speed counts as equally fast"""
 MOST_FACTOR = 2.0
-"""for an update"""
+"""the maximum factor by which a slow worker's update is scaled"""
 
 
 class Member(NamedTuple):
@@ -38,19 +38,19 @@ class Member(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The part of one worker in the common model."""
+    """How much one worker's updates count in the common model."""
 
     share: float
     factor: float
-    """for its updates"""
+    """the factor by which the worker's updates are scaled"""
     speed: float
     """its samples in a second, divided by those of the fastest worker"""
     machines: float
-    """the common model has as little noise as the mean of so many of the fastest workers"""
+    """the effective number of workers: how many of the fastest would give equally little noise"""
 
 
 def share_of(members: Sequence[Member]) -> Share:
-    """Return the part of the first of the `members`."""
+    """Return how much the updates of `members[0]` count, given all weights and speeds."""
     reports = [each.progress or m.Progress(m.Training()) for each in members]
     parts = [each.training.part for each in reports]
     fingerprints = {each.training.data for each in reports} - {0}
@@ -85,5 +85,5 @@ def share_of(members: Sequence[Member]) -> Share:
 
 
 def _relative_speed(shortest_s: float, step_s: float) -> float:
-    """Return the speed of a worker, where the fastest has 1; also if it is not known yet."""
+    """Return a worker's speed relative to the fastest; 1 if it is nearly as fast or unknown."""
     return 1.0 if EQUAL * step_s <= shortest_s else max(1e-6, shortest_s / step_s)

@@ -1,4 +1,4 @@
-"""The largest values of a vector, in few bits.
+"""Top-k compression: encodes the largest values of a vector in a few bits each.
 
 Values are sorted into layers by their size. The first layer has all that reach a threshold, and
 each further layer those of the layer before that are at least twice as large as its threshold. A
@@ -22,10 +22,10 @@ from decent.worker.slots import Array
 from decent.worker.wire.messages import MAX_LAYERS, Layer
 
 SAMPLE = 16_384
-"""about so many values are looked at to find the threshold"""
+"""the approximate number of values that are sampled to find the threshold"""
 SHARES = np.geomspace(1e-7, 0.9, 200)
 BITS = SHARES * (np.log2(1 / SHARES) + 2.9 + 1.2 * SHARES)
-"""the bits for each value of a vector that these shares of it take, if its values are normal"""
+"""the bits per element needed to send each fraction in `SHARES` of a Gaussian vector"""
 
 
 class Sparse(NamedTuple):
@@ -36,7 +36,7 @@ class Sparse(NamedTuple):
 
 
 class Encoded(NamedTuple):
-    """A sparse `vector`, and the two things from which `decode` gets it."""
+    """A sparse `vector` and its wire form: the magnitude levels `layers`, and the `payload`."""
 
     vector: Sparse
     layers: tuple[Layer, ...]
@@ -44,13 +44,13 @@ class Encoded(NamedTuple):
 
 
 def share_for(bits: float) -> float:
-    """Return which share of a vector's values can be sent with so many `bits` for each of all."""
+    """Return the fraction of a vector's values that fits into a budget of `bits` per element."""
     return float(np.interp(bits, BITS, SHARES))
 
 
 def encode(values: Array, share: float, unit: float) -> Encoded | None:
-    """Return about this `share` of the finite `values`, the largest ones, in multiples of `unit`.
-    Return None if all are smaller than that."""
+    """Encode about the largest fraction `share` of the finite `values`, in multiples of `unit`.
+    Return None if all are smaller than `unit`."""
     magnitudes = np.abs(values)
     threshold = max(unit, _magnitude_threshold(magnitudes, share))
     positions = np.flatnonzero(magnitudes >= threshold)
@@ -90,7 +90,7 @@ def encode(values: Array, share: float, unit: float) -> Encoded | None:
 
 
 def encode_within(values: Array, share: float, unit: float, limit: int) -> Encoded | None:
-    """Do the same with a smaller share, if the payload would exceed `limit` bytes."""
+    """Encode the largest `values`, halving `share` until the payload fits into `limit` bytes."""
     encoded = encode(values, share, unit)
     while encoded is not None and encoded.payload.nbytes > limit:
         share /= 2
@@ -99,7 +99,7 @@ def encode_within(values: Array, share: float, unit: float, limit: int) -> Encod
 
 
 def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
-    """Return the vector of `size` values that was encoded. Raises ProtocolError if none was.
+    """Decode a sparse vector of length `size`. Raises ProtocolError if it is malformed.
 
     The memory that this takes is bounded by a multiple of the payload's size.
     """
@@ -118,7 +118,7 @@ def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
 
 
 def _magnitude_threshold(magnitudes: Array, share: float) -> float:
-    """Return the size that about this share of the values reach."""
+    """Estimate from a sample the magnitude that the top fraction `share` of the values reach."""
     wanted = max(SAMPLE, round(30 / share))
     stride = (magnitudes.size // wanted) | 1  # odd, so that it does not stay in one column
     sample = magnitudes[::stride]
@@ -127,7 +127,8 @@ def _magnitude_threshold(magnitudes: Array, share: float) -> float:
 
 
 def _assemble_vector(members: Sequence[Array], layers: Sequence[Layer], negative: Array) -> Sparse:
-    """Return the vector whose layers have these positions, each within the layer before."""
+    """Build a sparse vector from its signs and its nested magnitude levels, `layers`. `members` has
+    each level's indices into the level before."""
     integers = np.full(layers[0].count, layers[0].magnitude, np.int64)
     within = None
     for chosen, layer in zip(members[1:], layers[1:], strict=True):
@@ -137,14 +138,14 @@ def _assemble_vector(members: Sequence[Array], layers: Sequence[Layer], negative
     return Sparse(members[0], integers)
 
 
-def _low_bits(count: int, size: int) -> int:
-    """Return how many bits of each gap are written in binary, for `count` positions of `size`."""
+def _rice_parameter(count: int, size: int) -> int:
+    """Return the Rice parameter for the gaps between `count` indices below `size`."""
     return max(0, (4 * (size - count) // (3 * count)).bit_length() - 1)
 
 
 def _write_positions(positions: Array, size: int) -> list[Array]:
-    """Return the bits of ascending positions below `size`, one in each byte."""
-    low = _low_bits(positions.size, size)
+    """Rice-code ascending indices below `size`. Return arrays with one bit in each byte."""
+    low = _rice_parameter(positions.size, size)
     ends = positions
     planes = []
     if low:
@@ -158,8 +159,8 @@ def _write_positions(positions: Array, size: int) -> list[Array]:
 
 
 def _read_positions(bits: Array, count: int, size: int) -> tuple[Array, Array]:
-    """Return `count` positions below `size`, and the bits after them."""
-    low = _low_bits(count, size)
+    """Decode `count` Rice-coded indices below `size`. Return them and the remaining bits."""
+    low = _rice_parameter(count, size)
     longest = count + ((size - count) >> low)
     ends = np.flatnonzero(bits[:longest].view(bool))[:count]
     if ends.size < count or ends[-1] + 1 + low * count > bits.size:

@@ -1,4 +1,4 @@
-"""How much longer the steps of the common model may be than those of one machine.
+"""Scale up the step size as far as averaging over the workers reduces the gradient noise.
 
 The mean of N noisy steps is up to √N times shorter than each, and has as much less noise. A script
 whose learning rate is tuned for one machine would waste that. How much of the steps is noise shows
@@ -27,7 +27,7 @@ from decent.worker.continuous.blocks import LEAST_COLLECTORS
 from decent.worker.slots import Array
 
 SAMPLE = 32_768
-"""about so many values of the model are used to measure R"""
+"""the approximate number of parameters that are sampled to measure R"""
 MEMORY = 0.6
 """the weight of an update in u_j after one more round"""
 SMOOTHING = 0.1
@@ -35,9 +35,9 @@ SMOOTHING = 0.1
 PROMPT, RARE = 2.0, 400.0
 """local steps from one update of a value to the next, between which f gives way to g"""
 NORMALISED = (1.25, 0.0), (0.0, 0.8)
-"""the exponents of R in f and g at these two, for Adam and the like"""
+"""the exponents of R in f and g at `PROMPT` and at `RARE`, for Adam and the like"""
 WITH_MOMENTUM = (0.75, 0.0), (0.35, 0.45)
-"""the same for SGD with momentum"""
+"""the exponents of R in f and g at `PROMPT` and at `RARE`, for SGD with momentum"""
 MOST_RATIO = 4.0
 """the largest R that is used, and the largest f"""
 COLLECTED = 0.55, 0.0
@@ -46,11 +46,11 @@ MOST_COLLECTED_RATIO = 40.0
 WARM_SHARE = 0.3
 """with Adam and the like, f reaches its full size after this share of the planned steps"""
 WARM_STEPS = 300
-"""or after so many, if there is no plan"""
+"""the length of the warm-up of f if the number of steps is not known"""
 
 
 def largest_factor(workers: int, power: float) -> float:
-    """Return the largest f in a run of so many workers. `power` is described in `StepSize`."""
+    """Return the maximum learning-rate factor for `workers`. For `power`, see `StepSize`."""
     (exponent, _), _ = NORMALISED if power == 1 else WITH_MOMENTUM
     collected = min(MOST_COLLECTED_RATIO, workers) ** COLLECTED[0]
     direct = min(MOST_RATIO, min(MOST_RATIO, workers) ** exponent)
@@ -58,13 +58,13 @@ def largest_factor(workers: int, power: float) -> float:
 
 
 def warmth(step: int, planned: int) -> float:
-    """Return how far f may have grown at this step, from 0 to 1. Early in a training, the best
-    learning rate of one machine is already near the highest that the model bears."""
+    """Return the warm-up progress of the learning-rate factor, from 0 to 1. Early in a training,
+    the best learning rate of one machine is already near the highest that is stable."""
     return min(1.0, step / (WARM_SHARE * planned or WARM_STEPS))
 
 
 class RecentUpdates:
-    """The sum of the recent updates of each of so many `workers`, at some of the `values`."""
+    """A decaying sum of each worker's updates, kept for a sample of the parameters."""
 
     def __init__(self, workers: int, values: int) -> None:
         self._stride = (values // SAMPLE) | 1  # odd, so that it does not stay in one column
@@ -81,12 +81,12 @@ class RecentUpdates:
         return np.linalg.norm(self._sums, axis=1), float(np.linalg.norm(self._sums.sum(0)))
 
     def fade(self, factor: float) -> None:
-        """Let the updates so far count less."""
+        """Decay the accumulated updates by `factor`."""
         self._sums *= factor
 
 
 class StepSize:
-    """The factors `lr_factor` (f) and `gain` (g) of one of so many `workers`.
+    """Adapts the factors for the learning rate (`lr_factor`, f) and for updates (`gain`, g).
 
     `power` stands for the optimizer (see `learning.scaled_rates`): 1 for Adam and the like, less
     for SGD with momentum. With 0, both factors stay 1.
@@ -112,9 +112,11 @@ class StepSize:
         warm: float = 1.0,
         is_collected: bool = False,
     ) -> None:
-        """Compute the factors after a round. It has sent this `share` of the values, with so many
-        local `steps`. The workers that take part count as so many `machines` (see `shares`).
-        `warm` is the result of `warmth`. A round that `is_collected` went through collectors."""
+        """Recompute `lr_factor` and `gain` after a round that sent a fraction `share` of values.
+
+        The round covered `steps` local steps. `machines` is the effective number of workers, and
+        `warm` the result of `warmth`. A round that `is_collected` went through collectors.
+        """
         if not self.power:
             return
         most = MOST_COLLECTED_RATIO if is_collected else MOST_RATIO

@@ -21,7 +21,7 @@ Run = tuple[int, slice]
 
 
 def runs_of(common: CommonModel, payload_bytes: int) -> list[Run]:
-    """Return the runs in which the common model is sent."""
+    """Split the common model into slices that each fit into one message."""
     step = payload_bytes // np.dtype(np.int64).itemsize
     return [
         (piece, slice(start, min(start + step, common.size(piece))))
@@ -44,7 +44,7 @@ class Snapshot:
         return history.root == self.mark.root and all(lost <= had for lost, had in pairs)
 
     def answer(self, context: Context, read: m.Read) -> None:
-        """Send the run that a peer asks for."""
+        """Send the slice of the snapshot that a peer requests."""
         if read.chunk < len(self._runs):
             piece, run = self._runs[read.chunk]
             payload = self._pieces[piece][run].view(np.uint8)
@@ -53,7 +53,7 @@ class Snapshot:
 
 
 class Reading:
-    """Reads the common model of `source`."""
+    """A download of the common model from the peer `source`."""
 
     def __init__(self, context: Context, source: Peer, runs: list[Run]) -> None:
         self.source = source
@@ -67,7 +67,7 @@ class Reading:
         return not self._stream.queue and not self._stream.in_flight
 
     def poll(self) -> None:
-        """Ask for the next runs, or for the same ones again."""
+        """Request the next slices of the model, and retry those that have timed out."""
         for chunk in self._stream.due():
             self._context.send(
                 self.source.id,
@@ -82,7 +82,7 @@ class Reading:
         return self._stream.next_s()
 
     def receive(self, values: m.Values, payload: Array, common: CommonModel) -> None:
-        """Add a run to `common`, unless it has arrived before or has the wrong size."""
+        """Add a received slice to `common`, unless it is a duplicate or has the wrong size."""
         if values.chunk >= len(self._runs):
             return
         piece, run = self._runs[values.chunk]

@@ -1,6 +1,6 @@
 """Find the rate at which updates reach a peer without waiting in a queue.
 
-The receiver measures by how much longer an update was under way than the fastest recent message of
+The receiver measures by how much longer an update was in flight than the fastest recent message of
 its sender. The clocks of the two need not agree for that, and a queue in the other direction does
 not count. An update that was planned to fill the link for p seconds should be delayed by p, plus a
 margin for jitter. The sender scales its rate by that over the real delay. So it yields to other
@@ -24,7 +24,7 @@ LAG_S = 0.05
 
 @dataclass
 class DelayMeter:
-    """Measures the messages of one peer at the receiver. `receipt` is about the latest update."""
+    """Measures the queueing delay of one peer's messages. `receipt` has its latest update's."""
 
     receipt: m.Receipt | None = None
     _least_s: float = math.inf
@@ -41,7 +41,7 @@ class DelayMeter:
         return now_s - sent_s - min(self._least_s, self._least_before_s)
 
     def on_update(self, timing: m.Timing, now_s: float) -> None:
-        """Note an update that has come straight from its origin."""
+        """Measure the delay of an update that was not retransmitted, for feedback to its sender."""
         delay_s = self.on_message(timing.sent_s, now_s)
         self.receipt = m.Receipt(timing, min(delay_s, m.LONGEST_S))
 
@@ -56,7 +56,7 @@ class LinkRate:
     _jitter_s: float = 0.0
 
     def on_receipt(self, receipt: m.Receipt, round_trip_s: float) -> None:
-        """Adjust the rate, if the receipt is new."""
+        """Adjust the sending rate to the delay that the peer reports. Ignore old reports."""
         timing = receipt.timing
         if timing.sent_s <= self._sent_s:
             return

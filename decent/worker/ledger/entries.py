@@ -20,12 +20,12 @@ Size = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 
 
 class Entry(msgspec.Struct, tag_field="event", tag=str.lower):
-    """Base of all entries."""
+    """Base class of the entries in a worker's audit log."""
 
 
 class Opened(Entry, omit_defaults=True):
-    """The first entry: the sums of the state at the start, and the chunks `kept`, whose local steps
-    are measured.
+    """The first entry of an audit log: projections of the initial state, and the chunks `kept`,
+    whose local steps are measured.
 
     `chunk` is the size of a chunk, if it is known. `seed` and `dense` belong to the probes; without
     `seed`, it is the run's. `late` means that the worker has made steps which no ledger has.
@@ -47,7 +47,7 @@ class Opened(Entry, omit_defaults=True):
 
 
 class Chunks(Entry):
-    """Base: chunks of exchange `seq`. `epochs` are those of the initiator and the responder."""
+    """Base of audit entries about exchange `seq`. `epochs` is (initiator's, responder's)."""
 
     s: float
     peer: Count
@@ -57,9 +57,12 @@ class Chunks(Entry):
 
 
 class Exchange(Chunks):
-    """Chunks that were mixed here. For each, `moved` has ⟨p, m_peer − m_own⟩, and slot s moved by
-    b[s] of it, where b is `mix`. For a chunk that is not measured, `moved` is ±‖m_peer − m_own‖ and
-    zeros, with + at the initiator. `mine` means that this worker is the initiator."""
+    """An audit entry for the chunks that this worker has averaged with a peer.
+
+    For each, `moved` has ⟨p, m_peer − m_own⟩, and slot s moved by b[s] of it, where b is `mix`. For
+    a chunk that is not measured, `moved` is ±‖m_peer − m_own‖ and zeros, with + at the initiator.
+    `mine` means that this worker is the initiator.
+    """
 
     mine: bool
     mix: Sums  # [S]; empty if the slots have not seen the exchange
@@ -68,15 +71,18 @@ class Exchange(Chunks):
 
 
 class InFlight(Chunks, tag="in flight"):
-    """Chunks that may be in only one of the two ledgers. If `mine`, they were given up without a
-    reply, and count as not mixed here. Otherwise they were mixed here before this ledger began."""
+    """An audit entry for chunks that perhaps only one end of an exchange has recorded.
+
+    If `mine`, they were given up without a reply, and count as not mixed here. Otherwise they were
+    mixed here before this ledger began.
+    """
 
     reason: str
     mine: bool = True
 
 
 class Worst(msgspec.Struct):
-    """The chunk with the largest difference between what is expected and what is held."""
+    """The chunk whose actual state differs most from what the audit expects."""
 
     chunk: Count
     off: Sums
@@ -85,9 +91,11 @@ class Worst(msgspec.Struct):
 
 
 class Balance(Entry):
-    """The local steps since the last balance, the sums that are expected now, and the sums of the
-    actual state (`held`). All are sums over the measured chunks, in the slots of the paper.
-    `conserved` [S, S] projects onto the combinations of slots that drift does not change."""
+    """An audit entry that compares `expected` with actual (`held`) projections of the state.
+
+    `steps` has the local steps since the last balance. All are sums over the measured chunks, in
+    the original basis. `conserved` [S, S] projects onto what drift does not change.
+    """
 
     s: float
     step: Count
@@ -101,9 +109,11 @@ class Balance(Entry):
 
 
 class Mean(Entry):
-    """A part of a mean over all workers during the run, applied here: `moved` is ⟨p, m̄ − m_own⟩
-    [PROBES] over its measured chunks, and `mix` is b, as of an exchange. `size` is the norm of its
-    chunks, which determines the rounding error."""
+    """An audit entry for a part of the model that was averaged over all workers during the run.
+
+    `moved` is ⟨p, m̄ − m_own⟩ [PROBES] over its measured chunks, and `mix` is b, as of an exchange.
+    `size` is the norm of its chunks, which determines the rounding error.
+    """
 
     s: float
     number: Count
@@ -115,9 +125,11 @@ class Mean(Entry):
 
 
 class Updates(Entry):
-    """The updates of worker `origin` from number `first` to `last` have `added` this [PROBES] to
-    the measured chunks of the common model that began as `root`. `check` identifies the last
-    update, and `size` is the sum of their norms."""
+    """An audit entry for the sparse updates of worker `origin` numbered `first` to `last`.
+
+    They have `added` this [PROBES] to the measured chunks of the common model that began as `root`.
+    `check` identifies the last update, and `size` is the sum of their norms.
+    """
 
     s: float
     root: Count
@@ -130,8 +142,8 @@ class Updates(Entry):
 
 
 class Merge(Entry, omit_defaults=True):
-    """The final merge: the sums of this worker's model, of the result, and of what this worker has
-    added to its contribution by rounding."""
+    """An audit entry for the final merge: projections of this worker's model `before` and `after`
+    it, and of the rounding error in its contribution."""
 
     s: float
     weight: Annotated[float, msgspec.Meta(ge=0)]
@@ -143,7 +155,7 @@ class Merge(Entry, omit_defaults=True):
 
     @property
     def contributed(self) -> Sums:
-        """The sums of this worker's contribution."""
+        """The projections of this worker's contribution to the merge, with its rounding error."""
         return self.before if self.rounded is None else self.before + self.rounded
 
 

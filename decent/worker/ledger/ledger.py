@@ -58,17 +58,17 @@ NOTHING = Mixed(np.zeros(PROBES), 0.0, np.zeros(0))
 
 @dataclass
 class Account(Checkpointed):
-    """Sums over the values of K chunks since the last balance, by slot and probe."""
+    """The audit's running totals for K chunks since the last check, as random projections."""
 
     expected: Sums  # [K, S, PROBES], in the relative basis
-    sizes: Sums  # [K]: the largest norm of a slot, in the slots of the paper
-    steps: Sums  # [K, S, PROBES], in the slots of the paper
+    sizes: Sums  # [K]: the largest norm of a slot, in the original basis
+    steps: Sums  # [K, S, PROBES], in the original basis
     seen: Sums  # [K, PROBES]: the part of the step meter's totals that is in `expected`
     events: Sums  # [K]: number of drifts and exchanges
 
 
 class Accounts(Checkpointed):
-    """Compares the expected with the actual sums of the chunks `kept` of `slots`.
+    """Compares the expected with the actual random projections of the audited chunks, `kept`.
 
     `stepped` has the totals of a `StepMeter`, which may be in another process. It is read and
     written only inside the guard of the state.
@@ -87,8 +87,7 @@ class Accounts(Checkpointed):
         self.reopen()
 
     def reopen(self, between: Callable[[], None] = lambda: None) -> None:
-        """Start from the actual state, whatever was expected before. Call `between` after each
-        chunk."""
+        """Reset the expected projections to the actual state. Call `between` after each chunk."""
         held = []
         sizes = []
         for chunk in self.kept:
@@ -136,7 +135,7 @@ class Accounts(Checkpointed):
         )
 
     def before_drift(self, chunk: int, change: Array) -> None:
-        """Update the expected sums before `chunk` drifts; see `Instrument.before_drift`."""
+        """Apply the linear `change` of a momentum or outer step to a chunk's expected sums."""
         system = self._slots.systems[chunk]
         if system is not self._known_system:
             self._known_system = system
@@ -187,14 +186,14 @@ class Accounts(Checkpointed):
 
 
 def _unchanged_by_time(system: System, *among: Sums) -> Sums:
-    """Return the projection onto what neither drift nor outer steps change (see `conserved`)."""
+    """Return the projection onto the part of the state that only gradients and exchanges change."""
     if system.outer is None:
         return conserved_projection(system.flow, *among)
     return conserved_projection(system.flow, *among, system.outer)
 
 
 class Ledger(Instrument):
-    """Writes the entries of one worker to `record`.
+    """An audit log of every change to one worker's state. Entries are passed to `record`.
 
     `kept` are the chunks whose local steps are measured, by default all. If the optimizer is in
     another process, `stepped` [len(kept), PROBES] has the totals of its steps. With `resumed`, the
@@ -224,7 +223,7 @@ class Ledger(Instrument):
         self._written = written
 
     def attach(self, context: Context, slots: Slots) -> None:
-        """Measure `slots` from now on."""
+        """Start to record the changes of the worker's state, `slots`."""
         kept = self._kept
         if kept is None:
             kept = kept_chunks(True, 0, slots.values, slots.chunk)
@@ -274,7 +273,7 @@ class Ledger(Instrument):
         return self._step_meter
 
     def on_steps(self, steps: int) -> None:
-        """Write a balance if one is due. The state must not be in use meanwhile."""
+        """Log the expected and the actual state if a check is due, once the state is unlocked."""
         if not self._closed and steps >= self.due_step:
             self.due_step = steps + self.every
             self._context.deferred.run("balance", self._write_balance, self._context.now_s)
@@ -440,7 +439,7 @@ class Ledger(Instrument):
         self._written += 1
 
     def _probe_products(self, vector: Array) -> Sums:
-        """Return the products of the probes with a whole vector."""
+        """Return the random projections of a whole parameter vector."""
         total = np.zeros(PROBES)
         for chunk in range(self._slots.chunks):
             self._context.keep_alive()
@@ -450,7 +449,7 @@ class Ledger(Instrument):
     # checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs to continue this ledger."""
+        """Return this ledger's state for a checkpoint."""
         return {
             "entries": list(self._exchanges.values()),
             "due": self.due_step,

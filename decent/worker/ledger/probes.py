@@ -27,7 +27,7 @@ WIDTH = 512
 """values that are summed in the vector's own precision; the sums of these are in double precision.
 So the rounding error is at most a few eps·‖v‖"""
 SHARE = 16
-"""one chunk of so many is measured if measuring has to be cheap"""
+"""one chunk in this many is measured if measuring has to be cheap"""
 
 Mode = Literal["auto"] | bool
 
@@ -48,7 +48,7 @@ def kept_chunks(mode: Mode, seed: int, values: int, chunk: int) -> tuple[int, ..
 
 
 class Probes:
-    """The probes of a run's `seed`, for each chunk.
+    """Projects chunks onto random sign vectors, which all workers derive from the same `seed`.
 
     For a chunk of up to `dense` values, each sign is drawn separately.
     """
@@ -59,12 +59,11 @@ class Probes:
         self._signs: dict[tuple[int, int], tuple[Array, Sums]] = {}  # → columns, rows
 
     def __call__(self, chunk: int, values: Array) -> Sums:
-        """Return the products [PROBES] of the probes with the values of `chunk`."""
+        """Return the random projections [PROBES] of the values of `chunk`."""
         return self.on(chunk, values)()
 
     def on(self, chunk: int, values: Array) -> Callable[[], Sums]:
-        """Return a function that computes these products again at less cost, for values that change
-        in place."""
+        """Return a function that cheaply recomputes the projections of `values` as they change."""
         if values.size <= self._dense:
             signs = stream(self.seed, "probe", chunk).choice((-1.0, 1.0), (PROBES, values.size))
             return lambda: np.asarray(signs @ values, np.float64)
@@ -108,7 +107,7 @@ class StepMeter:
         self._before: dict[int, Sums] = {}
 
     def within(self, span: slice) -> StepMeter:
-        """Return the same meter, for a step that changes nothing outside `span`."""
+        """Limit the next measurement to the parameters in `span`, and return this meter."""
         self._span = span
         return self
 

@@ -26,15 +26,15 @@ from decent.worker.wire.messages import Degree, Report, Verdict
 SLIGHT = 0.01
 """a change below this share of the parameters' norm does no harm, and may come from rounding"""
 DELAYED = 4
-"""a change is delayed if it has so many times the local steps of the one before"""
+"""a change counts as delayed above this ratio of its local steps to those of the one before"""
 FEW_STEPS = 10
-"""the least number of steps that this is compared with, as small counts vary by chance"""
+"""the minimum number of steps that `DELAYED` multiplies, as small counts vary by chance"""
 LARGEST = 1e300
 """the largest size that a report can have"""
 
 
 class Change(NamedTuple):
-    """The change of some chunks. `distance` is ‖d‖, and `norm` that of the common model."""
+    """The `distance` of some chunks from the last average, and that average's `norm`."""
 
     size: float
     distance: float
@@ -43,7 +43,7 @@ class Change(NamedTuple):
 
 @dataclass
 class PartState:
-    """What a worker knows about one part of the model."""
+    """The averaging history of one part of the model, for outlier detection."""
 
     step: int = 0
     """the local step up to which the common model has this worker's changes"""
@@ -93,7 +93,7 @@ class Changes:
             self._common[:] = self._slots.array[0]
 
     def report_on_part(self, number: int) -> tuple[Report, float]:
-        """Return the report on a part, and the share of its weight that `clip` leaves it."""
+        """Return a report on a model part's change, and the clipping factor for its weight."""
         part = self._parts[number]
         chunks = self._chunks[number]
         change = self._measure_change(chunks, part)
@@ -113,8 +113,8 @@ class Changes:
         return report, self._clip_factor(change.distance / math.sqrt(values / self._slots.values))
 
     def report_on_model(self) -> tuple[Report, float]:
-        """Return the same for the final merge. Changes that were accepted count too, if workers
-        that had finished have not seen them."""
+        """Return a report on the whole model's change and its clipping factor, for the final merge.
+        Accepted changes count too, if workers that had finished have not seen them."""
         changes = list(map(self._measure_change, self._chunks, self._parts))
         steps = self._context.clock.steps
         last = self._parts[-1]
@@ -130,7 +130,8 @@ class Changes:
         return report, self._clip_factor(math.hypot(*(each.distance for each in changes)))
 
     def on_mean(self, number: int, means: int, mean: Array, own: Report, verdict: Verdict) -> None:
-        """Note that part `number` has had so many `means`, of which the last was `mean`."""
+        """Record the new average of part `number`, and whether this worker's change was accepted.
+        `means` counts the averages of this part so far."""
         part = self._parts[number]
         part.means = means
         if self._common is not None:
@@ -165,7 +166,7 @@ class Changes:
         model if they might not be accepted."""
         number = next(k for k, chunks in enumerate(self._chunks) if chunk in chunks)
         change = self._measure_change(range(chunk, chunk + 1), self._parts[number])
-        if self.refused or self._is_sudden(change) or math.isinf(change.size):
+        if self.refused or self._is_far_above_usual(change) or math.isinf(change.size):
             return self._common_values(chunk).copy()
         return self._slots.array[0, self._slots.span(chunk)].copy()
 
@@ -198,15 +199,15 @@ class Changes:
             return Degree.SLIGHT
         if part.dropped:
             return Degree.SUSPENDED
-        if 0 < change.norm < change.distance or self._is_sudden(change):
+        if 0 < change.norm < change.distance or self._is_far_above_usual(change):
             return Degree.ABRUPT
         return Degree.ORDINARY
 
-    def _is_sudden(self, change: Change) -> bool:
+    def _is_far_above_usual(self, change: Change) -> bool:
         return 0 < FAR * self._usual < change.size
 
     def _reported_means(self, part: PartState) -> int | None:
-        """Return the count of means to report. Exchanges in pairs keep a model up to date too."""
+        """Return how often a part was averaged; None if pairwise exchanges also update it."""
         return None if self._context.stats.values_mixed else part.means
 
     def _clip_factor(self, distance: float) -> float:
@@ -215,7 +216,7 @@ class Changes:
     # checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs."""
+        """Return the state for a checkpoint."""
         return {
             "parts": [asdict(part) for part in self._parts],
             "usual": self._usual,

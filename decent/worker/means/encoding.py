@@ -17,7 +17,7 @@ from decent.worker.wire import messages as m
 
 @dataclass(frozen=True, eq=False)
 class Encoding:
-    """The codecs of one mean. By default, values are sent unchanged.
+    """How the values of one all-reduce are compressed. By default, they are sent unchanged.
 
     `reference` is an earlier mean of the same values. If all workers have it, which its `checksum`
     shows, the codec `for_differences` encodes differences to it. These are small, so little is
@@ -36,7 +36,7 @@ class Encoding:
 
     @cached_property
     def checksum(self) -> int:
-        """The checksum of the reference, or 0 without one."""
+        """The checksum of the earlier mean that deltas refer to, or 0 without one."""
         return 0 if self.reference is None else m.checksum(self.reference)
 
     def encode(self, values: Array, span: slice, agreed: int) -> EncodedChunk | None:

@@ -46,7 +46,7 @@ from decent.worker.wire import messages as m
 PARTS = 16
 """parts of a mean, if the model has as many chunks"""
 AHEAD = 2
-"""parts that may be under way at the same time, so that the links are always in use"""
+"""parts that may be in flight at the same time, so that the links are always in use"""
 REMEMBERED = 64
 """number of parts that a worker remembers to have taken part in"""
 LAST_MEAN = 1 << 50
@@ -61,7 +61,7 @@ MERGE_ERROR = 2**-9
 
 @dataclass(eq=False, kw_only=True)
 class Means(Reductions):
-    """The means of worker `context.me`, which has the same `weight` in all of them."""
+    """One worker's side of the periodic, non-blocking averaging of the model over all workers."""
 
     slots: Slots
     codec: Codec = field(default_factory=Codec)
@@ -113,7 +113,7 @@ class Means(Reductions):
             self._call(self.begun + self.parts - 1)
 
     def _call(self, number: int) -> None:
-        """Begin the mean with this part as soon as the parts before it are done."""
+        """Schedule all-reduces up to the end of the model average that includes part `number`."""
         self._called = max(self._called, (number // self.parts + 1) * self.parts)
         self._begin_next()
 
@@ -122,8 +122,8 @@ class Means(Reductions):
         self.downloading = True
 
     def return_late(self, up_to_date: bool) -> None:
-        """Leave out the present parts, to which this worker may have contributed before it
-        restarted. Parameters from a neighbour are `up_to_date`, those of a checkpoint are not."""
+        """Rejoin after a restart, skipping the all-reduces that are in progress. Parameters from a
+        neighbour are `up_to_date`, those of a checkpoint are not."""
         self._returned = True
         self.downloading = False
         if self.changes is not None:
@@ -142,8 +142,8 @@ class Means(Reductions):
         return self.values()
 
     def on_silence(self, peer: int) -> None:
-        """Continue without a silent `peer` where that is safe: in means that lack this worker's
-        values so far. Of any other, the peer may have the result, and use it when it wakes up."""
+        """Exclude a silent `peer` from the all-reduces that this worker has not contributed to yet.
+        The peer may have the result of any other one, and use it when it wakes up."""
         for reduction in self.values():
             if self.context.limits.skips_silent and not reduction.started:
                 self._exclude(reduction, {peer})
@@ -178,12 +178,12 @@ class Means(Reductions):
         return slice(self.slots.span(chunks[0]).start, self.slots.span(chunks[-1]).stop)
 
     def _first_tree(self, number: int) -> int:
-        """Return the tree of the first chunk in this part. Over time, all trees are used."""
+        """Return the index of the spanning tree for a part's first chunk. It rotates over time."""
         return self._chunks_of_part(number)[0] + number // self.parts
 
     def _begin_part(self, number: int) -> None:
-        """Copy what this worker contributes, and tell the others. The state is not in use
-        meanwhile, so no local step is copied in part."""
+        """Snapshot one part of the model, and start its all-reduce. The caller holds the lock, so
+        the snapshot has no half-finished optimizer step."""
         if not self._may_begin(number):
             return
         chunks = self._chunks_of_part(number)
@@ -191,7 +191,7 @@ class Means(Reductions):
             self.context.before_use(chunk, True)
         time = self.context.time
         vector = self._copy_part(number, time)
-        if not self._is_usable(vector):
+        if not self._is_safely_finite(vector):
             self.context.fail_diverged()
             return
         report = None
@@ -203,7 +203,7 @@ class Means(Reductions):
         self._returned = False
         self._joined = [*self._joined[-REMEMBERED:], round]
         if number % self.parts == 0:
-            self._slow = self._was_slow(time)
+            self._slow = self._are_links_slow(time)
             self._began = time
         self._open[round] = self.context.clock.steps
         latest = self._latest.get(number % self.parts) if self._slow else None
@@ -221,7 +221,7 @@ class Means(Reductions):
         """Tell the other workers that a mean has begun."""
         reduction.send_heartbeats()
 
-    def _in_part(self, number: int) -> Iterator[tuple[int, slice]]:
+    def _chunk_slices(self, number: int) -> Iterator[tuple[int, slice]]:
         """Yield each chunk of a part, and where it is in the part's values."""
         start = self._span_of_part(number).start
         for chunk in self._chunks_of_part(number):
@@ -230,26 +230,26 @@ class Means(Reductions):
 
     def _copy_part(self, number: int, time: float) -> Array:
         vector = np.empty_like(self.slots.array[0, self._span_of_part(number)])
-        for chunk, where in self._in_part(number):
+        for chunk, where in self._chunk_slices(number):
             out = vector[where]
             message = self.slots.snapshot(chunk, time, out=out)
             if message is not out:
                 out[:] = message
         return vector
 
-    def _is_usable(self, values: Array) -> bool:
+    def _is_safely_finite(self, values: Array) -> bool:
         """Return whether `values` are finite, and so are the squares of their differences."""
         with np.errstate(over="ignore", invalid="ignore"):
             return bool(np.dot(values, values) < np.finfo(values.dtype).max / 16)
 
     def _encoding(self, reference: Array | None) -> Encoding:
-        """Return how to send a part. `reference` is an earlier mean of it, or None."""
+        """Return the compression for a model part. `reference` is an earlier mean, or None."""
         on_one_machine = all(map(self.context.local_peers.sees, self.peers))
         return Encoding(*self.codec.for_means, reference, unchanged=on_one_machine)
 
     def prepare_merge(self, merge: Reduction) -> None:
-        """Give the final `merge` its encoding and report. Call this once, when no part is open any
-        more."""
+        """Set the compression and the outlier report of the final `merge`. Call this once, after
+        all periodic means have finished."""
         merge.encoding = self._encoding_of_merge()
         if self.changes is not None:
             merge.report, share = self.changes.report_on_model()
@@ -268,15 +268,15 @@ class Means(Reductions):
         for_differences, _ = self.codec.for_means
         return Encoding(for_differences, reference=reference, max_error=MERGE_ERROR)
 
-    def _was_slow(self, time: float) -> bool:
-        """Return whether the mean before took all the time until now, or would have with twice as
-        much to send."""
+    def _are_links_slow(self, time: float) -> bool:
+        """Return whether the links need stronger compression: the previous mean is still running,
+        or would be at twice its compressed size."""
         if self.open or not self._slow:
             return self.open
         return 2 * (self._ended - self._began) > time - self._began
 
     def _check_result(self, reduction: Reduction) -> None:
-        """Apply a part as soon as it is complete and the state is free."""
+        """Apply a finished all-reduce to the parameters, as soon as the optimizer releases them."""
         if reduction.round in self._open and reduction.result is not None:
             action = partial(self._apply_mean, reduction, reduction.vector, reduction.result)
             self.context.deferred.run(("taken up", reduction.round), action, self.context.now_s)
@@ -285,12 +285,12 @@ class Means(Reductions):
         if reduction.round not in self._open:
             return
         number = reduction.round - FIRST_MEAN
-        if reduction.void or not self._is_usable(mean):  # all workers have it, and skip it
+        if reduction.void or not self._is_safely_finite(mean):  # all workers have it, and skip it
             self.context.trace("fault", what="mean not usable", number=number // self.parts)
             del self._open[reduction.round]
             self._begin_next()
             return
-        for chunk, where in self._in_part(number):
+        for chunk, where in self._chunk_slices(number):
             if self._apply_to_chunk(chunk, ours[where], mean[where], reduction.verdict) is None:
                 self.context.fail_diverged()
                 return
@@ -327,7 +327,7 @@ class Means(Reductions):
     def _apply_to_chunk(
         self, chunk: int, ours: Array, mean: Array, verdict: m.Verdict
     ) -> float | None:
-        """Apply the mean of one chunk, as `Slots.add` does."""
+        """Apply one chunk's mean. Return its squared distance to `ours`, or None if not finite."""
         me = self.context.me
         time = self.context.time
         slots = self.slots
@@ -361,24 +361,24 @@ class Means(Reductions):
         elif message.round in self._joined:  # all workers have closed it
             self.context.send(message.src, m.Close, round=message.round, dead=message.dead)
         elif me in message.dead:
-            self._leave_out(number)
+            self._skip_parts_up_to(number)
         elif number < self.begun or self.over or self._returned or self.downloading:
-            self._leave_out(number + AHEAD - 1 if self._returned else number)
+            self._skip_parts_up_to(number + AHEAD - 1 if self._returned else number)
             self.context.send(message.src, m.DeadWorkers, round=message.round, dead=(me,))
         else:
             super().receive(message, payload)
-            self._leave_out(number - AHEAD)  # the sender has done these
+            self._skip_parts_up_to(number - AHEAD)  # the sender has done these
             self._call(number)
 
-    def _leave_out(self, last: int) -> None:
-        """Take part in no part up to this number that has not begun here."""
+    def _skip_parts_up_to(self, last: int) -> None:
+        """Skip the all-reduces up to number `last` that this worker has not started."""
         self.begun = max(self.begun, last + 1)
         self._returned = False
 
     # checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs: also the parts that some workers may not have yet."""
+        """Return the state for a checkpoint, including the all-reduces that are in progress."""
         parts = [
             {
                 "round": reduction.round,

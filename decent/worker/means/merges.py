@@ -17,25 +17,25 @@ from decent.worker.wire import messages as m
 
 
 class RunningMeans(Protocol):
-    """The means during a run, as the rest of a worker sees them."""
+    """The interface shared by periodic and continuous model averaging during training."""
 
     weight: float
 
     @property
     def open(self) -> bool:
-        """True while the final merge has to wait for these means."""
+        """True while averaging is still in progress, so that the final merge has to wait."""
 
     def poll(self) -> None:
-        """Do what is due."""
+        """Send the averaging messages that are due."""
 
     def next_s(self) -> float:
         """Return when `poll` has something to do."""
 
     def send_heartbeats(self) -> None:
-        """Send signs of life, if the means have any of their own."""
+        """Send heartbeats, if this way of averaging needs its own."""
 
     def trees(self) -> Iterable[Reduction]:
-        """Return the reductions that the means use."""
+        """Return the tree all-reduces that this way of averaging currently keeps."""
 
     def on_silence(self, peer: int) -> None:
         """Note that a peer has become silent."""
@@ -47,11 +47,11 @@ class RunningMeans(Protocol):
         """Note that training is over."""
 
     def prepare_merge(self, merge: Reduction) -> None:
-        """Give the final `merge` its encoding and report. This is called once, when the means are
-        not open any more."""
+        """Set the compression and the outlier report of the final `merge`. This is called once,
+        after all other averaging has finished."""
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs."""
+        """Return the state for a checkpoint."""
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
@@ -59,7 +59,7 @@ class RunningMeans(Protocol):
 
 @dataclass(eq=False, kw_only=True)
 class Merges(Reductions):
-    """The reductions that follow the `means`. Round 0 is the final merge."""
+    """The all-reduces after training. Round 0 is the final merge of the models."""
 
     means: RunningMeans
 
@@ -75,8 +75,8 @@ class Merges(Reductions):
     def _is_absent(self, peer: Peer) -> bool:
         return super()._is_absent(peer) and peer.id not in self._missed.undecided
 
-    def _decide_about_missed(self) -> None:
-        """Keep the missed neighbours that are heard again, and leave out those that are lost."""
+    def _resolve_suspected_peers(self) -> None:
+        """Keep suspected-dead neighbours that answer again, and exclude those confirmed as lost."""
         missed = self._missed
         missed.undecided -= {peer.id for peer in self.peers.values() if peer.state != "dead"}
         super().exclude(missed.to_leave_out())
@@ -99,7 +99,7 @@ class Merges(Reductions):
         asks about a neighbour that it misses."""
         self.means.poll()
         if self._missed.undecided:
-            self._decide_about_missed()
+            self._resolve_suspected_peers()
         if exchanging or self.means.open or self._missed.undecided:
             return
         if 0 in self and not self[0].polled:
@@ -123,7 +123,7 @@ class Merges(Reductions):
 
     def _watch_only(self, reductions: Iterable[Reduction]) -> None:
         """Stop watching workers that were next to this one only in a tree that is no longer used.
-        They send no signs of life any more, and would be declared dead."""
+        They send no heartbeats any more, and would be declared dead."""
         present = {peer for each in reductions if not each.closed for peer in each.peers()}
         for peer in self.tree_neighbours.keys() - present:
             del self.tree_neighbours[peer]

@@ -26,7 +26,7 @@ ANSWER = QUESTION - 1
 
 @dataclass
 class MissedPeers:
-    """The neighbours `undecided`, which count as dead here and may be heard elsewhere."""
+    """Asks other workers whether the neighbours that seem dead here (`undecided`) are alive."""
 
     context: Context
     topology: Topology
@@ -52,7 +52,7 @@ class MissedPeers:
         ]
 
     def receive(self, message: m.ReduceMessage) -> None:
-        """Answer a question, or note an answer."""
+        """Answer a peer that asks which workers are unreachable from here, or store its answer."""
         if message.src not in self.peers:
             return
         if message.round == ANSWER:
@@ -62,7 +62,7 @@ class MissedPeers:
             self.context.send(message.src, m.DeadWorkers, round=ANSWER, dead=tuple(missed))
 
     def to_leave_out(self) -> set[int]:
-        """Return the undecided neighbours for which the merge need not wait any longer."""
+        """Return the suspected-dead neighbours that no peer hears either; all after the timeout."""
         if self.context.now_s >= self._end_s:
             return set(self.undecided)
         return {
@@ -72,7 +72,7 @@ class MissedPeers:
         }
 
     def ask(self) -> None:
-        """Ask the witnesses, if it is time."""
+        """Ask the neighbours of suspected-dead workers whom they cannot reach, if it is time."""
         if self.context.now_s < self._ask_at_s:
             return
         self._ask_at_s = self.context.now_s + self.context.limits.retry_s
@@ -80,5 +80,5 @@ class MissedPeers:
             self.context.send(peer, m.DeadWorkers, round=QUESTION, dead=())
 
     def next_s(self) -> float:
-        """Return when there is something to ask or to decide."""
+        """Return when to query the peers again, or now if a worker can be excluded."""
         return self.context.now_s if self.to_leave_out() else self._ask_at_s

@@ -99,7 +99,7 @@ class Place(NamedTuple):
 
 @dataclass(eq=False)
 class Reduction:
-    """One worker's part in one merge.
+    """One worker's side of a fault-tolerant tree all-reduce that computes a weighted mean.
 
     `stream` returns the stream of chunks to a peer. `freeze` is called once, when the contribution
     must not change any more. From then on, `vector` must not change.
@@ -135,7 +135,7 @@ class Reduction:
         self._use_tree(self.dead)
 
     def _use_tree(self, dead: tuple[int, ...]) -> None:
-        """Start again on the trees without `dead`."""
+        """Restart the all-reduce on spanning trees without the workers `dead`."""
         self.dead = dead
         trees = spanning_trees(self.topology, dead, self.limits.trees)
         self._places = [Place.of(self.me, tree) for tree in trees]
@@ -148,8 +148,8 @@ class Reduction:
         self._expect_result(self._result_dead if self._from_earlier_tree else dead)
 
     def _expect_result(self, dead: tuple[int, ...], source: int | None = None) -> None:
-        """Expect the means of the trees without `dead`: these trees, or earlier ones whose result
-        the peer `source` has."""
+        """Reset the buffers to receive the mean of all workers except `dead`. If `source` is given,
+        that peer already has the result from an earlier attempt."""
         self._result_dead = dead
         self._source = source
         self._weights: list[dict[int, float]] = [{} for _ in self._places]
@@ -175,7 +175,7 @@ class Reduction:
 
     @property
     def _expected_result(self) -> tuple[tuple[int, ...], bool]:
-        """The dead workers of the expected result, and whether a peer has it already."""
+        """The workers that the awaited mean excludes, and whether a peer already has that mean."""
         return self._result_dead, self._source is not None
 
     def _place_in_tree(self, chunk: int) -> Place:
@@ -209,7 +209,7 @@ class Reduction:
         return [*self.children, self.parent]
 
     def hold(self, result: Array, among: Iterable[int], total: float, verdict: m.Verdict) -> None:
-        """Continue with a result that this worker had at a checkpoint. The others ask for it."""
+        """Restore a finished result from a checkpoint, so that other workers can fetch it."""
         self.verdict = verdict
         self.among = tuple(among)
         self.total = total
@@ -240,7 +240,7 @@ class Reduction:
     # sending
 
     def poll(self) -> None:
-        """Send what is due. Do not call this while an exchange is open."""
+        """Send the control messages and chunks that are due. No pairwise exchange may be open."""
         if not self.polled:
             self.polled = True
             self._repeat_at_s = -np.inf
@@ -262,7 +262,7 @@ class Reduction:
         return min([self._repeat_at_s, *(stream.next_s() for stream in self._streams.values())])
 
     def send_heartbeats(self) -> None:
-        """Send signs of life along the tree, whose edges may be missing in the topology."""
+        """Send heartbeats along the tree, whose edges may be missing in the topology."""
         if not self.closed:
             for peer in self.peers():
                 self._send(peer, m.DeadWorkers)
@@ -283,7 +283,7 @@ class Reduction:
                 self._send(self.parent, m.Done)
 
     def _on_subtree_ready(self) -> None:
-        """Pass on what this subtree has said. At the root, decide how the mean is taken."""
+        """Tell the parent that this subtree is ready. At the root, exclude outliers and begin."""
         own = self.encoding.checksum
         reference = own if all(each.reference == own for each in self._ready.values()) else 0
         reports = [report for each in self._ready.values() for report in each.reports or ()]
@@ -321,7 +321,7 @@ class Reduction:
     # receiving
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
-        """Handle a message of this round whose `dead` equals ours."""
+        """Handle a message of this all-reduce from a peer that agrees on which workers are dead."""
         if isinstance(message, m.Close):
             if self.result is not None:  # otherwise it cannot be true that all workers have it
                 self._close()
@@ -349,7 +349,7 @@ class Reduction:
         return self.peers()
 
     def _handle(self, message: m.ReduceMessage, payload: Array | None) -> bool:
-        """Return whether the neighbours have to learn about our progress now."""
+        """Act on a message. Return whether to report our progress to the tree neighbours now."""
         match message:
             case m.Ready():
                 self._ready[message.src] = message
@@ -413,8 +413,8 @@ class Reduction:
     # sums and means
 
     def _fix_contribution(self, reference: int, verdict: m.Verdict) -> None:
-        """Fix this worker's contribution, because all workers have finished training. `reference`
-        is the checksum of the mean that all of them have, or 0."""
+        """Freeze this worker's input and start to sum, because all workers are ready. `reference`
+        is the checksum of an earlier mean that all of them have, or 0."""
         if not self.started:
             self.started = True
             self.freeze()
@@ -470,12 +470,12 @@ class Reduction:
         encoded = self.encoding.encode(values, span, self._agreed) if may_round else None
         if encoded is not None:
             if self.weight:
-                self._count_as_own(chunk, encoded.values, total)
+                self._absorb_rounding_error(chunk, encoded.values, total)
             values[:] = encoded.values
             self._encoded[chunk] = encoded.payload
         return total
 
-    def _count_as_own(self, chunk: int, rounded: Array, total: float) -> None:
+    def _absorb_rounding_error(self, chunk: int, rounded: Array, total: float) -> None:
         """Count what rounding adds to the mean of a subtree as a part of this worker's
         contribution. Then the result is still the mean of all contributions."""
         span = self._chunk_span(chunk)

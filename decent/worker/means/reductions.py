@@ -50,7 +50,7 @@ class Reductions(dict[int, Reduction]):
 
     @property
     def started(self) -> bool:
-        """Whether this worker's contribution to any mean is fixed."""
+        """Whether this worker has frozen its input to any all-reduce."""
         return any(reduction.started for reduction in self.values())
 
     @property
@@ -99,7 +99,7 @@ class Reductions(dict[int, Reduction]):
         return peer.state == "dead"
 
     def poll(self) -> None:
-        """Send what is due."""
+        """Send the due messages of every all-reduce, and handle those that have finished."""
         for reduction in list(self.values()):
             reduction.poll()
             self._check_result(reduction)
@@ -109,12 +109,12 @@ class Reductions(dict[int, Reduction]):
         return min((reduction.next_s() for reduction in self.values()), default=math.inf)
 
     def send_heartbeats(self) -> None:
-        """Send signs of life along the trees."""
+        """Send heartbeats along the trees."""
         for reduction in self.values():
             reduction.send_heartbeats()
 
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
-        """Handle a message about any round."""
+        """Pass a message to the all-reduce of its round, or buffer it if that has not begun."""
         peer = self.peers.get(message.src) or self.tree_neighbours.get(message.src)
         if peer is not None and peer.greeted and peer.hear(self.context.now_s):
             self.context.trace("heard again", peer=peer.id)
@@ -162,8 +162,8 @@ class Reductions(dict[int, Reduction]):
             self._watch_tree(reduction)
 
     def _on_excluded(self, reduction: Reduction, workers: set[int]) -> None:
-        """Note that a mean has started again without these `workers`. That is no fault of means
-        during the run, which also lack workers that have finished."""
+        """Handle the restart of an all-reduce without these `workers`. By default do nothing, since
+        periodic means also exclude workers that have simply finished."""
 
     def _fail_excluded(self) -> None:
         problem = "did not answer for so long that its peers merged without it"
@@ -200,7 +200,7 @@ class Reductions(dict[int, Reduction]):
             own = reduction.vector
             instrument = self.context.instrument
             instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, among)
-            self._check_alone(among)
+            self._fail_if_merged_alone(among)
 
     def _count_verdict(self, reduction: Reduction) -> None:
         """Count the workers whose changes were far larger than the others' in this mean."""
@@ -209,7 +209,7 @@ class Reductions(dict[int, Reduction]):
             if worker < self.topology.n:
                 self.context.count_far_change(worker, left_out=worker in verdict.dropped)
 
-    def _check_alone(self, among: tuple[int, ...]) -> None:
+    def _fail_if_merged_alone(self, among: tuple[int, ...]) -> None:
         """Stop this worker if it was merged with no other, because the others may have merged
         without it. That is impossible if all of them are known to have ended."""
         me = self.context.me

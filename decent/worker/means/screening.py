@@ -25,15 +25,15 @@ from statistics import median_high, median_low
 from decent.worker.wire.messages import MAX_REPORTS, Degree, Report, Verdict
 
 FAR = 8.0
-"""a change is far larger than another one if it is so many times as large"""
+"""the ratio to the median from which a change counts as an outlier"""
 FAR_IF_ABRUPT = 4.0
-"""the same if only this change is abrupt. The changes of a ruined model grow no further"""
+"""the outlier ratio if only this change is abrupt. A ruined model's changes grow no further"""
 FAR_AGAIN = 2.0
-"""the same for a worker whose previous change was dropped"""
+"""the outlier ratio for a worker whose previous change was dropped"""
 LAG = 5
 """local steps that the values in a mean may lack"""
 BEHIND = 0.1
-"""the share of another worker's steps that a model may lack in the final merge"""
+"""the fraction of another worker's steps that a model may lack in the final merge"""
 
 
 def most_important(reports: Iterable[Report]) -> tuple[Report, ...]:
@@ -42,8 +42,8 @@ def most_important(reports: Iterable[Report]) -> tuple[Report, ...]:
 
 
 def judge_mean(reports: Sequence[Report]) -> Verdict:
-    """Return the verdict on one part of a mean during the run."""
-    refused, suspect = _find_far(reports, strict_from=Degree.ABRUPT)
+    """Decide which workers a periodic mean excludes, as outliers or as outdated."""
+    refused, suspect = _find_outliers(reports, strict_from=Degree.ABRUPT)
     witnesses = [each for each in reports if _normal_change(each) > 0]
     if len(witnesses) == 1 and any(each.step == 0 for each in reports):
         refused = _abrupt_reports(witnesses)  # until another worker has made a step
@@ -65,9 +65,9 @@ def judge_mean(reports: Sequence[Report]) -> Verdict:
 
 
 def judge_merge(reports: Sequence[Report]) -> Verdict:
-    """Return the verdict on the final merge. A slow worker reports changes from any time after the
-    others' end, so these are not compared with the others' last ones."""
-    refused, suspect = _find_far(reports, strict_from=Degree.SUSPENDED)
+    """Decide which workers the final merge excludes, as outliers or as outdated. A slow worker
+    reports changes from any time after the others' end, so their last ones are no yardstick."""
+    refused, suspect = _find_outliers(reports, strict_from=Degree.SUSPENDED)
     accepted = [each for each in reports if each not in refused]
     if not accepted:
         return Verdict()
@@ -79,7 +79,9 @@ def judge_merge(reports: Sequence[Report]) -> Verdict:
     )
 
 
-def _find_far(reports: Sequence[Report], strict_from: Degree) -> tuple[list[Report], list[Report]]:
+def _find_outliers(
+    reports: Sequence[Report], strict_from: Degree
+) -> tuple[list[Report], list[Report]]:
     """Return the workers whose changes are far larger than the median: those that have to be left
     out, and those that are only suspect. Changes of the degree `strict_from` or higher are also
     compared with the median's present change."""
@@ -87,7 +89,7 @@ def _find_far(reports: Sequence[Report], strict_from: Degree) -> tuple[list[Repo
     if not witnesses:
         return [], []
     median = witnesses[(len(witnesses) - 1) // 2]
-    far = [each for each in witnesses if _is_far(each, median, each.degree >= strict_from)]
+    far = [each for each in witnesses if _is_outlier(each, median, each.degree >= strict_from)]
     if 2 * len(far) < len(witnesses):
         return far, []
     abrupt = _abrupt_reports(far)
@@ -99,12 +101,12 @@ def _abrupt_reports(reports: Sequence[Report]) -> list[Report]:
 
 
 def _normal_change(report: Report) -> float:
-    """Return the size of change that a worker shows to be normal. Earlier changes count too,
-    because its learning rate may have decayed before that of a slower worker."""
+    """Return a worker's reference update size: the larger of its current and earlier ones, because
+    its learning rate may have decayed before that of a slower worker."""
     return max(report.change, report.usual)
 
 
-def _is_far(report: Report, median: Report, strict: bool) -> bool:
+def _is_outlier(report: Report, median: Report, strict: bool) -> bool:
     ahead = max(1.0, report.step / max(1, median.step))  # as the learning rate in a warm-up
     factor = FAR
     if report.degree == Degree.SUSPENDED:
@@ -121,7 +123,7 @@ def _is_far(report: Report, median: Report, strict: bool) -> bool:
 
 
 def _find_uneven_writes(reports: Sequence[Report]) -> tuple[list[Report], list[Report]]:
-    """Find scripts that have replaced values at a step which other workers have not reached.
+    """Find workers whose script has overwritten parameters at a step that others have not reached.
 
     A mean of both would have neither the old values nor the new ones. So the smaller side waits:
     return the writers that have to be held, and the others that are outdated.
@@ -152,8 +154,8 @@ def _find_missed_means(reports: Sequence[Report]) -> list[Report]:
 
 
 def _ended_early(report: Report, longest: Report) -> bool:
-    """Return whether a worker had less to do than the `longest`, and has missed so much since its
-    end that leaving out its own last steps loses far less.
+    """Return whether a worker stopped so many steps before the `longest` that its model is too
+    stale for the final merge.
 
     A worker that ended early because it is fast is not outdated: it has done as much as the others.
     """

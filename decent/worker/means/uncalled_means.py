@@ -1,4 +1,4 @@
-"""Means that no worker calls the others to. Only replays use them (see `compat.tape`)."""
+"""Periodic averaging that each worker starts by itself. Only replays use it (see `compat.tape`)."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ class Exchanges:
         self._send_more_chunks(peer)
 
     def _send_more_chunks(self, peer: Peer) -> None:
-        """Send further chunks as soon as the state is free."""
+        """Send further chunks as soon as the optimizer releases the parameters."""
         key = "fill", peer.id
         self.context.deferred.run(key, partial(self._send_chunks, peer), self.context.now_s)
 
@@ -162,7 +162,7 @@ class Exchanges:
     # the responder
 
     def on_request(self, peer: Peer, packet: m.Packet, refusal: str = "") -> None:
-        """Mix a chunk and reply, or decline it. A repeated request gets the same reply."""
+        """Average a chunk with the peer's and reply, or decline. A retry gets the same reply."""
         request = packet.message
         answers = peer.answers
         assert isinstance(request, m.ChunkRequest)
@@ -239,7 +239,7 @@ class Exchanges:
     # the initiator
 
     def on_reply(self, peer: Peer, packet: m.Packet) -> None:
-        """Mix our half of a chunk, once."""
+        """Apply the peer's reply to our copy of a chunk. Ignore duplicates."""
         reply = packet.message
         exchange = self.open.get(peer.id)
         assert isinstance(reply, m.Reply)
@@ -268,7 +268,7 @@ class Exchanges:
         self._settle_if_complete(peer, exchange)
 
     def on_decline(self, peer: Peer, decline: m.Decline) -> None:
-        """Send no further chunks. Those in flight get their own replies."""
+        """Stop sending chunks, because the peer declined. Those in flight get their own replies."""
         exchange = self.open.get(peer.id)
         if exchange is None or exchange.seq != decline.seq:
             return
@@ -328,8 +328,8 @@ class Exchanges:
         self.context.instrument.on_abandoned(peer.id, peer.epoch, exchange.seq, in_flight, reason)
 
     def abandon_all(self, peer: Peer, reason: str) -> None:
-        """Give up both directions, because `peer` is dead or has restarted. Chunks of its exchange
-        that it may not have mixed count as mixed here."""
+        """Abort the exchanges in both directions with a `peer` that is dead or has restarted.
+        Chunks that we have answered stay applied here, even if the peer never got the reply."""
         self.abandon(peer, reason)
         if peer.answers.replies:
             self.context.trace(

@@ -25,7 +25,7 @@ Compute = Callable[[slice, Array], None]
 ROUNDING = 1.001
 """tolerance of the clipping bound, so that a clipped difference is not clipped again"""
 MEASURED = 8
-"""the codec's error is measured for one message in so many"""
+"""the codec's error is measured for one message in this many"""
 NOT_FINITE = "the difference is not finite"
 
 
@@ -34,7 +34,7 @@ class Overwritten(Exception):
 
 
 class Mixing(Checkpointed):
-    """Turns chunks of `slots` into messages, and messages into changes of the slots.
+    """Encodes chunks of a worker's state for pairwise averaging, and applies those of its peers.
 
     If the codec needs it, this remembers the values that both ends agreed on, by peer and chunk. It
     measures the codec's error for `stats.codec_error`.
@@ -57,11 +57,11 @@ class Mixing(Checkpointed):
         self._encoded = 0
 
     def shared_with(self, peer: int) -> bool:
-        """Return whether `peer` can read our messages in shared memory, from the live values."""
+        """Return whether `peer` can read our parameters in shared memory, so that none are sent."""
         return self._exact and self.slots.sends_parameters and self.context.local_peers.sees(peer)
 
     def request(self, peer: int, chunk: int) -> EncodedChunk:
-        """Return our message about `chunk`, as the initiator."""
+        """Return our encoded values of `chunk`, to start an exchange with `peer`."""
         self.context.before_use(chunk, False)
         values = self._values_to_send(peer, chunk)
         agreed = self._agreed.get(peer, {}).get(chunk)
@@ -71,14 +71,14 @@ class Mixing(Checkpointed):
         return encoded
 
     def share(self, chunk: int) -> None:
-        """Prepare `chunk` for a peer that reads the live values."""
+        """Bring `chunk` up to date for a peer that reads it in shared memory."""
         self.context.before_use(chunk, False)
         self.slots.drift(chunk, self.context.time)
         self.context.stats.bytes_sent += self.slots.size(chunk) * self._dtype.itemsize
         self.context.stats.models_sent += self.slots.size(chunk) / self.slots.values
 
     def answer(self, packet: m.Packet) -> Array:
-        """Mix our half of a requested chunk, and return the payload of the reply.
+        """Average our chunk with the one in a peer's request, and return the reply's payload.
 
         The payload is the difference that was mixed, or our own encoded values if the codec is
         lossy. Raise ProtocolError if the chunk cannot be mixed, and Overwritten if its payload is
@@ -113,8 +113,8 @@ class Mixing(Checkpointed):
         return ours.payload
 
     def apply(self, packet: m.Packet, ours: EncodedChunk | None, mix: Mix) -> float:
-        """Mix our half of a chunk when the peer has replied to `ours`. Return ‖theirs − ours‖².
-        Raise the same errors as `answer`."""
+        """Average our chunk with the peer's reply to `ours`, and return ‖theirs − ours‖². Raises
+        ProtocolError for an invalid payload, and Overwritten if it is gone."""
         reply = packet.message
         payload = packet.payload
         assert isinstance(reply, m.Reply)
@@ -133,8 +133,8 @@ class Mixing(Checkpointed):
     def _mix_encoded(
         self, packet: m.Packet, ours: EncodedChunk, theirs: EncodedChunk, mix: Mix
     ) -> float:
-        """Mix the difference of two messages as both ends decode them, and remember the result for
-        the codec."""
+        """Average a chunk using both sides' decoded values, and update the codec's reference
+        values. Return the squared distance between the two sides."""
         chunk: int = packet.message.chunk  # type: ignore[attr-defined]
         known = self._agreed.setdefault(packet.message.src, {})
         where = slice(None) if ours.where is None else ours.where
@@ -153,7 +153,7 @@ class Mixing(Checkpointed):
         return squared
 
     def _unclipped_share(self, difference: Array) -> float:
-        """Return the share of a chunk's difference that the codec's `clip` allows to mix
+        """Return the fraction of a chunk's difference that the codec's `clip` allows to mix
         (ClippedGossip: He, Karimireddy & Jaggi, 2022). Both ends compute the same."""
         most = self.codec.clip * math.sqrt(difference.size / self.slots.values)
         size = float(np.linalg.norm(difference))
@@ -232,7 +232,7 @@ class Mixing(Checkpointed):
                 return
 
     def diagnose(self, chunk: int, sent: EncodedChunk | None) -> None:
-        """Stop this worker if its own message was not finite, and say why."""
+        """Stop this worker with an error if its chunk is not finite, or overflows the codec."""
         values = self.slots.snapshot(chunk, self.context.time)
         self.check(values)
         if sent is None or np.isfinite(sent.values).all() or not np.isfinite(values).all():
@@ -243,7 +243,7 @@ class Mixing(Checkpointed):
         self.context.fail(RuntimeFault(message))
 
     def forget(self, peer: int) -> None:
-        """Forget what was agreed with `peer`, because it has restarted."""
+        """Drop the codec's reference values for `peer`, because it has restarted."""
         self._agreed.pop(peer, None)
 
 

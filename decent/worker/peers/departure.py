@@ -18,14 +18,14 @@ from decent.worker.context import Context
 from decent.worker.pairs.exchanges import Exchanges
 
 RETRY_S = 0.2
-"""between two attempts to start an exchange"""
+"""the time between two attempts to start an exchange"""
 LEFT = "it has left on purpose"
 """what the neighbours are told"""
 
 
 @dataclass
 class Departure:
-    """The departure of one worker. It is over when `done`."""
+    """A graceful exit: passes a worker's progress to its neighbours, until `done`."""
 
     context: Context
     exchanges: Exchanges
@@ -44,7 +44,7 @@ class Departure:
         """Begin to leave. After `within_s` no further exchange is started.
 
         With `received_by`, there are no exchanges. It returns the neighbours that have this
-        worker's changes, or None while these are under way.
+        worker's changes, or None while these are in flight.
         """
         self._received_by = received_by
         self.began = True

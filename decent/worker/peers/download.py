@@ -57,7 +57,7 @@ class Download:
         self._vector = np.empty_like(self.slots.array[0])
 
     def poll(self) -> None:
-        """Request the next chunks, or the same ones again."""
+        """Request the next chunks of the model, and retry those that have timed out."""
         limits = self.context.limits
         self._end_s = min(self._end_s, self.context.now_s + limits.start_s)
         if self.context.now_s >= self._end_s:
@@ -79,7 +79,7 @@ class Download:
         return min(retry_s, self._mute_s, self._end_s)
 
     def _choose_source(self) -> None:
-        """Take the next neighbour that is alive. A neighbour without parameters sends nothing."""
+        """Switch the download to the next live neighbour. One without parameters sends nothing."""
         met = [peer for peer in self.peers.values() if peer.met and peer.state == "alive"]
         self._mute_s = math.inf
         if not met:

@@ -109,8 +109,8 @@ class Membership:
         peer.answers = Answers()
 
     def is_stranger(self, message: m.Message) -> bool:
-        """Return whether `message`, from no neighbour, has to be ignored. A hello is not: its
-        sender gets a reason."""
+        """Return whether to ignore a `message` whose sender is not a neighbour. A hello is never
+        ignored, so that its sender learns why it is refused."""
         if message.src == self.context.me:
             return True
         if isinstance(message, m.Hello):
@@ -148,7 +148,7 @@ class Membership:
             if final:
                 self.context.fail(PeerRefused(why))
 
-    # signs of life
+    # heartbeats
 
     def send_heartbeats(self) -> bool:
         """Send heartbeats if they are due, and return whether they were."""
@@ -157,7 +157,7 @@ class Membership:
         if late_s < 0:
             return False
         if self.context.limits.stall_s < late_s < math.inf:
-            for peer in self._watched():
+            for peer in self._watched_peers():
                 peer.discount(late_s, now_s)
         self.beat_at_s = now_s + self.context.limits.beat_s
         measured = self.context.stats.round_trips_s
@@ -172,13 +172,13 @@ class Membership:
         self.reductions.send_heartbeats()
         return True
 
-    def _watched(self) -> list[Peer]:
+    def _watched_peers(self) -> list[Peer]:
         """Return the peers from which this worker expects heartbeats."""
         return [*self.peers.values(), *self.reductions.tree_neighbours.values()]
 
     def excuse(self, worker: int, silence_s: float) -> None:
-        """Do not count so much silence of `worker`: the driver knows a harmless cause."""
-        for peer in self._watched():
+        """Extend the heartbeat timeout of `worker` by `silence_s`, a delay with a known cause."""
+        for peer in self._watched_peers():
             if peer.id == worker:
                 peer.discount(silence_s, self.context.now_s)
 
@@ -228,7 +228,7 @@ class Membership:
             if not peer.met and peer.state != "dead":
                 self.greet(peer)
         may_have_ended = self.reductions.complete  # then silence is no fault
-        for peer in self._watched():
+        for peer in self._watched_peers():
             change = peer.check_silence(self.context.now_s, self.context.limits)
             if change and not may_have_ended:
                 self.context.trace("fault", what=f"peer {change}", peer=peer.id)

@@ -82,13 +82,13 @@ class Peer:
         return Stream(context, self.round_trip, self.window, deque(chunks))
 
     def begin(self, now_s: float) -> None:
-        """Start to measure silence now."""
+        """Start the peer's connection and heartbeat timeouts at `now_s`."""
         self.since_s = now_s
         self.heard_s = now_s
         self.answers.last_s = now_s
 
     def discount(self, silence_s: float, now_s: float) -> None:
-        """Do not count so much silence: the peer could not be heard, whatever its state."""
+        """Extend the peer's timeouts by `silence_s`, during which it could not have been heard."""
         self.since_s = min(now_s, self.since_s + silence_s)
         self.heard_s = min(now_s, self.heard_s + silence_s)
 

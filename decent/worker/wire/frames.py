@@ -39,7 +39,7 @@ _message_decoder = msgspec.msgpack.Decoder[m.Message](reduce(or_, m.message_clas
 
 
 def largest_payload(chunk: int, dtype: np.dtype[Any]) -> int:
-    """Return the most bytes in a payload of continuous means, if a chunk has so many values."""
+    """Return the maximum bytes in the payload of a sparse update, for chunks of `chunk` values."""
     return max(HEADER_BYTES, chunk * dtype.itemsize)
 
 

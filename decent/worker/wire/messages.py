@@ -44,8 +44,8 @@ Counts = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_REPORTS)]
 
 
 class Lease(NamedTuple):
-    """The samples from `start` to before `stop` belong to the process of `worker` that began at
-    `since`. Of two leases for a sample, that with the higher `version` counts."""
+    """Assigns the samples from `start` to before `stop` to `worker`, in its incarnation `since`. Of
+    two leases for a sample, the one with the higher `version` counts."""
 
     start: Count
     stop: Count
@@ -55,10 +55,12 @@ class Lease(NamedTuple):
 
 
 class Reading(msgspec.Struct, frozen=True, array_like=True):
-    """How a worker reads the data that `decent.shard` has divided. Its `share` has so many samples,
-    and it has `read` so many. With `leases` it divides epochs by speed, and has `skipped` so many
-    samples. If the data then set the pace of the run, that has so many `epochs`. The first is
-    shuffled as the script's epoch `first`."""
+    """A worker's position in the data set that `decent.shard` has divided.
+
+    `share`, `read` and `skipped` count its samples. With `leases` it divides epochs by speed. If
+    the data then set the pace of the run, `epochs` is the run's length. The first epoch is shuffled
+    as the script's epoch `first`.
+    """
 
     share: Count = 0
     read: Count = 0
@@ -69,14 +71,14 @@ class Reading(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Claim(NamedTuple):
-    """From this `step` on, a worker's part of each step is in proportion to this `weight`."""
+    """A worker's claim to a part of each batch in proportion to `weight`, from `step` on."""
 
     step: Count
     weight: OwnWeight
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
-    """How a worker shares the steps of a script that has no `Gossip` (see `runtime.attached`).
+    """A worker's part of each batch when it runs an unmodified script (see `runtime.attached`).
 
     It trains on this `share` of a step's samples, and on none while it catches up. Its `speed` is
     in whole steps per second, and 0 until it is known. `rate` is its script's learning rate. If it
@@ -90,16 +92,19 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     is_whole: bool = False
 
     def is_due_before(self, step: int) -> bool:
-        """Return whether the worker catches up, and has claimed a part of an earlier step."""
+        """Return whether the worker is still catching up, but is due to train before `step`."""
         if self.share or len(self.claims) < 2:
             return False
         return self.claims[-1].weight > 0 and self.claims[-1].step < step
 
 
 class Training(msgspec.Struct, frozen=True, array_like=True):
-    """What a worker's training process knows; 0 stands for unknown. The run's step is `ahead` of
-    its own steps. A step has `batch` samples, and `data` is their data set's fingerprint. `reading`
-    is None before its first step, and `part` in a script that has its own `Gossip`."""
+    """A worker's training plan and data, as it reports them to its peers; 0 stands for unknown.
+
+    The run's step is `ahead` of its own steps. A step has `batch` samples, and `data` is their data
+    set's fingerprint. `reading` is None before its first step, and `part` in a script that has its
+    own `Gossip`.
+    """
 
     planned: Count = 0
     ahead: Annotated[int, msgspec.Meta(gt=-(2**53), lt=2**53)] = 0
@@ -122,7 +127,7 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def step(self) -> int:
-        """The run's step at this worker."""
+        """The global step at this worker: its own steps, adjusted for skipped or extra work."""
         return max(0, self.steps + self.training.ahead)
 
 
@@ -180,15 +185,15 @@ class Gone(Message, frozen=True):
 
 
 class ExchangeMessage(Message, frozen=True):
-    """Base: about exchange `seq`, and valid only for the epoch `to_epoch` of the addressee."""
+    """Base of messages about pairwise exchange `seq`, for the receiver's epoch `to_epoch`."""
 
     to_epoch: Count
     seq: Count
 
 
 class ChunkRequest(ExchangeMessage, frozen=True):
-    """Base: asks the peer to mix `chunk`. Both ends use the coefficients b in `mix`. The peer may
-    forget its replies about the chunks below `settled`."""
+    """Base of requests to average `chunk`. Both ends use the coefficients in `mix`. The peer may
+    drop its stored replies for the chunks below `settled`."""
 
     chunk: Count
     asked_s: Real
@@ -205,15 +210,15 @@ class Look(ChunkRequest, frozen=True):
 
 
 class Reply(ExchangeMessage, frozen=True):
-    """The difference that the responder has mixed: the initiator's values minus its own. If the
-    codec is lossy, its own encoded values when it mixed."""
+    """The reply to a request to average a chunk. Its payload is the initiator's values minus the
+    responder's, or with a lossy codec the responder's encoded values."""
 
     chunk: Count
     asked_s: Real
 
 
 class Decline(ExchangeMessage, frozen=True):
-    """The responder has not mixed the chunk, and will not."""
+    """A refusal to average a chunk: the responder has not applied it, and will not."""
 
     chunk: Count
     reason: str
@@ -258,12 +263,12 @@ class Degree(IntEnum):
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True):
-    """What a `worker` is about to contribute to a mean, after `step` local steps."""
+    """The size of a worker's change after `step` local steps, sent for outlier detection."""
 
     worker: Count
     step: Count
     change: Weight
-    """the size of its change of the common model (see `merge.changes`)"""
+    """the size of its change of the common model (see `means.changes`)"""
     usual: Weight = 0.0
     """the largest size that was accepted from it before"""
     degree: Degree = Degree.ORDINARY
@@ -280,7 +285,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The workers that do not simply count in a mean (see `merge.screening`). No outer step
+    """The workers that a mean excludes or flags as outliers (see `means.screening`). No outer step
     follows a `plain` mean."""
 
     held: tuple[Count, ...] = ()
@@ -305,7 +310,7 @@ class WithReference(ReduceMessage, frozen=True, kw_only=True):
 
 
 class WithVerdict(WithReference, frozen=True, kw_only=True):
-    """Base: the root's `verdict` on the reports of all workers, if it affects any of them."""
+    """Base of messages that carry the tree root's `verdict` on which workers are outliers."""
 
     verdict: Verdict | msgspec.UnsetType = msgspec.UNSET
 
@@ -347,11 +352,11 @@ class Taken(ReduceMessage, frozen=True):
 
 
 class Fetch(ReduceMessage, frozen=True):
-    """Asks for the result that the addressee has."""
+    """Asks a peer for the finished all-reduce result that it holds."""
 
 
 class Held(ReduceMessage, frozen=True):
-    """The sender already has the result of an earlier tree, without the workers `of`."""
+    """Says that the sender has the result of an earlier attempt, without the workers `of`."""
 
     of: tuple[Count, ...]
 
@@ -361,7 +366,7 @@ class Done(ReduceMessage, frozen=True):
 
 
 class Close(ReduceMessage, frozen=True):
-    """All workers have the result."""
+    """Ends an all-reduce: all workers have the result."""
 
 
 class DeadWorkers(ReduceMessage, frozen=True, tag="obituary"):
@@ -369,8 +374,8 @@ class DeadWorkers(ReduceMessage, frozen=True, tag="obituary"):
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True):
-    """A layer of a sparse vector (see `continuous.sparse`): the number of its values, and the
-    magnitude of those that are in no further layer."""
+    """A magnitude level of a quantized sparse vector: how many values reach it, and the magnitude
+    of those that reach no higher one (see `continuous.sparse`)."""
 
     count: Annotated[int, msgspec.Meta(ge=1, lt=2**32)]
     magnitude: Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
@@ -380,9 +385,11 @@ Layers = Annotated[tuple[Layer, ...], msgspec.Meta(min_length=1, max_length=MAX_
 
 
 class Content(msgspec.Struct, frozen=True, array_like=True):
-    """Update `number` of the worker `origin`, to one `piece` of the common model that began as
-    `root`. `previous` is the checksum of that worker's update before. The numbers after those of
-    the pieces stand for blocks (see `continuous.blocks`)."""
+    """The metadata of a sparse update: its sender `origin`, sequence `number` and model `piece`.
+
+    `root` identifies the initial common model. `previous` is the checksum of the sender's update
+    before. The numbers after those of the pieces stand for blocks (see `continuous.blocks`).
+    """
 
     root: Count
     origin: Count
@@ -401,15 +408,15 @@ class Timing(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True):
-    """By how much the update with this `timing` was slower than a small message."""
+    """Congestion feedback: how much longer an update took to arrive than a small message."""
 
     timing: Timing
     delay_s: Duration
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a common model: it began as `root`, and has `counts` updates of each worker, of
-    which the last have these `checks`. Its `generation` increases when scripts replace it."""
+    """A version of the common model: the hash `root` of its initial values, and the count and last
+    checksum of each worker's updates. `generation` increases when scripts replace the model."""
 
     root: Count
     generation: Count
@@ -418,7 +425,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Stage(IntEnum):
-    """How far a worker with continuous means is."""
+    """A worker's phase in continuous averaging, from training to ready for the final merge."""
 
     TRAINING = 0
     ENDING = 1
@@ -426,7 +433,7 @@ class Stage(IntEnum):
     SENT = 2
     """it will make no further update"""
     FIXED = 3
-    """it applies none either"""
+    """it neither makes nor applies further updates"""
 
 
 class ContinuousMessage(Message, frozen=True):
@@ -441,7 +448,7 @@ class Update(ContinuousMessage, frozen=True):
 
 
 class Proposal(ContinuousMessage, frozen=True):
-    """A sparse vector for the collector of a block. Each of a sender's has a higher `seq`."""
+    """A sparse update for the worker that aggregates `block`, with a sequence number `seq`."""
 
     root: Count
     seq: Count
@@ -450,11 +457,14 @@ class Proposal(ContinuousMessage, frozen=True):
 
 
 class Status(ContinuousMessage, frozen=True):
-    """The sender's state. It has `counts` updates of each worker, and cannot send the first
-    `forgotten` of them again. Its common model is not `complete` while it reads a peer's. `dropped`
-    counts its changes that were left out, and `receipt` is about the addressee's latest update.
-    `recent` is the size of its largest recent change. After the run's step `flushed` it has sent
-    all that it will send before its next step. If it `collects`, peers may send it proposals."""
+    """A periodic message that acknowledges updates, and tells peers the sender's state.
+
+    The sender has `counts` updates of each worker, and cannot send the first `forgotten` of them
+    again. Its common model is not `complete` while it reads a peer's. `dropped` counts its changes
+    that were left out, and `receipt` is about the addressee's latest update. `recent` is the size
+    of its largest recent change. After the run's step `flushed` it has sent all that it will send
+    before its next step. If it `collects`, peers may send it proposals.
+    """
 
     sent_s: Seconds
     root: Count
@@ -484,8 +494,7 @@ class Missing(ContinuousMessage, frozen=True):
 
 
 class Read(ContinuousMessage, frozen=True):
-    """Asks for a run of values of the addressee's common model. The sender `begins` to read if it
-    has no run yet."""
+    """Requests a slice of the receiver's common model. `begins` is true until one has arrived."""
 
     chunk: Count
     asked_s: Real
@@ -493,7 +502,7 @@ class Read(ContinuousMessage, frozen=True):
 
 
 class Values(ContinuousMessage, frozen=True):
-    """A run of values of the common model at `mark`, as integers of 32 or 64 bits."""
+    """A slice of the common model at version `mark`, as integers of 32 or 64 bits."""
 
     chunk: Count
     asked_s: Real
@@ -527,7 +536,7 @@ class Packet(NamedTuple):
 
     @property
     def key(self) -> tuple[Any, ...]:
-        """A key that is equal for two packets with the same purpose."""
+        """A key for deduplication, equal for a packet and its retransmissions."""
         names = "src", "dst", "to_epoch", "round", "dead", "of", "seq", "chunk", "content"
         return type(self.message), *(getattr(self.message, name, None) for name in names)
 
