@@ -98,7 +98,10 @@ class InputError(DecentError):
     @classmethod
     @contextmanager
     def about(cls, subject: object, expected: str = "", remedy: str = "") -> Iterator[None]:
-        """Turn exceptions of the block into this error about `subject`, except errors of decent."""
+        """Re-raise exceptions in the block as this class, with `subject` before their message.
+
+        Errors of decent pass through unchanged.
+        """
         try:
             yield
         except DecentError:
@@ -117,7 +120,7 @@ class TopologyError(InputError):
 
 
 class ScheduleError(InputError):
-    """A schedule cannot be built, or yields invalid contacts."""
+    """A communication schedule cannot be built, or plans an invalid exchange."""
 
 
 class DynamicsError(InputError):

@@ -80,7 +80,7 @@ class Plan:
         return self.title_with(observe.planned_method(self.config))
 
     def title_with(self, method: MethodNames) -> str:
-        """Return the first line of this run if it uses `method`, which a script may choose."""
+        """Describe the run and its averaging `method` in one line, for the start of the output."""
         workers = observe.format_count(self.topology.n, "worker")
         how = observe.describe_method(method)
         return f"{self.name} · {workers} (graph: {method['graph']}) · {how}"
@@ -139,7 +139,7 @@ def run(
             "decent.run() was called in a worker of a run",
             remedy="put the script or the task that workers run into a file of its own",
         )
-    words = _as_words(settings)
+    words = _settings_as_strings(settings)
     if workers is not None:
         words.append(f"workers={workers}")
     real = not simulate
@@ -189,10 +189,10 @@ def _prepare_resuming(plan: Plan, words: Iterable[str], real: bool) -> launcher.
 
 
 def _ignore_statuses(statuses: list[Status]) -> None:
-    """Ignore the statuses of a run."""
+    """Do nothing: the default `on_status` callback."""
 
 
-def _as_words(settings: Mapping[str, Any] | Iterable[str]) -> list[str]:
+def _settings_as_strings(settings: Mapping[str, Any] | Iterable[str]) -> list[str]:
     """Return the `settings` of `run` as KEY=VALUE."""
     if isinstance(settings, Mapping):
         return overrides.as_settings(settings)
@@ -218,7 +218,7 @@ def make_plan(
     scripts: bool = True,
     has_places: bool = False,
 ) -> Plan:
-    """Return the plan of the run that `source` describes, of a `script`, or of both.
+    """Load and check a run's configuration or script, and return its plan. Nothing is written.
 
     `source` and `arguments` are as in `run`, `settings` are KEY=VALUE. `real` is true if real
     processes train, and `scripts` if they may run a script. A run that `has_places` for workers
@@ -389,7 +389,7 @@ def _write_summary(
 
 
 def add_comparison(plan: Plan, result: Result, on_status: OnStatus | None = None) -> Result:
-    """Train alone, without communication and with all-reduce, and add that to the summary.
+    """Add baselines to the summary: one machine, no communication, and all-reduce.
 
     The last two are simulated, so they are left out for a script, and for data that are on other
     machines. `on_status` gets the statuses of real workers that train alone.

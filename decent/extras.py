@@ -32,7 +32,7 @@ def install_command(extra: str) -> str:
 
 
 def install_hint(extra: str) -> str:
-    """Return the remedy for an error that the libraries of an `extra` are missing."""
+    """Return the advice for an error message on how to install an `extra`."""
     return f"run `{install_command(extra)}`"
 
 

@@ -25,13 +25,13 @@ from decent.compat import aliases
 from decent.errors import DamagedFile, NewerFormat
 
 FORMAT = 5
-"""of everything that this version writes"""
+"""the format version of all files that this release writes"""
 KEY = "format"
-"""where a table, a JSON object or a checkpoint has its number"""
+"""the key of the format version in a table, a JSON object or a checkpoint"""
 TEXT = "decent.format"
-"""where the metadata of a safetensors file has it: `format` there belongs to other libraries"""
+"""the key of the format version in safetensors metadata, where other libraries use `format`"""
 METADATA = {TEXT: str(FORMAT)}
-"""of every safetensors file that this version writes"""
+"""the metadata of every safetensors file that this release writes"""
 UNCHANGED = (
     *("curve", "hosts", "images", "keys", "machines", "metrics", "owners"),
     *("rows", "samples", "settings", "trace", "training_settings"),
@@ -40,7 +40,7 @@ UNCHANGED = (
 
 
 def add_format_number(data: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `data` with the number of the present format in front."""
+    """Return `data` with the current format version as its first key."""
     return {KEY: FORMAT, **data}
 
 
@@ -53,7 +53,7 @@ def with_former_keys(what: str, result: dict[str, Any]) -> dict[str, Any]:
 
 
 def upgrade_data(kind: str, data: Any, where: object = "") -> Any:
-    """Return the `data` of a file of this `kind` in the present format, without its number.
+    """Upgrade the content of a stored file to the current format, and remove its version key.
 
     `kind` is in `UNCHANGED`, or names a module of this package. Errors name the file as `where`.
     Raises NewerFormat for a file of a newer decent, and DamagedFile if its number is invalid or a
@@ -93,7 +93,7 @@ def upgrade_steps(kind: str, number: int) -> list[Callable[[Any], Any]]:
 
 
 def check_format_number(number: Any, where: object = "") -> int:
-    """Return the `number` that a file gives as its format, if this version can read it."""
+    """Validate and return a file's format version. Raises NewerFormat if it is too new to read."""
     if isinstance(number, str) and number.isdecimal():
         number = int(number)
     place = f"{where}: " if where else ""

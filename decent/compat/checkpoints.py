@@ -1,4 +1,4 @@
-"""`workers/<id>/checkpoints.json`: the checkpoints of a worker, for machines without its folder.
+"""Upgrade old versions of `workers/<id>/checkpoints.json`, the list of a worker's checkpoints.
 
 Format 1 had no such file. In format 2 it was the list of their spans alone.
 """
@@ -9,5 +9,5 @@ from typing import Any
 
 
 def from_2(checkpoints: Any) -> Any:
-    """Return the list of spans under the key that it has since format 3."""
+    """Upgrade from format 2: wrap the bare list of checkpoints as `{"spans": …}`."""
     return {"spans": checkpoints} if isinstance(checkpoints, list) else checkpoints

@@ -1,4 +1,4 @@
-"""Configurations: `config.toml` of a run, files that users write, and `--set KEY=VALUE`.
+"""Upgrade old configurations: a run's `config.toml`, users' files, and `--set KEY=VALUE`.
 
 Keys that were renamed stand in `aliases.KEYS`; all others are as they were.
 """
@@ -25,7 +25,7 @@ def present_key(old_key: str) -> str:
 
 
 def from_1(data: dict[str, Any]) -> dict[str, Any]:
-    """Move the values of renamed keys, except unchanged defaults."""
+    """Upgrade from format 1: move values to their renamed keys, and drop unchanged defaults."""
     tables = {
         name: dict(table) if isinstance(table, dict) else table for name, table in data.items()
     }
@@ -41,7 +41,7 @@ def from_1(data: dict[str, Any]) -> dict[str, Any]:
 
 
 def _set_renamed_key(tables: dict[str, Any], dotted: str, value: Any) -> None:
-    """Set a key, unless it is the name of a method that was chosen beside the old key."""
+    """Set a dotted key in nested tables, but never overwrite a key of `[method]`."""
     table, name = dotted.split(".")
     inner = tables.get(table) or {}
     if isinstance(inner, str):
@@ -52,7 +52,7 @@ def _set_renamed_key(tables: dict[str, Any], dotted: str, value: Any) -> None:
 
 
 def from_3(data: dict[str, Any]) -> dict[str, Any]:
-    """Mark the keys of a stored run of a script with means that the script could replace.
+    """Upgrade from format 3: mark a stored run's global averaging as a default of its script.
 
     If such a script chose a schedule or dynamics for pairs, the other one and the codec were those
     of pairs, whatever the configuration said. Any other configuration has its former meaning

@@ -1,4 +1,4 @@
-"""The communicator's part of a worker's checkpoint.
+"""Upgrade old checkpoints of a worker's communication state.
 
 Format 1 was a safetensors file, `*.gossip.safetensors`, with no digest beside it. Each array had
 the name of its place in the tree, and the rest stood as MessagePack under `tree`. Since format 2 it
@@ -19,7 +19,7 @@ from typing import Any
 
 Tree = dict[str, Any]
 SUFFIX = ".gossip.safetensors"
-"""of a file of format 1"""
+"""the suffix of a checkpoint in format 1"""
 ARRAY = "array at"
 """the key of an array's name, where the array belongs"""
 SLOTS = "array", "times", "resting", "systems", "which"
@@ -33,7 +33,7 @@ def in_format_1(path: Path) -> Path:
 
 
 def read_format_1(path: Path) -> Tree:
-    """Return the tree in a file of format 1."""
+    """Read a checkpoint of format 1 as nested dicts with NumPy arrays."""
     import msgspec
     from safetensors.numpy import load_file
 
@@ -54,7 +54,7 @@ def _with_arrays(value: Any, arrays: Tree) -> Any:
 
 
 def from_3(tree: Tree) -> Tree:
-    """Add that no worker has reported on its changes, so that all count in the open means."""
+    """Upgrade from format 3: add empty outlier reports to the unfinished global averages."""
     if "means" not in tree:
         return tree
     parts = [{"report": None, "verdict": {}, **each} for each in tree["means"]["parts"]]
@@ -62,7 +62,7 @@ def from_3(tree: Tree) -> Tree:
 
 
 def from_1(tree: Tree) -> Tree:
-    """Lay the tree out by the parts of a worker, and leave out the ledger's accounts."""
+    """Upgrade from format 1: group the state by component, and drop the audit's running sums."""
     if "exchanges" in tree:
         return tree
     clock = {"steps": tree["clock"]["steps"], "step_s": tree["clock"]["step_s"] or 0.0}
@@ -97,7 +97,7 @@ def from_1(tree: Tree) -> Tree:
 
 
 def _checkpoint_owner(tree: Tree) -> Tree:
-    """Return what the checkpoint belongs to, as far as format 1 tells."""
+    """Return the fields that identify a format 1 checkpoint, such as worker and model size."""
     array = tree["slots"]["array"]
     return {
         "worker": tree["me"],
@@ -109,7 +109,7 @@ def _checkpoint_owner(tree: Tree) -> Tree:
 
 
 def _chunk_kib(slots: Tree) -> int | None:
-    """Return the size of the chunks where it was "auto" between workers of one machine.
+    """Infer the chunk size in KiB that format 1 chose automatically for workers on one machine.
 
     Format 1 aimed at 64 chunks there, later ones at 20. None: another rule gave the size, and still
     gives the same.
@@ -122,7 +122,7 @@ def _chunk_kib(slots: Tree) -> int | None:
 
 
 def _upgrade_peer(peer: Tree) -> Tree:
-    """Return a peer's record in format 2, in which an answer is only its payload."""
+    """Convert a peer's state from format 1 to 2, which keeps only the payload of cached replies."""
     answers = dict(peer["answers"])
     answers["replies"] = {chunk: payload for chunk, (_, payload) in answers["replies"].items()}
     state = "dead" if peer["dead"] else "expected"
@@ -130,7 +130,7 @@ def _upgrade_peer(peer: Tree) -> Tree:
 
 
 def _unsettled_chunks(tree: Tree) -> list[Tree]:
-    """Return the chunks mixed here that the peer who asked may not have mixed yet."""
+    """Return the chunks that this worker has averaged, but the requesting peer may not have yet."""
     return [
         {
             "peer": peer,
@@ -144,7 +144,7 @@ def _unsettled_chunks(tree: Tree) -> list[Tree]:
 
 
 def _upgrade_exchange(exchange: Tree, started: float, agreed: Tree) -> Tree:
-    """Return the record of an exchange that this worker has started, at local time `started`."""
+    """Convert an in-flight exchange from format 1 to 2; it began at the local step `started`."""
     said: dict[int, Tree | None] = {}
     for chunk, flight in exchange["flying"].items():
         if flight["values"] is None:  # the peer was to look for itself
@@ -152,16 +152,15 @@ def _upgrade_exchange(exchange: Tree, started: float, agreed: Tree) -> Tree:
             continue
         coded = flight["coded"]
         if flight["where"] is not None:
-            coded = _with_positions(flight, agreed[chunk].size)
+            coded = _encode_topk_payload(flight, agreed[chunk].size)
         said[chunk] = {"values": flight["values"], "where": flight["where"], "coded": coded}
     kept = {name: exchange[name] for name in EXCHANGE}
     line = list(range(exchange["sent"], exchange["chunks"]))
     return {**kept, "started": started, "said": said, "line": line}
 
 
-def _with_positions(flight: Tree, size: int) -> Any:
-    """Return the payload of codec topk for some of `size` values: the positions as a bitmap, which
-    later formats deflate, and the values."""
+def _encode_topk_payload(flight: Tree, size: int) -> Any:
+    """Encode an in-flight top-k chunk as later formats do: a deflated bitmap, then the values."""
     import numpy as np
 
     chosen = np.zeros(size, bool)

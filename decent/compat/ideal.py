@@ -1,4 +1,4 @@
-"""The tensors in the checkpoint of an ideal simulation, `checkpoint.safetensors`.
+"""Upgrade old versions of a simulation's `checkpoint.safetensors`.
 
 Format 1 did not count means over all workers, since it had none. Format 2 did not record the
 coordinates of the state.
@@ -10,12 +10,12 @@ from typing import Any
 
 
 def from_1(tensors: dict[str, Any]) -> dict[str, Any]:
-    """Add the number of means over all workers: 0."""
+    """Upgrade from format 1: add the counter of global averages, set to 0."""
     if "tally" not in tensors:
         return tensors
     return {"means": tensors["tally"].new_zeros(1), **tensors}
 
 
 def from_2(tensors: dict[str, Any]) -> dict[str, Any]:
-    """Add empty coordinates: they are unknown."""
+    """Upgrade from format 2: add an empty `basis`, since the state's basis was not recorded."""
     return {"basis": tensors["rows"].new_zeros(0, 0), **tensors}

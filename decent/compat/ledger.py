@@ -1,4 +1,4 @@
-"""`workers/<id>/ledger.jsonl`: what each event did to a worker's state, for the audit.
+"""Upgrade old versions of `workers/<id>/ledger.jsonl`, the audit log of a worker's state.
 
 Format 1 differs in four lines:
 
@@ -48,7 +48,7 @@ def from_1(line: Line) -> Line:
 
 
 def _infer_chunk_size(opened: Line) -> int | None:
-    """Return the size of a chunk, if it follows from their number and the usual choice of it."""
+    """Infer the values per chunk from the header line of an old audit log; None if impossible."""
     values, chunks = opened["values"], opened["chunks"]
     if chunks == 1:
         return int(values)

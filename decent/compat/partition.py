@@ -1,4 +1,4 @@
-"""`partition.safetensors` of an ensemble: the cluster of each sample, and the centroids.
+"""Upgrade old versions of `partition.safetensors`, which assigns samples to clusters.
 
 Format 1 also had `centres`, the mean feature of each cluster.
 """
@@ -9,5 +9,5 @@ from typing import Any
 
 
 def from_1(arrays: dict[str, Any]) -> dict[str, Any]:
-    """Remove the centres of the clusters."""
+    """Upgrade from format 1: drop the array `centres`."""
     return {name: array for name, array in arrays.items() if name != "centres"}

@@ -78,12 +78,12 @@ def with_present_names(function: Callable[..., Any], given: dict[str, Any]) -> d
 
 
 def _constructor_name(kind: type) -> str:
-    """Return the name of the method that takes the arguments when a `kind` is made."""
+    """Return the name of the method that takes a class's arguments, `__init__` or `__new__`."""
     return "__new__" if kind.__init__ is object.__init__ else "__init__"  # type: ignore[misc]
 
 
 class _OldNames:
-    """The old names of one module."""
+    """The deprecated aliases of one module: attributes, submodules, class members and arguments."""
 
     def __init__(self) -> None:
         self.names: dict[str, str] = {}
@@ -93,7 +93,7 @@ class _OldNames:
         self.arguments: dict[str, dict[str, str]] = {}
 
     def add_to(self, module: ModuleType) -> None:
-        """Make the old names work in `module`, which has just run."""
+        """Install the deprecated aliases in `module`, which has just been imported."""
         for member, new in self.members.items():
             owner, _, old = member.rpartition(".")
             setattr(_find_attribute(module, owner), old, _OldMember(member, f"{owner}.{new}"))
@@ -130,7 +130,7 @@ def _is_submodule(package: ModuleType, name: str) -> bool:
 
 
 class _OldMember:
-    """The old name of a method or an attribute of a class; both names with the class in front."""
+    """A descriptor that warns, and forwards a class member's old name to its new one."""
 
     def __init__(self, old: str, new: str) -> None:
         self._old = old
@@ -182,7 +182,7 @@ def _with_old_arguments(
 
 
 def _moved_ancestor(module: str) -> str | None:
-    """Return the name in the table of modules that covers `module`: its own, or a package's."""
+    """Return `module` or its nearest parent package that was renamed; None if none was."""
     while module:
         if module in aliases.MODULES:
             return module
@@ -196,7 +196,7 @@ def _present_module(module: str) -> str:
     return module if entry is None else aliases.MODULES[entry] + module[len(entry) :]
 
 
-def _by_module() -> dict[str, _OldNames]:
+def _old_names_by_module() -> dict[str, _OldNames]:
     """Return the old names of each module that has any."""
     found: dict[str, _OldNames] = {}
 
@@ -225,7 +225,7 @@ class _Finder:
     """Finds the modules of decent that moved, and those that have old names."""
 
     def __init__(self) -> None:
-        self.old = _by_module()
+        self.old = _old_names_by_module()
         self.packages = {
             package
             for module in (*aliases.MODULES, *self.old)
@@ -236,14 +236,14 @@ class _Finder:
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         if not name.startswith("decent."):
             return None
-        loader: Any = _Moved()
+        loader: Any = _MovedModuleLoader()
         if _moved_ancestor(name) is not None:
             return ModuleSpec(name, loader)
         if name not in self.old and name not in self.packages:
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is None:
-            loader = _Empty()
+            loader = _EmptyModuleLoader()
             spec = ModuleSpec(name, loader, is_package=True)
         if name in self.old:
             self._add_after_running(spec, self.old[name])
@@ -266,7 +266,7 @@ def _parent_packages(module: str) -> list[str]:
     return [".".join(parts[:count]) for count in range(2, len(parts))]
 
 
-class _Moved:
+class _MovedModuleLoader:
     """Loads a module that moved."""
 
     def create_module(self, spec: ModuleSpec) -> None:
@@ -279,8 +279,8 @@ class _Moved:
         sys.modules[module.__name__] = import_module(_present_module(module.__name__))
 
 
-class _Empty:
-    """Loads a module that no longer exists."""
+class _EmptyModuleLoader:
+    """Loads an empty stand-in for a removed module, to hold its deprecated aliases."""
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python create the module."""
@@ -290,7 +290,7 @@ class _Empty:
 
 
 def install() -> None:
-    """Make the old names work from now on. For the end of `decent/__init__.py`."""
+    """Install the import hook that keeps renamed modules, functions and arguments working."""
     finder = _Finder()
     sys.meta_path.insert(0, finder)
     for name, old_names in finder.old.items():

@@ -1,4 +1,4 @@
-"""`run.json`: which run a folder holds, and how often it was resumed.
+"""Upgrade old versions of `run.json`, which identifies a run and counts how often it resumed.
 
 Format 1 named the run's script here. Since format 2 it stands in `config.toml`.
 """
@@ -12,7 +12,7 @@ TASKS_OWN = "task", "optimizer", "batch_size", "steps", "method", "simulation"
 
 
 def from_1(data: dict[str, Any]) -> dict[str, Any]:
-    """Write script and arguments as the table `script` of a configuration has them."""
+    """Upgrade from format 1: move the script's file and arguments into one `script` table."""
     data = dict(data)
     file = data.pop("script", None)
     arguments = data.pop("arguments", [])
@@ -22,7 +22,6 @@ def from_1(data: dict[str, Any]) -> dict[str, Any]:
 
 
 def with_script(configuration: dict[str, Any], script: dict[str, Any]) -> dict[str, Any]:
-    """Return the tables of a run's `config.toml` as they are since format 2: with its script, and
-    without those of a task, which format 1 wrote in any case."""
+    """Add `script` to a format 1 configuration, and drop the keys that scripts do not use."""
     tables = {key: value for key, value in configuration.items() if key not in TASKS_OWN}
     return {**tables, "script": script}

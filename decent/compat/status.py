@@ -1,4 +1,4 @@
-"""`status.json`: where the workers are, while the run goes on.
+"""Upgrade old versions of `status.json`, the live status of a run's workers.
 
 Format 1 had no such file. In format 2 it was the list of the workers' states alone.
 """
@@ -9,5 +9,5 @@ from typing import Any
 
 
 def from_2(status: Any) -> Any:
-    """Return the list of states under the key that it has since format 3."""
+    """Upgrade from format 2: wrap the bare list of statuses as `{"workers": …}`."""
     return {"workers": status} if isinstance(status, list) else status

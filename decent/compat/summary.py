@@ -1,4 +1,4 @@
-"""`summary.json`: what every worker of a run did, and its outcome.
+"""Upgrade old versions of `summary.json`, the outcome of a run.
 
 Format 2 added `environment`, `buffers` and `notices`, and to each worker `ended`, `notes` and the
 total of `wait_ms`. Format 3 added `how_to_merge`. Format 4 added `averaging`, `method` and `codec`.
@@ -12,19 +12,19 @@ Dict = dict[str, Any]
 
 
 def from_1(summary: Dict) -> Dict:
-    """Return a summary with all that format 2 has, as far as it follows from the rest."""
+    """Upgrade from format 1: add the new keys, inferring their values where possible."""
     added: Dict = {"environment": {}, "buffers": {}, "notices": []}
     workers = [_upgrade_worker(each, summary) for each in summary["workers"]]
     return {**added, **summary, "workers": workers}
 
 
 def from_2(summary: Dict) -> Dict:
-    """Return a summary with the key that format 3 added."""
+    """Upgrade from format 2: add the key `how_to_merge`."""
     return {"how_to_merge": None, **summary}
 
 
 def from_3(summary: Dict) -> Dict:
-    """Return a summary with the keys that format 4 added, as far as they follow from the rest.
+    """Upgrade from format 3: add `averaging`, `method`, `codec` and `left_out`.
 
     The method of an ideal simulation may have been a round-based one, which was not recorded.
     """

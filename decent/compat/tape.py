@@ -1,4 +1,4 @@
-"""`workers/<id>/tape.jsonl`: the recording of a worker (see `runtime.replay.recording`).
+"""Describe the protocols of earlier releases, so that their recordings can be replayed.
 
 A recording cannot be upgraded. It says when a worker has read the clock and which messages it has
 sent, so a replay has to follow the protocol of the release that wrote it. `PROTOCOLS` describes
@@ -37,8 +37,8 @@ class Protocol:
     """returns a dynamics as workers used it then"""
 
 
-class _DynamicsOf2:
-    """A dynamics without the properties that workers of format 2 did not look at.
+class _Format2Dynamics:
+    """Wraps an update rule and hides its newer attributes, to replay recordings of format 2.
 
     They computed new constants after each change of pace, and locked the parameters for that, also
     if the constants do not depend on it (`uses_chi`). DiLoCo made its outer steps by local time,
@@ -72,11 +72,11 @@ _LIMITS_3: dict[str, Any] = {"screens": False, "skips_silent": False}
 _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": False}
 
 PROTOCOLS = {
-    2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_DynamicsOf2),
+    2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_Format2Dynamics),
     3: Protocol(version=10, limits=_LIMITS_3, fields=_FIELDS_3),
     4: Protocol(version=11, limits=_LIMITS_4, fields=_FIELDS_4),
 }
-"""by the number of the format"""
+"""the earlier protocols, by format version"""
 
 
 def is_header(line: list[Any]) -> bool:

@@ -1,5 +1,4 @@
-"""Topologies: TOML files that list edges or name a family, GraphML, node-link JSON and networkx
-graphs, all as the tables of a TOML file.
+"""Upgrade old topologies, whether from TOML, GraphML, node-link JSON or networkx.
 
 Format 1 gave the links of graphs, but not of TOML files, as one way in seconds and bits per second.
 """
@@ -13,7 +12,7 @@ UNITS = {"latency_s": ("round_trip_ms", 2000.0), "bandwidth_bps": ("bandwidth_mb
 
 
 def from_1(data: dict[str, Any]) -> dict[str, Any]:
-    """Give the links of edges in the units of TOML files."""
+    """Upgrade from format 1: convert links to round trips in ms and bandwidths in Mbit/s."""
     edges = data.get("edge")
     if not isinstance(edges, list):
         return data

@@ -1,4 +1,4 @@
-"""The training process's part of a worker's checkpoint, `*.training.pt`.
+"""Upgrade old checkpoints of a worker's training state, `*.training.pt`.
 
 Format 1 had one optimizer, no digest beside the file, and did not say whose the checkpoint is.
 """
@@ -16,7 +16,7 @@ TRAINER = {"steps", "drawn", "random"}
 
 
 def from_1(tree: dict[str, Any]) -> dict[str, Any]:
-    """List the optimizer, and write NumPy's random state as `np.random.get_state()` does."""
+    """Upgrade from format 1: put the optimizer in a list, and convert RNG and trainer states."""
     if "optimizers" in tree:
         return tree
     tree = dict(tree)
@@ -39,7 +39,7 @@ def from_1(tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def _upgrade_trainer_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the state of a Trainer. That of a diffusion expert had another one inside."""
+    """Convert a Trainer's state from format 1, flattening a diffusion expert's nested state."""
     inner = state.get("training")
     if inner is None:
         return state | {"loss": float("nan"), "seconds": 0.0, "average": None}
@@ -48,7 +48,7 @@ def _upgrade_trainer_state(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_format_1(path: Path) -> bool:
-    """Return whether `path` is a file of format 1, which needs no digest to count.
+    """Return whether `path` is a checkpoint of format 1, which is valid without a digest file.
 
     It is a zip archive with the tree in data.pkl; only later formats have the key `whose` there.
     """

@@ -1,4 +1,4 @@
-"""Checkpoints of networks whose training the first release did not finish, in an ensemble's folder.
+"""Find unfinished expert and router checkpoints from the first release.
 
 This version cannot continue them. It trains such a network from the start, with the same result.
 """

@@ -1,4 +1,4 @@
-"""Tensors of a module in an ensemble's folder.
+"""Upgrade old weight files of the networks in an ensemble of experts.
 
 Format 1 stored a router that was trained on balanced batches as the trained network and log π,
 which was added to its logits. Now the logits of the network itself are right.
@@ -14,7 +14,7 @@ LOG_PI, INNER, BIAS = "log_prior", "network.", "leave.bias"
 
 
 def from_1(tensors: dict[str, Any]) -> dict[str, Any]:
-    """Add log π to the bias of a balanced router's last layer.
+    """Upgrade from format 1: fold a router's log prior into the bias of its last layer.
 
     Raises ModelError for a router that is a user's own network, as its last layer is not known.
     """

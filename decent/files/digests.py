@@ -34,7 +34,7 @@ def compute_digest(path: Path) -> str:
 
 
 def digest_of(parts: Iterable[bytes | memoryview]) -> bytes:
-    """Return the xxh3-128 of these bytes, which follow each other."""
+    """Return the xxh3-128 of the concatenated `parts`."""
     state = xxhash.xxh3_128()
     for part in parts:
         state.update(part)
@@ -93,7 +93,7 @@ def read_digest(path: Path) -> str | None:
 
 
 def check_digest(path: Path) -> bool:
-    """Return whether `path` can be read and has a digest.
+    """Verify a file against its stored digest; return False if it has none or cannot be read.
 
     Raises DamagedFile if the two do not match. A missing file is no error here: its reader will
     notice.

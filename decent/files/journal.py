@@ -97,7 +97,7 @@ class Journal:
         if self._lost:
             data = self._encode({"event": "gap", "lost": self._lost}) + b"\n" + data
         if not self._numbered:
-            data = _with_number(data)
+            data = _with_format_number(data)
         try:
             self._write(data)
             self._lost = 0
@@ -154,15 +154,15 @@ class Journal:
                 digests.write_digest(self._path)
 
 
-def _with_number(data: bytes) -> bytes:
-    """Return lines with the number of the format in the first one, unless that is a list."""
+def _with_format_number(data: bytes) -> bytes:
+    """Insert the format version into the first JSON line of `data`, if that line is an object."""
     if not data.startswith(b'{"'):
         return data
     return b'{"%s":%d,%s' % (compat.KEY.encode(), compat.FORMAT, data[1:])
 
 
 def _bytes_before(beginning: bytes) -> int:
-    """Return how many bytes were rotated away before a file that begins like this."""
+    """Return a rotated journal's byte offset, which its first line records; otherwise 0."""
     try:
         first = json.loads(beginning.partition(b"\n")[0])
     except ValueError:
@@ -179,7 +179,7 @@ def read(
     max_bytes: float = math.inf,
     hook: Callable[[Any, Any], Any] | None = None,
 ) -> Iterator[Any]:
-    """Yield the lines of a journal of this `kind` in the present format, as the type `shape`.
+    """Yield the lines of a JSONL journal, upgraded to the current format and decoded as `shape`.
 
     `kind` is a module of `decent.compat`, `hook` msgspec's `dec_hook`. Only the last `max_bytes`
     are read. An incomplete last line is left out: a process may be writing it, or has died
@@ -197,7 +197,7 @@ def read(
         if skipped > 0:
             first = file.readline()
             if first.startswith(NUMBERED):
-                upgrades = compat.upgrade_steps(kind, _split_number(first, path)[0])
+                upgrades = compat.upgrade_steps(kind, _split_format_number(first, path)[0])
             file.seek(int(skipped))
             file.readline()
         for count, line in enumerate(file, 1):
@@ -205,7 +205,7 @@ def read(
                 return
             try:
                 if line.startswith(NUMBERED):
-                    number, line = _split_number(line, path)
+                    number, line = _split_format_number(line, path)
                     upgrades = compat.upgrade_steps(kind, number)
                 if upgrades:
                     data = msgspec.json.decode(line)
@@ -219,8 +219,8 @@ def read(
             yield found
 
 
-def _split_number(line: bytes, path: Path) -> tuple[int, bytes]:
-    """Return the number of the format that a line begins with, and the line without it."""
+def _split_format_number(line: bytes, path: Path) -> tuple[int, bytes]:
+    """Split a journal line into its leading format version and the rest of the line."""
     beginning, comma, rest = line.partition(b",")
     alone = beginning + b"}" if comma else line
     number = compat.check_format_number(json.loads(alone)[compat.KEY], path)

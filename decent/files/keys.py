@@ -28,7 +28,7 @@ A_KEY_FILE = "a file NAME.key that `decent keygen` has written"
 
 @dataclass(frozen=True)
 class Keys:
-    """A pair of keys."""
+    """A public and a secret CURVE key, as Z85 text."""
 
     public: str
     secret: str = field(repr=False)

@@ -40,8 +40,7 @@ TEXT_LENGTH = 300
 
 
 class Visit(msgspec.Struct):
-    """The run's steps from `first` to `last`, during which a machine took part; `end` is its state
-    after them."""
+    """A range of steps in which a machine took part in the run, and its state at the `end`."""
 
     first: Whole
     last: Whole
@@ -54,11 +53,11 @@ class Machine(msgspec.Struct, kw_only=True):
     name: str
     workers: list[Whole] = []
     arguments: list[str] = []
-    """of its script"""
+    """the arguments of its script"""
     here: bool = False
     """whether it is the machine of this run folder"""
     state: State = "waiting"
-    """as it says itself, unless it is silent, lost or removed"""
+    """the state that it reports, unless it is silent, lost or removed"""
     why: str = ""
     """why it has failed"""
     step: Whole = 0
@@ -81,7 +80,7 @@ class Machine(msgspec.Struct, kw_only=True):
 
     @property
     def label(self) -> str:
-        """Its name with its workers, such as "berlin (worker 1)"."""
+        """The machine's name with its workers, such as "berlin (worker 1)"."""
         if not self.workers:
             return self.name
         noun = "worker" if len(self.workers) == 1 else "workers"
@@ -109,7 +108,7 @@ class Member(Machine, kw_only=True):
     led: str = ""
     """the name of the latest generation that it has begun, alone or with others"""
     checkpoints: dict[int, list[tuple[Whole, Whole]]] = {}
-    """the recent ones of each worker, until it trains again"""
+    """each worker's recent checkpoints, until it trains again"""
     results: list[Whole] = []
     """the workers whose final results it has"""
     has_left: bool = False
@@ -128,11 +127,11 @@ class Member(Machine, kw_only=True):
     """some of its steps, with `trained` at each; only in its own folder"""
 
     def as_machine(self) -> Machine:
-        """Return the part that users see."""
+        """Return the fields that are shown to users, as a `Machine`."""
         return Machine(**{name: getattr(self, name) for name in Machine.__struct_fields__})
 
 
-class _File(msgspec.Struct):
+class _MachinesFile(msgspec.Struct):
     machines: list[Member]
 
 
@@ -143,7 +142,7 @@ def read_machines(folder: Path) -> list[Member]:
     """
     try:
         data = read_stored(RunFolder(folder).machines, "machines")
-        found = msgspec.convert(data, _File, str_keys=True)
+        found = msgspec.convert(data, _MachinesFile, str_keys=True)
     except (OSError, DamagedFile, msgspec.ValidationError):
         return []
     return found.machines

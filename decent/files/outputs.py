@@ -1,5 +1,4 @@
-"""Checks that the place named by `-o` can be written, before any work starts; and the folder of a
-new run.
+"""Check early that the output path (`-o`) is writable, and create the folder of a new run.
 
 The checks create a file there and remove it again. Permissions alone tell too little: root has all
 of them, and a file system may be read-only, have rules of its own (/proc), or limit the length of
@@ -83,7 +82,7 @@ class OutputFolder:
 
 
 def new_name(name: str) -> Path:
-    """Return the folder of a run that begins now, if the user gives none."""
+    """Return the default folder of a new run, runs/NAME-DATE-TIME."""
     return Path("runs") / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
 
 

@@ -26,9 +26,9 @@ class HeldOut(TypedDict):
     """Models compared on the held-out data of all workers. Losses are means over predictions."""
 
     unit: str
-    """of the losses, such as "nats per token" """
+    """the unit of the losses, such as nats per token"""
     predictions: dict[str, int]
-    """worker → how many, such as tokens"""
+    """worker → the number of its predictions, such as tokens"""
     models: list[ModelLoss]
 
 
@@ -42,7 +42,7 @@ class Fault(TypedDict):
 
 
 class MethodNames(TypedDict):
-    """How the workers of a run average their models, in the names of a configuration."""
+    """The names of a run's averaging mode, graph, schedule, update rule and codec."""
 
     averaging: str | None
     """"all" or "pairs"; None if models are not averaged before the merge"""
@@ -53,7 +53,7 @@ class MethodNames(TypedDict):
 
 
 class Sooner(TypedDict):
-    """How long a worker has trained on its parts of the steps, and would have on whole ones."""
+    """A worker's training time with batches split among workers, and its estimated time alone."""
 
     took_s: float
     alone_s: float
@@ -72,7 +72,7 @@ class Status(TypedDict, total=False):
     own_steps: int
     """the steps that this worker has made itself"""
     joined_after: int
-    """those of the peer whose model it began with, which `shared_steps` includes"""
+    """the steps of the peer whose model it began with; `shared_steps` includes them"""
     steps_before: int
     """those of `own_steps` that earlier processes of this worker have made"""
     batch_size: int
@@ -85,7 +85,7 @@ class Status(TypedDict, total=False):
     bytes_sent: float
     bytes_received: float
     last_distance: float
-    """between this worker's model and a peer's, at their last exchange"""
+    """the distance between this worker's model and a peer's, at their last exchange"""
     skipped: float
     silent: float
     """the number of neighbours that are silent or dead"""
@@ -103,7 +103,7 @@ class Status(TypedDict, total=False):
     parameters: int
     """the number of learnable parameters"""
     dtype: str
-    """their type when they are exchanged"""
+    """the dtype in which parameters are exchanged"""
     pid: int
     communicator: int
     """the process id of its communicator"""
@@ -149,11 +149,11 @@ class WorkerResult(TypedDict, total=False):
     """the run's step at which it has ended"""
     own_steps: int
     joined_after: int
-    """as in `Status`"""
+    """the steps of the peer whose model it began with"""
     data_seen: float
     """the share of the data of `decent.shard` that the run has trained on"""
     data_planned: float
-    """the share that the planned steps of all workers have"""
+    """the fraction of the data that the planned steps of all workers cover"""
     data: list[int]
     """the samples that `decent.shard` has divided, and their fingerprint"""
     loss: float | None
@@ -177,7 +177,7 @@ class WorkerResult(TypedDict, total=False):
     stats: dict[str, Any]
     """the counters of `decent.worker.context.Stats`"""
     shared_steps: float
-    """the counter of this name, of a worker that has failed"""
+    """local steps whose effect has reached other workers; only for a worker that has failed"""
     checkpoints: dict[str, float] | None
     wait_ms: dict[str, float]
     notes: list[str]
@@ -291,7 +291,7 @@ class TopologySummary(TypedDict):
 
 
 class IdealSummary(TypedDict):
-    """The part of a summary that only ideal simulations and round-based methods have."""
+    """Event counts and final metrics in the summary of a simulation without a network model."""
 
     time: NotRequired[float]
     events: int
@@ -326,7 +326,7 @@ class Summary(TypedDict):
     merged: Figures
     merged_among: list[int]
     left_out: list[int]
-    """those of them whose own models did not count"""
+    """the workers in `merged_among` whose own models did not count"""
     held_out: NotRequired[HeldOut | None]
     """missing in files of earlier releases"""
     data_seen: NotRequired[float | None]

@@ -60,7 +60,7 @@ class RunFolder:
         """the files of earlier trainings, if the script trains several models in turn"""
 
     def phase(self, number: int) -> RunFolder:
-        """Return the folder with the files of an earlier training; the first one is number 1."""
+        """Return the folder of an earlier phase (from 1), if the script trains several models."""
         return RunFolder(self.phases / str(number))
 
     def worker(self, me: int) -> WorkerFolder:
@@ -68,7 +68,7 @@ class RunFolder:
         return WorkerFolder(self.workers / str(me), me)
 
     def ran_elsewhere(self, me: int) -> bool:
-        """Return whether this is the folder of one of several machines, and not of worker `me`."""
+        """Return whether worker `me` ran on another machine, so that its logs are not here."""
         own = self.worker(me)
         if own.log.exists() or own.ledger.exists():
             return False
@@ -124,7 +124,7 @@ class WorkerFolder:
 
     @property
     def of_training(self) -> list[Path]:
-        """The files that describe one training of a script."""
+        """The worker's output files of one training phase: model, result, metrics and traces."""
         traces = [self.trace, self.older_trace, self.ledger, self.tape]
         return [self.model, self.result, self.metrics, *traces]
 

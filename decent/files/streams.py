@@ -29,7 +29,7 @@ def open_text(fd: int, encoding: str = "utf-8", errors: str = "backslashreplace"
 
 
 def change_writes(stream: Any, change: Callable[[str], str]) -> None:
-    """Let each text that is written to a stream pass through `change`."""
+    """Patch `stream.write`, so that it applies `change` to all text."""
     write = stream.write
 
     def write_changed(text: str) -> int:

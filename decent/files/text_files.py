@@ -69,8 +69,10 @@ def read(path: Path) -> str:
 
 @contextmanager
 def open_text(opener: Opener, name: str) -> Iterator[TextIO]:
-    """Open a text that may be too large for `read`. `opener` opens its bytes, and `name` is for the
-    warning."""
+    """Open a large text file as a stream, and detect its encoding.
+
+    `opener` opens it in binary mode. `name` is for the warning if the encoding is guessed.
+    """
     with opener() as file:
         encoding = _encoding_of_file(file)
     if encoding.guessed:
@@ -80,16 +82,16 @@ def open_text(opener: Opener, name: str) -> Iterator[TextIO]:
 
 
 def _encoding_of_file(file: BinaryIO) -> Encoding:
-    """Return the encoding of the first part of a file that is not UTF-8, if there is one."""
+    """Detect a file's encoding, reading until a block is not valid UTF-8."""
     part = file.read(SAMPLE)
-    if len(part) < SAMPLE or _utf_16(part) or any(map(part.startswith, MARKS)):
+    if len(part) < SAMPLE or _detect_utf_16(part) or any(map(part.startswith, MARKS)):
         return encoding_of(part)
     decoder = codecs.getincrementaldecoder("utf-8")()
     while part:
         try:
             decoder.decode(part)
         except UnicodeDecodeError:
-            return Encoding(_code_page(part + file.read(SAMPLE)), guessed=True)
+            return Encoding(_guess_code_page(part + file.read(SAMPLE)), guessed=True)
         part = file.read(SAMPLE)
     return Encoding("utf-8")
 
@@ -114,7 +116,7 @@ def normalise_text(text: str) -> str:
 
 
 def find_name(typed: str, names: Collection[str], any_case: bool = False) -> str:
-    """Return the one of `names` that looks like the `typed` one, or else that as it is."""
+    """Find `typed` in `names`, ignoring Unicode normalisation; default to `typed` itself."""
 
     def plain(name: str) -> str:
         return normalise_text(name.casefold() if any_case else name)
@@ -128,13 +130,13 @@ def encoding_of(data: bytes) -> Encoding:
     for mark, name in MARKS.items():
         if data.startswith(mark):
             return Encoding(name)
-    unmarked = _utf_16(data)
+    unmarked = _detect_utf_16(data)
     if unmarked:
         return Encoding(unmarked)
     try:
         data.decode()
     except UnicodeDecodeError:
-        return Encoding(_code_page(data), guessed=True)
+        return Encoding(_guess_code_page(data), guessed=True)
     return Encoding("utf-8")
 
 
@@ -143,32 +145,30 @@ def is_text(data: bytes) -> bool:
     in UTF-16 and UTF-32."""
     sample = data[:SAMPLE]
     wide = any(sample.startswith(mark) for mark, name in MARKS.items() if name != "utf-8-sig")
-    return b"\0" not in sample or wide or bool(_utf_16(data))
+    return b"\0" not in sample or wide or bool(_detect_utf_16(data))
 
 
 def common_encoding(texts: Sequence[bytes]) -> Encoding | None:
-    """Return the code page of those `texts` that have no mark and are not UTF-8. None if there are
-    none.
+    """Guess one code page for all `texts` whose encoding is unclear; None if there are none.
 
     Texts of one folder are usually saved by one program, and a guess needs more than a few words.
     """
     unclear = [text for text in texts if encoding_of(text).guessed]
     if not unclear:
         return None
-    return Encoding(_code_page(b"\n".join(unclear)), guessed=True)
+    return Encoding(_guess_code_page(b"\n".join(unclear)), guessed=True)
 
 
 def describe_encoding(encoding: Encoding) -> str:
-    """Return a sentence for a text whose encoding was guessed."""
+    """Return the warning that a text's encoding was guessed."""
     return (
         f"this text is not in UTF-8, and was read as {encoding.name}. If letters are wrong, save "
         "it as UTF-8"
     )
 
 
-def _utf_16(data: bytes) -> str:
-    """Return the form of UTF-16 if `data` have no mark, but a zero in every other byte as Latin
-    letters do; else an empty string."""
+def _detect_utf_16(data: bytes) -> str:
+    """Detect UTF-16 without a byte-order mark by its zero bytes; return the codec's name or ""."""
     sample = data[:SAMPLE]
     pairs = len(sample) // 2
     if not pairs or len(data) % 2:
@@ -181,7 +181,7 @@ def _utf_16(data: bytes) -> str:
     return ""
 
 
-def _code_page(data: bytes) -> str:
+def _guess_code_page(data: bytes) -> str:
     """Guess the code page of `data`, which are not valid UTF-8.
 
     A few damaged bytes in UTF-8 stay what they are. Otherwise only words with letters that are not

@@ -65,8 +65,7 @@ def replacing(path: Path, durable: bool = False, mode: int = 0o666) -> Iterator[
 
 
 def is_disk_full(error: OSError) -> bool:
-    """Return whether a file could not be written because the disk, or the user's share of it, is
-    full."""
+    """Return whether `error` means that the disk is full or the user's quota is exceeded."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -126,13 +125,14 @@ def read_json(path: Path, kind: Any = Any) -> Any:
 
 
 def write_stored(path: Path, value: Mapping[str, Any]) -> None:
-    """Write `value` as JSON with the number of the present format, atomically."""
+    """Write `value` as JSON with the current format version, atomically."""
     write_json(path, compat.add_format_number(value))
 
 
 def read_stored(path: Path, kind: str, shape: Any = Any) -> Any:
-    """Return what a JSON file of this `kind` (a module of `decent.compat`) holds in the present
-    format, as the type `shape`.
+    """Read a JSON file, upgrade it to the current format, and convert it to the type `shape`.
+
+    `kind` names the module of `decent.compat` that upgrades it.
 
     Raises NewerFormat for a file of a newer decent, DamagedFile for anything else that does not
     fit, OSError for a file that cannot be read.

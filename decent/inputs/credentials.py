@@ -1,4 +1,4 @@
-"""Find tokens and passwords in texts and arguments, by their forms and by their names."""
+"""Find tokens and passwords in texts and arguments, by known patterns and variable names."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ NO_SECRET = re.compile(
     r"(?i:true|false|null|none|auto)|[A-Z]+(?:_[A-Z]+)+|(?:\$[A-Z{(]|[%{<(\[./~*]|[A-Z]:\\).*"
     r"|.*(?i:your|xxxx|\.\.\.|example|placeholder|changeme).*|(?i:password|token|key|!env)"
 )
-"""values that stand for one, such as $HF_TOKEN, <your token> or the path of a file"""
+"""placeholders for a secret, such as $HF_TOKEN, <your token> or the path of a file"""
 NO_WORD = re.compile(r"(?![A-Z]?[a-z]{0,11}$)[\w.+/=-]{8,}")
-"""what a setting named token has if it is not about text"""
+"""a value that looks like an access token, and not like a word of a tokenizer"""
 RANDOM = re.compile(r"(?=.*\d)(?=.*[A-Za-z])(?:[A-Za-z0-9+=]{20}[\w+/=.-]*|[0-9a-f-]{36})")
 
 NAME = r"(?<![\w.-])(?P<name>[A-Za-z_-][\w.-]{0,80})"
@@ -75,13 +75,17 @@ def find_by_form(text: str) -> Iterator[Secret]:
     for what, form in _FORMS.items():
         for found in form.finditer(text):
             has_value = "value" in form.groupindex
-            is_real = not NO_SECRET.fullmatch(found["value"]) if has_value else _varies(found[0])
+            is_real = (
+                not NO_SECRET.fullmatch(found["value"])
+                if has_value
+                else _has_varied_characters(found[0])
+            )
             if is_real:
                 yield Secret(*found.span("value" if has_value else 0), what)
 
 
-def _varies(token: str) -> bool:
-    """Return False for the example of a token, such as hf_XXXXXXXXXXXXXXXXXXXXXXXX."""
+def _has_varied_characters(token: str) -> bool:
+    """Return False for a placeholder token that repeats one character, such as hf_XXXX…."""
     return len({*token[-16:].lower()}) > 1
 
 
@@ -107,7 +111,7 @@ def is_secret(name: str, value: str) -> bool:
 
 
 def first_line_with(secrets: Iterator[Secret], text: str) -> tuple[int, str] | None:
-    """Return the number of the first line of `text` with one of its `secrets`, and what that is."""
+    """Return the line number and description of the first secret that is not marked as allowed."""
     lines = text.split("\n")
     for secret in sorted(secrets, key=lambda each: each.start):
         index = text.count("\n", 0, secret.start)
@@ -132,20 +136,20 @@ def in_arguments(arguments: Sequence[str]) -> list[str]:
 
 
 def hide(text: str, known: Sequence[str] = ()) -> str:
-    """Return a text with `HIDDEN` in the place of the secrets that it has, or that are `known`."""
+    """Replace the secrets that are detected in `text`, and the `known` ones, with `<secret>`."""
     found = [text[each.start : each.end] for each in find(text)]
     return replace_known(text, [*known, *found])
 
 
 def replace_known(text: str, secrets: Sequence[str]) -> str:
-    """Return a text with `HIDDEN` in the place of these secrets."""
+    """Replace each of `secrets` in `text` with `<secret>`."""
     for secret in secrets:
         text = text.replace(secret, HIDDEN)
     return text
 
 
 def hide_in_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
-    """Return the arguments of a script with `HIDDEN` in the place of each secret."""
+    """Replace each token or password in a script's arguments with `<secret>`."""
     hidden = []
     for before, word in zip(["", *arguments], arguments, strict=False):
         own = [each for each in in_arguments([before, word]) if each not in in_arguments([before])]
@@ -154,7 +158,7 @@ def hide_in_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
 
 
 def leave_out_hidden(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the arguments without those that are hidden and their options, and these words."""
+    """Split off the redacted arguments with their flags; return (kept, removed)."""
     kept: list[str] = []
     left_out: list[str] = []
     for word in arguments:

@@ -24,8 +24,11 @@ def after(duration: str, now: datetime) -> datetime:
 
 
 def at(moment: str, now: datetime) -> datetime:
-    """Return the next time that is "07:00", or a date and time such as "2027-01-31 07:00". Both are
-    local unless they have an offset. Raises ConfigError for another text."""
+    """Parse a deadline: a time of day such as "07:00", or a date such as "2027-01-31 07:00".
+
+    A time of day means its next occurrence. Both are local unless they have an offset. Raises
+    ConfigError for another text.
+    """
     text = moment.strip()
     try:
         if not re.match(r"\d\d?:", text):

@@ -37,7 +37,7 @@ def make_by_name(
     required: Sequence[str] = (),
     functions: bool = True,
 ) -> Any:
-    """Return the object called `name`; `kind` says what it is, such as "schedule".
+    """Create a built-in or user-defined component by name; `kind` is "schedule" or the like.
 
     `built_in` has the built-in ones, as objects or as references to them. Classes are called with
     `options`; so are functions if `functions` is true, unless they have all attributes in
@@ -54,7 +54,7 @@ def make_by_name(
         found = load_object(found, error, kind)
     makes = functions and callable(found) and (not required or _missing_attributes(found, required))
     if makes or isinstance(found, type):
-        found = _make_checked(f"{kind} {name!r}", found, options, error)
+        found = _call_with_checked_options(f"{kind} {name!r}", found, options, error)
     elif options:
         given = ", ".join(map(repr, options))
         raise error(f"{kind} {name!r} is an instance, so it takes no options (got {given})")
@@ -73,7 +73,7 @@ def _missing_attributes(value: Any, required: Sequence[str]) -> list[str]:
 
 
 def load_object(reference: str, error: type[InputError], kind: str = "") -> Any:
-    """Return the object that `reference` names, and trust it: its module has run in this process.
+    """Import the object `module:attribute` or `file.py:attribute`, and mark it as trusted.
 
     Raises `error` if it cannot be loaded.
     """
@@ -108,7 +108,7 @@ def _import_module_or_file(name: str) -> ModuleType:
     return module
 
 
-def _make_checked(
+def _call_with_checked_options(
     which: str, maker: Any, options: Mapping[str, Any], error: type[InputError]
 ) -> Any:
     """Return `maker(**options)`; first check that it has these options, and their types."""
@@ -152,7 +152,7 @@ def _has_type_of(value: Any, option: inspect.Parameter) -> bool:
 def find_file(
     kind: str, name: str | Path, folder: str, error: type[InputError], others: Iterable[str] = ()
 ) -> Path:
-    """Return the path of the file called `name`.
+    """Resolve `name` to a file that comes with decent in `folder`, or to a path of the user's.
 
     It is one of those in `folder`, which comes with decent, or `name` is a path itself, which need
     not exist. Raises `error` for an unknown name; its text also lists `others`.

@@ -1,4 +1,4 @@
-"""A script of the user's own, as a configuration names it.
+"""The `[script]` table of a configuration: the user's training program and its arguments.
 
     [script]
     file = "train.py"            # or module = "package.train", or command = "trl"
@@ -131,7 +131,7 @@ def command_name(word: str) -> str:
 
 
 def find_command(name: str) -> metadata.EntryPoint:
-    """Return the function of a command. Raises ConfigError if this environment does not have it."""
+    """Return the entry point of an installed console script, or raise ConfigError."""
     for entry in metadata.entry_points(group="console_scripts", name=name):
         return entry
     elsewhere = shutil.which(name)
@@ -158,7 +158,7 @@ def option_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 def with_values(arguments: Sequence[str], values: Mapping[str, str]) -> list[str]:
-    """Return the words of a command line, with new `values` in the place of the old ones."""
+    """Replace argument values in a command line; `values` maps old ones to new ones."""
     changed = []
     for word in arguments:
         setting = SETTING.fullmatch(word)
@@ -168,7 +168,7 @@ def with_values(arguments: Sequence[str], values: Mapping[str, str]) -> list[str
 
 
 def with_steps_unknown(tables: dict[str, Any]) -> dict[str, Any]:
-    """Return the tables of a configuration, with `steps = 0` (unknown) for a script without steps.
+    """Default `steps` to 0 (unknown) in a configuration that runs a script.
 
     Raises ConfigError for keys that cannot be used with a script.
     """
@@ -183,7 +183,7 @@ def with_steps_unknown(tables: dict[str, Any]) -> dict[str, Any]:
 
 
 def without_unused_tables(tables: dict[str, Any]) -> dict[str, Any]:
-    """Return those tables of a complete configuration that have an effect."""
+    """Drop the task's keys from a script's configuration, or `[script]` from a task's."""
     unused = NOT_FOR_SCRIPTS if _names_script(tables["script"]) else ("script",)
     return {key: value for key, value in tables.items() if key not in unused}
 

@@ -39,7 +39,7 @@ def load(path: Path, kind: type[Table], stored: str = "") -> Table:
 
 
 def read(path: Path) -> dict[str, Any]:
-    """Return the tables of a file. Raises ConfigError if it cannot be read or is not TOML."""
+    """Parse a TOML file. Raises ConfigError if it cannot be read or is not TOML."""
     if path.is_dir():
         inside = next(iter(sorted(path.glob("*.toml"))), None)
         example = f", such as {inside}" if inside else ""
@@ -56,7 +56,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def loads(text: str) -> dict[str, Any]:
-    """Return the tables of a text. Raises ValueError if it is not TOML.
+    """Parse a TOML string. Raises ValueError if it is not TOML.
 
     This includes tables that are nested too deeply, and integers of thousands of digits.
     """

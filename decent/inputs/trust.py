@@ -1,4 +1,4 @@
-"""Decide which code may run.
+"""Track which scripts and plugins the user trusts, so that copied files cannot run code.
 
 A name such as `module:attribute` in a configuration runs code. What the user types is trusted. A
 folder may be a copy from anyone, so names read from a folder are imported only if they are built

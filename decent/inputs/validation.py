@@ -27,7 +27,7 @@ NUMBER = re.compile(r"\s*[-+]?[\d.]+\s*([a-zA-Z%/]*)\s*")
 
 
 def convert(data: Any, kind: type[Table], error: type[InputError] = ConfigError) -> Table:
-    """Return nested tables as the struct `kind`. Raises `error`, with its key and value."""
+    """Validate nested dicts, and convert them to the struct `kind`. Raises `error` if invalid."""
     data = _with_options(data, kind, "", None, error)
     try:
         return msgspec.convert(data, kind)
@@ -36,7 +36,7 @@ def convert(data: Any, kind: type[Table], error: type[InputError] = ConfigError)
 
 
 def _with_options(value: Any, kind: Any, path: str, default: Any, error: type[InputError]) -> Any:
-    """Return `value` with the options of each named table in `options`.
+    """Move the extra keys of tables such as `[task]` into their `options` field, recursively.
 
     A named table without a name gets that of its `default`.
     """
@@ -87,7 +87,7 @@ def _union_members(kind: Any) -> list[Any]:
 
 
 def _describe_type(kind: Any) -> str:
-    """Return what a type takes, in words: 'a number or "own"'."""
+    """Describe a type for an error message, such as 'a number or "own"'."""
     words = []
     for each in _union_members(kind):
         if each in WORDS:
@@ -188,7 +188,7 @@ def find_keys(kind: Any, name: str) -> list[str]:
 
 
 def _dotted_keys(kind: Any, prefix: str = "") -> list[str]:
-    """Return the dotted keys of a struct and of the tables in it, but not tables without a name."""
+    """List all dotted keys of a struct; a nested table is listed itself only if it has a `name`."""
     keys = []
     for name, field in _struct_fields(kind).items():
         inner = _struct_fields(field.type)

@@ -1,4 +1,4 @@
-"""Notices workers that run one script, but do not train the same thing.
+"""Warn if workers run the same script with different optimizers or hash seeds.
 
 That may be intended, so it only causes warnings.
 """
@@ -19,18 +19,18 @@ MOST_SHOWN = 3
 
 
 class Setup(TypedDict):
-    """What should be equal at all workers when they create their `Gossip`."""
+    """The settings that should match at all workers: hash seed, optimizers, hyperparameters."""
 
     hashes: int
-    """depends on PYTHONHASHSEED"""
+    """the hash of a fixed string, which depends on PYTHONHASHSEED"""
     optimizers: list[str]
-    """their types"""
+    """the class names of the optimizers"""
     hyperparameters: dict[str, str]
     """by names such as "lr", or "lr of group 2" """
 
 
 def describe_setup(optimizers: Sequence[Optimizer]) -> Setup:
-    """Return the setup of this worker."""
+    """Collect this worker's hash seed and optimizer settings, to compare them across workers."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     found = {}
     for number, group in enumerate(groups, 1):
@@ -42,8 +42,7 @@ def describe_setup(optimizers: Sequence[Optimizer]) -> Setup:
 
 
 def _hyperparameters(group: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the names and values of the numbers in a group. A scheduler may have changed its rate
-    already, but keeps the first one."""
+    """Yield the numeric options of a parameter group, with the initial learning rate as `lr`."""
     values = {**group, "lr": group.get("initial_lr", group.get("lr"))}
     values.pop("initial_lr", None)
     for name, value in values.items():

@@ -17,14 +17,16 @@ from torch.utils.data import Subset, TensorDataset
 from decent.config import Config
 
 ROWS = 16
-"""about so many samples are looked at"""
+"""the approximate number of samples that go into a fingerprint"""
 VALUES = 8
-"""of each"""
+"""the approximate number of values that are taken from each sample"""
 
 
 def declared_fingerprint(config: Config, worker: int) -> int:
-    """Return the fingerprint that follows from `work.data`; 0 if the script's data decide. A task
-    gives each worker data of its own."""
+    """Return a data fingerprint from the setting `work.data`; 0 if it must be computed from data.
+
+    A task gives each worker data of its own.
+    """
     if config.work.data == "auto" and config.script.is_set:
         return 0
     return 1 if config.work.data == "same" else private_fingerprint(worker)
@@ -36,19 +38,19 @@ def private_fingerprint(worker: int) -> int:
 
 
 def fingerprint(data: Any) -> int:
-    """Return the fingerprint of a data set with a length."""
+    """Hash the length of a data set and a few of its values."""
     rows = range(0, len(data), max(1, len(data) // ROWS))
-    words = [str(len(data)), *(word for row in rows for word in _words_of_row(data, row))]
+    words = [str(len(data)), *(word for row in rows for word in _row_as_strings(data, row))]
     return 1 + int.from_bytes(hashlib.blake2b(" ".join(words).encode(), digest_size=6).digest())
 
 
-def _words_of_row(data: Any, row: int) -> Iterator[str]:
+def _row_as_strings(data: Any, row: int) -> Iterator[str]:
     if type(data) is Subset:
         yield str(int(data.indices[row]))
-        yield from _words_of_row(data.dataset, data.indices[row])
+        yield from _row_as_strings(data.dataset, data.indices[row])
     elif type(data).__module__ == "datasets.arrow_dataset":  # as it is stored, and not decoded
         for value in data.with_format("arrow")[row].to_pylist()[0].values():
-            yield from _words_of_cell(value)
+            yield from _cell_as_strings(value)
     elif type(data) is TensorDataset:
         for tensor in data.tensors:
             yield from _rounded_numbers(tensor[row])
@@ -56,8 +58,8 @@ def _words_of_row(data: Any, row: int) -> Iterator[str]:
         yield from _rounded_numbers(data[row])
 
 
-def _words_of_cell(value: Any) -> Iterator[str]:
-    """Yield the words for a cell of a table. Tokens of a conversation all begin alike."""
+def _cell_as_strings(value: Any) -> Iterator[str]:
+    """Yield the strings to hash for a table cell. Lists are sampled evenly, as many begin alike."""
     if isinstance(value, str) and " " in value and not {"/", "\\"} & {*value}:
         yield value
     elif isinstance(value, list):

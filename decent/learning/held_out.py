@@ -47,7 +47,7 @@ def held_out_table(
     totals: NDArray[np.float64],
     counts: NDArray[np.float64],
 ) -> HeldOut:
-    """Return the losses of the models in `model_names(workers)`.
+    """Tabulate the held-out losses of the initial model, each worker's model and the merged one.
 
     `totals` [models, workers] are summed losses, NaN if a model is unknown, and `counts` [workers]
     are numbers of predictions.

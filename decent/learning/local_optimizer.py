@@ -27,18 +27,20 @@ from decent.model.devices import most_precise
 
 @dataclass
 class LocalOptimizer(ABC):
-    """Turns the gradients of some workers into displacements of their parameters."""
+    """An optimizer for many simulated workers at once: turns gradients into parameter updates."""
 
     state: dict[str, Tensor] = field(default_factory=dict, init=False)
     """the state of all workers, to be saved in checkpoints; steps change these tensors in place"""
 
     @abstractmethod
     def displacement(self, gradients: Tensor, workers: Tensor, points: Tensor) -> Tensor:
-        """Return Δ [k, d] for the `gradients` [k, d] that `workers` [k], all different, have at
-        their `points` [k, d]. May overwrite the gradients."""
+        """Return the parameter updates [k, d] of k different `workers`.
+
+        `gradients` and `points`, the parameters, are [k, d]. The gradients may be overwritten.
+        """
 
     def step(self, points: Tensor, gradients: Tensor, workers: Tensor) -> None:
-        """Add the displacements to `points`, in place."""
+        """Take an optimizer step on the parameters `points`, in place."""
         points += self.displacement(gradients, workers, points)
 
 
@@ -149,7 +151,7 @@ UNSUPPORTED_OPTIONS = ("amsgrad", "maximize", "dampening")
 def make_local_optimizer(
     optimizer: torch.optim.Optimizer, workers: int, like: Tensor, recipe: Recipe | None = None
 ) -> LocalOptimizer:
-    """Return an optimizer for `workers` workers with the constants of torch's `optimizer`.
+    """Return a batched optimizer for `workers` workers, with the hyperparameters of `optimizer`.
 
     The workers' parameters are rows like those of `like` [·, d]. A `recipe` adds its learning-rate
     schedule and gradient clipping. Raises ConfigError for optimizers other than SGD, Adam and
@@ -176,7 +178,7 @@ def make_local_optimizer(
 
 
 def _check_supported(optimizer: torch.optim.Optimizer) -> None:
-    """Raise ConfigError if there is no equivalent of `optimizer` here."""
+    """Raise ConfigError if `optimizer` has no batched implementation."""
     name = type(optimizer).__name__
     groups = optimizer.param_groups
     used = [option for option in UNSUPPORTED_OPTIONS if groups[0].get(option)]

@@ -35,7 +35,7 @@ PART = 256
 
 
 class Objective(ABC):
-    """f_i for each worker i < n, over vectors of length `size` and of `dtype`, on `device`."""
+    """The loss functions f_i of n simulated workers, over parameter vectors of length `size`."""
 
     n: int
     size: int
@@ -65,15 +65,15 @@ class Objective(ABC):
         """
 
     def measures(self, points: Tensor) -> dict[str, float]:
-        """Return measures of all workers' `points` [n, d], such as the distance to the optimum."""
+        """Return metrics of all workers' parameters [n, d], such as the distance to the optimum."""
         return {}
 
     def skip(self, counts: Tensor) -> None:
-        """Skip the samples of the first `counts` [n] gradients of each worker."""
+        """Advance each worker's data by `counts` [n] batches, to resume from a checkpoint."""
         return
 
     def state(self) -> dict[str, Tensor]:
-        """Return the tensors that a checkpoint needs besides the points; they are not copies."""
+        """Return the tensors to checkpoint besides the parameters; they are not copies."""
         return {}
 
     def load(self, worker: int, point: Tensor, model: nn.Module) -> None:
@@ -86,7 +86,7 @@ class Objective(ABC):
         return None
 
     def to(self, device: torch.device) -> Objective:
-        """Return a copy on another device, with all tensors that are attributes."""
+        """Return this objective with its tensors on `device`; a copy if they have to move."""
         if device == self.device:
             return self
         moved = copy(self)
@@ -98,7 +98,7 @@ class Objective(ABC):
 
 
 def starting_points(task: Task, workers: int, seed: int, init: Literal["common", "own"]) -> Tensor:
-    """Return the initial points [workers, d], equal to those of each worker's `Trainer`."""
+    """Return the initial parameters [workers, d], the same as in each worker's `Trainer`."""
     names: list[tuple[str | int, ...]] = [("init", worker) for worker in range(workers)]
     starts = []
     with torch.random.fork_rng([]):
@@ -159,13 +159,13 @@ class BatchedTask(Objective):
         gradient = grad(self._gradient_of_one_worker, has_aux=True)
         self._alone, self._together = gradient, vmap(gradient, randomness="different")
         self.one_by_one = False
-        self._way: Callable[..., Gradients] | None = None
+        self._gradient_function: Callable[..., Gradients] | None = None
         self._seen: Counter[Kind] = Counter()
         self._traced: dict[Kind, Callable[..., Any]] = {}
         self.tile = max(16, TILE_BYTES // (self.size * self.dtype.itemsize))
 
     def draw(self, workers: Tensor) -> Tensor:
-        """Return for each worker the rows [k, batch] of the joined data that are its next batch."""
+        """Return the sample indices [k, batch] of each worker's next batch."""
         drawn = np.stack([next(self._batches[worker]) for worker in workers.tolist()])
         return torch.from_numpy(drawn).to(self.device)
 
@@ -190,7 +190,7 @@ class BatchedTask(Objective):
         return dict(self._buffers)
 
     def batches(self, worker: int) -> Iterator[list[Tensor]]:
-        """Yield the batches of `Trainer.batches`, without end."""
+        """Yield a worker's batches for recalibrating norm statistics, without end."""
         for rows in map(torch.from_numpy, self._endless_batches(worker, "recalibration")):
             yield [column[rows] for column in self._columns]
 
@@ -203,7 +203,7 @@ class BatchedTask(Objective):
         model.load_state_dict(own, strict=False)
 
     def _endless_batches(self, worker: int, name: str) -> Iterator[Indices]:
-        """Yield the batches of one worker without end, as rows of the joined data."""
+        """Yield one worker's batches without end, as indices into the concatenated data."""
         rng, offset = stream(self._seed, name, worker), self._offsets[worker]
         return (
             rows + offset for rows in batch_indices(self.samples[worker], self._batch_size, rng)
@@ -217,22 +217,24 @@ class BatchedTask(Objective):
 
     def _compute_gradients(self, *inputs: Any) -> Gradients:
         """Compute gradients from parameters, buffers and batches, with a row for each worker."""
-        if self._way is None:
-            self._way = self._at_once
+        if self._gradient_function is None:
+            self._gradient_function = self._gradients_with_vmap
             try:
-                _try_out(self._together, *inputs)  # it may fail after it has changed buffers
+                _call_without_side_effects(
+                    self._together, *inputs
+                )  # it may fail after it has changed buffers
             except (RuntimeError, NotImplementedError):
-                self._way, self.one_by_one = self._in_turn, True
-        return self._way(*inputs)
+                self._gradient_function, self.one_by_one = self._gradients_in_loop, True
+        return self._gradient_function(*inputs)
 
-    def _in_turn(self, *inputs: Any) -> Gradients:
-        """Compute the gradients one after the other."""
+    def _gradients_in_loop(self, *inputs: Any) -> Gradients:
+        """Compute the gradients worker by worker, for a loss that vmap does not support."""
         rows = [tree_map(lambda each, k=k: each[k], inputs) for k in range(len(inputs[2][0]))]
         stacked: Gradients = tree_map(lambda *each: torch.stack(each), *starmap(self._alone, rows))
         return stacked
 
-    def _at_once(self, *inputs: Any) -> Gradients:
-        """Compute all gradients in one call.
+    def _gradients_with_vmap(self, *inputs: Any) -> Gradients:
+        """Compute the gradients of all workers in one vmap call.
 
         After many calls with the same number of workers, the tensor operations are traced once and
         then replayed, which avoids the overhead of vmap.
@@ -242,7 +244,9 @@ class BatchedTask(Objective):
         self._seen[kind] += 1
         if self._seen[kind] >= OFTEN and kind not in self._traced and len(self._traced) < TRACES:
             try:
-                self._traced[kind] = _try_out(make_fx(lambda *each: self._together(*each)), *inputs)
+                self._traced[kind] = _call_without_side_effects(
+                    make_fx(lambda *each: self._together(*each)), *inputs
+                )
             except (RuntimeError, NotImplementedError):
                 self._traced[kind] = self._together
         run: Callable[..., Gradients] = self._traced.get(kind, self._together)
@@ -257,7 +261,7 @@ class BatchedTask(Objective):
         return loss, (loss.detach(), buffers)
 
 
-def _try_out(
+def _call_without_side_effects(
     run: Callable[..., Any], parameters: Tensors, buffers: Tensors, batch: list[Tensor]
 ) -> Any:
     """Return the result of `run` without changing the buffers or torch's generator."""

@@ -118,7 +118,7 @@ class Muon(torch.optim.Optimizer):
         self._join_groups()
 
     def _join_groups(self) -> None:
-        """Show the parameter groups of both optimizers as this one's."""
+        """Expose the parameter groups of the inner Muon and AdamW as `param_groups`."""
         self.param_groups = [group for part in self.parts for group in part.param_groups]
 
     @torch.no_grad()

@@ -58,7 +58,9 @@ class Recipe(Strict, frozen=True):
 
 
 def split_options(optimizer: NamedChoice, steps: int) -> tuple[NamedChoice, Recipe | None]:
-    """Split a configured optimizer into torch's part and a `Recipe`, None if it has no such option.
+    """Split the optimizer's options into those for torch.optim and a `Recipe`.
+
+    The recipe has the schedule, clipping and the like. It is None if no such option is set.
 
     A run's configuration gives both in one table, [optimizer].
     """
@@ -80,18 +82,17 @@ def learning_rate_factor(step: int, recipe: Recipe) -> float:
 
 
 def count_parts(batch_size: int, micro_batch: int) -> int:
-    """Return the number of parts in which a batch is computed. Raises ConfigError if they are not
-    equal."""
+    """Return the number of micro-batches in a batch. Raises ConfigError if there is a remainder."""
     if micro_batch and batch_size % micro_batch:
         raise ConfigError(
-            f"a batch of {batch_size} samples cannot be computed {micro_batch} at a time",
+            f"a batch of {batch_size} samples cannot be split into micro-batches of {micro_batch}",
             remedy="choose a micro_batch by which the batch size can be divided",
         )
     return batch_size // micro_batch if micro_batch else 1
 
 
 class WeightAverage:
-    """The running average of `tensors`, which are also its first values; β = `decay`, 0 ≤ β < 1."""
+    """A bias-corrected exponential moving average of `tensors`, with 0 ≤ `decay` < 1."""
 
     def __init__(self, tensors: Sequence[Tensor], decay: float) -> None:
         self.values = [tensor.detach().clone() for tensor in tensors]
@@ -119,7 +120,7 @@ class BFloat16Module(nn.Module):
         device = next(self.module.parameters()).device
         with torch.autocast(device.type, torch.bfloat16):
             output = self.module(*arguments, **keywords)
-        return tree_map_only(Tensor, _widen, output)
+        return tree_map_only(Tensor, _upcast_bfloat16, output)
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -128,7 +129,7 @@ class BFloat16Module(nn.Module):
             return getattr(super().__getattr__("module"), name)
 
 
-def _widen(tensor: Tensor) -> Tensor:
+def _upcast_bfloat16(tensor: Tensor) -> Tensor:
     """Return a bfloat16 tensor in float32, and any other as it is."""
     return tensor.float() if tensor.dtype == torch.bfloat16 else tensor
 
@@ -149,5 +150,5 @@ class FlatAdamW(torch.optim.AdamW):
         super().__init__([vector], lr=lr, weight_decay=weight_decay, fused=True)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Set the gradients to 0. They are views of the vector's gradient, so that must stay."""
+        """Zero the gradients in place, never to None: they are views of one flat gradient."""
         super().zero_grad(set_to_none=False)

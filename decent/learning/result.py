@@ -57,7 +57,7 @@ class ResultWriter:
         frozen: FrozenParameters | None = None,
         is_attached: bool = False,
     ) -> None:
-        """`folder` is the run's folder; if it is None, nothing is written.
+        """Prepare the result of worker `me` in the run's `folder`; with None, nothing is written.
 
         `planned` is the number of steps, and `metrics` are measures of this worker's own model so
         far. `parameters` are those of the flat vector, in order; by default the model's learnable
@@ -90,11 +90,11 @@ class ResultWriter:
         self._result |= cast(WorkerResult, fields)
 
     def measure(self, **metrics: float) -> None:
-        """Add measures of the merged model if there is one, otherwise of the worker's own model."""
+        """Record metrics: of the merged model after the merge, and of the local model before it."""
         self.record(metrics, self.ended == "merged")
 
     def record(self, metrics: Mapping[str, float], is_merged: bool) -> None:
-        """Add measures of the merged model, or of the worker's own."""
+        """Record metrics of the merged model if `is_merged`, otherwise of the local model."""
         if is_merged:
             self._merged_metrics.update(metrics)
             for name in self._only_initial & metrics.keys():  # they would pass for trained ones
@@ -104,12 +104,12 @@ class ResultWriter:
         self._only_initial -= metrics.keys()
 
     def record_initial(self, metrics: Mapping[str, float]) -> None:
-        """Note that these recorded measures are of the model with which this worker has begun."""
+        """Mark these metrics as measured before the first training step."""
         self._only_initial |= metrics.keys()
         self.note(initial={**self._result.get("initial", {}), **metrics})
 
     def add_notice(self, text: str) -> None:
-        """Add a warning for the summary, unless it has this one."""
+        """Add a warning to the run's summary, unless it is there already."""
         self.note(notices=[*dict.fromkeys([*self._result.get("notices", []), text])])
 
     def begin_merge(self, model: nn.Module, steps: int, save: bool = True) -> None:
@@ -118,7 +118,7 @@ class ResultWriter:
         if self.ended != "training":
             raise ModelError(
                 "merge() was called twice, but a run has only one merge",
-                remedy="use mean() for further means",
+                remedy="use mean() to average other values",
             )
         self.ended = "merging"
         if save:
@@ -199,7 +199,7 @@ class ResultWriter:
         return report
 
     def _base_to_leave_out(self, model: nn.Module) -> Collection[str]:
-        """Return the frozen base of an adapter of peft, if the script saves its own result."""
+        """Return the names of a peft model's base weights that the merged file can omit."""
         has_adapter = peft_models.find_peft_model(model) is not None
         if self._frozen is None or not (self._is_attached and has_adapter):
             return ()

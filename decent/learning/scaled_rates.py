@@ -1,4 +1,4 @@
-"""Raise the learning rates of optimizers during their steps, for continuous means.
+"""Scale up learning rates during optimizer steps, for workers that average continuously.
 
 `worker.continuous.step_size` computes the factor. The script and its schedulers never see it: the
 rates are restored when a step ends.
@@ -20,14 +20,14 @@ NORMALISED = re.compile("Adam|Muon|Lion|RMSprop|Adafactor")
 SELF_TUNING = re.compile("Adapt|Prodigy|Free")
 """names of their variants that find a step size themselves"""
 DECOUPLED = re.compile("AdamW|Muon|Lion|Adafactor")
-"""names of optimizers whose weight decay is apart from the gradient"""
+"""names of optimizers with decoupled weight decay"""
 FADING = 10.0
 """a raised rate exceeds the script's highest one by at most this, times the share of the run that
 is left. So it comes down in the end, also if the script's rate is constant"""
 
 
 def power_for(schedule: Schedule, optimizers: Sequence[Optimizer]) -> float:
-    """Return how far the learning rates of these optimizers may be raised, from 0 to 1.
+    """Return how strongly these optimizers' learning rates may be scaled up, from 0 to 1.
 
     Plain SGD gets 0, because its best rate is often near the one at which it diverges.
     """
@@ -37,7 +37,7 @@ def power_for(schedule: Schedule, optimizers: Sequence[Optimizer]) -> float:
 
 
 def power_of(optimizer: Optimizer) -> float:
-    """Return 1 for Adam and the like, 0.5 for SGD with momentum, and otherwise 0."""
+    """Return the strength of learning-rate scaling: Adam-like 1, momentum SGD 0.5, others 0."""
     groups = optimizer.param_groups
     names = " ".join(kind.__name__ for kind in type(optimizer).__mro__)
     if SELF_TUNING.search(names) or not all(isinstance(each.get("lr"), float) for each in groups):
@@ -49,7 +49,7 @@ def power_of(optimizer: Optimizer) -> float:
 
 
 def describe(optimizers: Sequence[Optimizer], power: float, largest: float) -> str:
-    """Return a sentence for the log, given the `largest` factor."""
+    """Describe for the log whether the learning rate is scaled up, and by how much at most."""
     names = " and ".join(dict.fromkeys(type(each).__name__ for each in optimizers))
     if not power:
         return (
@@ -86,12 +86,12 @@ class ScaledRates:
             self._handles.append(optimizer.register_step_post_hook(self._after_step))
 
     def set_factor(self, factor: float) -> None:
-        """Use this factor from the next step on. Call it between two steps."""
+        """Set the learning-rate multiplier for the following steps. Call it between two steps."""
         self._restore_rates()  # if the last step has raised an error
         self.factor = factor
 
     def close(self) -> None:
-        """Leave the optimizers as they were."""
+        """Restore the learning rates, and remove the hooks from the optimizers."""
         self._restore_rates()
         while self._handles:
             self._handles.pop().remove()
@@ -129,6 +129,6 @@ class ScaledRates:
 
 
 def _decays_with_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
-    """Return whether the weight decay is apart from the gradient, as that of AdamW is."""
+    """Return whether the parameter group uses decoupled weight decay, as AdamW does."""
     is_decoupled = group.get("decoupled_weight_decay", DECOUPLED.search(type(optimizer).__name__))
     return bool(is_decoupled and group.get("weight_decay"))

@@ -39,7 +39,7 @@ TRIES = 100
 
 def divide_evenly(samples: int, workers: int, seed: int) -> list[Indices]:
     """Divide all `samples` into `workers` shards whose sizes differ by at most one."""
-    _check_enough(workers, samples, 1)
+    _check_enough_samples(workers, samples, 1)
     order = stream(seed, "shards", "uniform").permutation(samples)
     return [np.sort(part) for part in np.array_split(order, workers)]
 
@@ -52,23 +52,26 @@ def divide_by_class(
     If a worker gets fewer, the shards are drawn again; after `TRIES` draws, samples are moved.
     """
     classes, samples = _indices_by_class(labels, alpha)
-    _check_enough(workers, samples, minimum)
+    _check_enough_samples(workers, samples, minimum)
     rng = stream(seed, "shards", "dirichlet")
     for _ in range(TRIES):
         shards = _divide_classes(classes, workers, alpha, rng)
         if min(map(len, shards)) >= minimum:
             break
     else:
-        _even_out(shards, minimum, rng)
+        _fill_small_shards(shards, minimum, rng)
     return [np.sort(shard) for shard in shards]
 
 
 def divide_skewed(
     labels: ArrayLike, workers: int, samples: int, alpha: float, seed: int
 ) -> list[Indices]:
-    """Give each worker `samples` samples; when a class is used up, others replace it."""
+    """Give each worker `samples` samples, with class proportions drawn from Dirichlet(`alpha`).
+
+    When a class is used up, others replace it.
+    """
     classes, available = _indices_by_class(labels, alpha)
-    _check_enough(workers, available, samples)
+    _check_enough_samples(workers, available, samples)
     rng = stream(seed, "shards", "skewed")
     stock = [list(rng.permutation(members)) for members in classes]
     shards = []
@@ -96,7 +99,7 @@ def _indices_by_class(labels: ArrayLike, alpha: float) -> tuple[list[Indices], i
     return [np.flatnonzero(values == label) for label in np.unique(values)], len(values)
 
 
-def _check_enough(workers: int, samples: int, minimum: int) -> None:
+def _check_enough_samples(workers: int, samples: int, minimum: int) -> None:
     """Raise TaskError if `samples` are not enough for `minimum` samples at each worker."""
     if workers < 1 or minimum < 0:
         raise TaskError(
@@ -136,7 +139,7 @@ def _divide_classes(
     return [np.concatenate(part) for part in parts]
 
 
-def _even_out(shards: list[Indices], minimum: int, rng: np.random.Generator) -> None:
+def _fill_small_shards(shards: list[Indices], minimum: int, rng: np.random.Generator) -> None:
     """Move samples drawn at random from the largest shard to those below `minimum`."""
     for worker in range(len(shards)):
         while (missing := minimum - len(shards[worker])) > 0:

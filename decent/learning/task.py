@@ -76,7 +76,7 @@ class Task(Protocol):
         ...
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
-        """Return measures on the global test set, in evaluation mode. Must not change the model."""
+        """Return metrics on the global test set, in evaluation mode. Must not change the model."""
         ...
 
 
@@ -100,7 +100,7 @@ class Options:
 
 
 def _as_toml_value(value: Any) -> Any:
-    """Return an option as a parser of TOML returns it."""
+    """Convert a NumPy scalar or a struct to plain Python values, as a TOML parser returns them."""
     if isinstance(value, np.generic):
         return value.item()
     return msgspec.to_builtins(value) if isinstance(value, msgspec.Struct) else value

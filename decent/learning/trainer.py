@@ -76,7 +76,7 @@ class Trainer:
         """moving average of the loss"""
         self._batch_size = batch_size
         self.parts = 1 if recipe is None else count_parts(batch_size, recipe.micro_batch)
-        """number of parts in which each batch is drawn and computed"""
+        """the number of micro-batches in a batch"""
         self._name = named[-1] if named else f"worker {worker}"
         self._data = worker_dataset(task, worker, workers)
         self.samples = len(self._data)  # type: ignore[arg-type]
@@ -85,7 +85,7 @@ class Trainer:
         self._random = torch.get_rng_state()
         make = optimizer or getattr(task, "optimizer", default_optimizer)
         with self._own_randomness():
-            torch.manual_seed(torch_seed(seed, *self._init_names(init, named)))
+            torch.manual_seed(torch_seed(seed, *self._init_seed_labels(init, named)))
             self.model = task.model().to(device)
             torch.manual_seed(torch_seed(seed, *(named or ("torch", worker))))
             self.optimizer: torch.optim.Optimizer = make(self.model)
@@ -101,8 +101,10 @@ class Trainer:
             self._average = WeightAverage(self._optimized_tensors, recipe.ema)
         self.model.train()
 
-    def _init_names(self, init: Literal["common", "own"], named: Sequence[str]) -> list[str | int]:
-        """Return the names from which the seed of the initial weights follows."""
+    def _init_seed_labels(
+        self, init: Literal["common", "own"], named: Sequence[str]
+    ) -> list[str | int]:
+        """Return the labels from which the seed of the initial weights is derived."""
         if named:
             return [*named, "init"]
         if init == "own":
@@ -114,7 +116,7 @@ class Trainer:
         return self.update([self.next_batch() for _ in range(self.parts)])
 
     def next_batch(self) -> Any:
-        """Return the next batch of this worker's data, or the next part of it."""
+        """Return this worker's next batch, or its next micro-batch with gradient accumulation."""
         self._drawn += 1
         with self._own_randomness():
             return next(self._stream)
@@ -147,7 +149,7 @@ class Trainer:
         self._start_batches(steps * self.parts)
 
     def _start_batches(self, drawn: int) -> None:
-        """Start the sequence of batches after the first `drawn` parts."""
+        """Start the batch iterator, skipping the first `drawn` micro-batches."""
         self._drawn = drawn
         size = self._batch_size // self.parts
         if hasattr(self.task, "batches"):
@@ -199,7 +201,7 @@ class Trainer:
 
     @contextmanager
     def averaged(self) -> Iterator[nn.Module]:
-        """Yield the model; if the recipe has an average of the weights, with these meanwhile."""
+        """Yield the model with its EMA weights swapped in, if the trainer keeps any."""
         if self._average is None:
             yield self.model
             return
@@ -211,7 +213,7 @@ class Trainer:
             _copy_tensors(current, self._optimized_tensors)
 
     def evaluate(self) -> dict[str, float]:
-        """Return the task's measures of the current model. Training is not affected."""
+        """Return the task's metrics for the current model. Training is not affected."""
         with self._own_randomness(), self.averaged() as model, torch.random.fork_rng([]):
             return self.task.evaluate(model)
 
@@ -224,7 +226,7 @@ class Trainer:
         return list(islice(endless_batches(self._data, self._batch_size, rng), count))
 
     def keep(self) -> None:
-        """Call the task's `keep` with the final model, if the task has this method."""
+        """Let the task save the final model, if it has a `keep` method."""
         if hasattr(self.task, "keep"):
             with self.averaged() as model:
                 self.task.keep(model, self)
@@ -273,7 +275,7 @@ class Trainer:
         )
 
     def plan(self, steps: int) -> int:
-        """Return the steps to make: these, unless the task has `planned_epochs`."""
+        """Return the steps to train: `steps`, or enough for the task's `planned_epochs`."""
         epochs = getattr(self.task, "planned_epochs", 0)
         if epochs:
             steps = math.ceil(epochs * self.samples / self._batch_size)

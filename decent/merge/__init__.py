@@ -31,7 +31,7 @@ Array = TypeVar("Array")
 
 @runtime_checkable
 class Merge(Protocol):
-    """A merge operator that a sum over the workers can compute."""
+    """A merge operator that is a weighted mean, so that an all-reduce can compute it."""
 
     @property
     def name(self) -> str: ...
@@ -93,15 +93,17 @@ def check_live(merge: object) -> None:
     """Raise ConfigError for an operator that real workers cannot compute over a network."""
     if isinstance(merge, Joint):
         raise ConfigError(
-            f"merge {merge.name!r} needs all models at once, but real workers only add them up",
+            f"merge {merge.name!r} needs all models at once, but a real run only computes sums",
             remedy='use "mean" or "weighted", or merge the models of the workers afterwards: '
             f"decent merge --method {merge.name} DIR/workers/*/model.safetensors -o OUT",
         )
 
 
 def are_workers_independent(merge: object, schedule: Schedule) -> bool:
-    """Return whether the workers are independent of each other. Raise ConfigError if the merge says
-    so, but the schedule has exchanges."""
+    """Return whether workers train separate models that are never merged.
+
+    Raises ConfigError if they do, but the schedule has exchanges.
+    """
     if isinstance(merge, Apart) and not isinstance(schedule, Never):
         message = f"merge {merge.name!r} needs the schedule 'never', for workers without exchanges"
         raise ConfigError(message, remedy='set schedule = "never", or merge = "mean"')
@@ -156,6 +158,6 @@ def check_weights(weights: Sequence[float], count: int | None = None) -> list[fl
             raise ModelError(f"{message} {weight}")
     largest = max(weights, default=0.0)
     if not largest:
-        message = f"the weights {list(weights)} have no mean"
+        message = f"cannot average with the weights {list(weights)}, whose sum is 0"
         raise ModelError(message, remedy="give at least one above 0")
     return [weight / largest for weight in weights]

@@ -32,38 +32,38 @@ class Relations:
         self._gram = np.zeros((n + 1, n + 1))
 
     def add(self, rows: Matrix) -> None:
-        """Add a further part of each vector: [n, m]."""
+        """Accumulate the inner products of the next slice [n, m] of the n vectors."""
         middle = np.sort(rows, axis=0)[len(rows) // 2]
         parts = np.vstack([rows - middle, middle])
         self._gram += parts @ parts.T
 
     @property
     def deviations(self) -> Matrix:
-        """⟨c_i, c_j⟩ [n, n]."""
+        """The Gram matrix [n, n] of the vectors' deviations from their coordinate-wise median."""
         return np.asarray(self._gram[:-1, :-1])
 
     @property
     def products(self) -> Matrix:
-        """⟨x_i, x_j⟩ [n, n]."""
+        """The Gram matrix [n, n] of the vectors, ⟨x_i, x_j⟩."""
         across = self._gram[:-1, -1]
         middle = self._gram[-1, -1]
         return np.asarray(self.deviations + across + across[:, None] + middle)
 
     @property
     def distances(self) -> Matrix:
-        """‖x_i − x_j‖ [n, n]."""
+        """The pairwise distances [n, n] of the vectors, ‖x_i − x_j‖."""
         sizes = self.deviations.diagonal()
         return np.sqrt(np.maximum(0.0, sizes + sizes[:, None] - 2 * self.deviations))
 
     def from_point(self, shares: Vector) -> Vector:
-        """Return ‖x_i − Σ_j a_j·x_j‖ [n], for coefficients a with the sum 1."""
+        """Return each vector's distance [n] to their weighted mean; `shares` must sum to 1."""
         apart = np.eye(len(shares)) - shares
         squares = np.einsum("ij,jk,ik->i", apart, self.deviations, apart)
         return np.asarray(np.sqrt(np.maximum(0.0, squares)))
 
 
 class Joint(ABC):
-    """Combines the rows of each tensor with `combine`.
+    """Base class of merge operators that need all models at once, such as the median.
 
     An operator with `related` needs the `Relations`. An operator with `based` uses the difference
     between each model and the weights from which all were trained.
@@ -78,23 +78,25 @@ class Joint(ABC):
         return 1.0
 
     def prepare(self, vector: Vector, replica: int, tensor: int) -> Vector:
-        """Return what replaces one model's tensor before `combine`. Both are given by number. Only
-        operators with `based` change anything here."""
+        """Preprocess one model's tensor before the merge, for example by sparsifying it.
+
+        `replica` and `tensor` are their indices. Only operators with `based` change anything here.
+        """
         return vector
 
     @abstractmethod
     def combine(self, rows: Matrix, weights: Vector, relations: Relations | None) -> Vector:
-        """Return one vector [m] for the rows [n, m]. The sum of `weights` is 1."""
+        """Merge `rows` [n, m], one for each model, into one vector [m]. `weights` sum to 1."""
 
 
 class Affine(Joint):
-    """Returns Σ a_i·x_i, with coefficients a (`shares`) that follow from the relations."""
+    """A merge that is a linear combination of models, computed from their inner products."""
 
     related = True
 
     @abstractmethod
     def shares(self, weights: Vector, relations: Relations) -> Vector:
-        """Return the coefficients [n], with the sum 1."""
+        """Return each model's coefficient [n] in the merged model."""
 
     def combine(self, rows: Matrix, weights: Vector, relations: Relations | None) -> Vector:
         assert relations is not None
@@ -113,8 +115,10 @@ def check_equal_weights(joint: Joint, weights: Vector) -> None:
 def merge_vectors(
     joint: Joint, rows: Matrix, weights: Any = None, base: Vector | None = None
 ) -> Vector:
-    """Apply the operator to whole vectors [n, d], as to models of one tensor. Raise ModelError if
-    it needs a `base` and there is none."""
+    """Merge n flat parameter vectors [n, d] with the operator `joint`.
+
+    Raises ModelError if it needs a `base` and there is none.
+    """
     rows = np.asarray(rows, np.float64)
     start = np.zeros(rows.shape[1])
     if joint.based:

@@ -1,4 +1,4 @@
-"""Merge operators that tolerate a limited number of arbitrary models.
+"""Byzantine-robust merge operators, which tolerate a limited number of corrupt models.
 
 If the workers' data differ, so do correct models, and operators that select some of them lose what
 the others have learnt. `nearest` reduces this loss: it first replaces each model by the mean of the
@@ -22,7 +22,7 @@ CLOSE = 1e-6
 
 @dataclass(frozen=True)
 class Robust(Joint):
-    """Base: f `attackers` of n ≥ 2f + 1 models may have any values."""
+    """Base class of coordinate-wise merges that tolerate f `attackers` among n ≥ 2f + 1 models."""
 
     attackers: int = 1
     nearest: bool = False
@@ -42,12 +42,12 @@ class Robust(Joint):
 
     @abstractmethod
     def rule(self, ordered: Matrix) -> Vector:
-        """Return one value for each column, whose values are in ascending order."""
+        """Reduce each sorted column of `ordered` [models, values] to its merged value."""
 
 
 @dataclass(frozen=True)
 class Median(Robust):
-    """The median of each value (Yin et al., "Byzantine-Robust Distributed Learning", ICML 2018)."""
+    """Coordinate-wise median (Yin et al., "Byzantine-Robust Distributed Learning", ICML 2018)."""
 
     attackers: int = 0  # only `nearest` uses it: a median tolerates the maximum number anyway
 
@@ -60,7 +60,10 @@ class Median(Robust):
 
 @dataclass(frozen=True)
 class Trimmed(Robust):
-    """The mean of each value without its f lowest and f highest (Yin et al., ICML 2018)."""
+    """The coordinate-wise trimmed mean, without `attackers` values at each end.
+
+    Source: Yin et al., ICML 2018.
+    """
 
     name: ClassVar[str] = "trimmed"
 

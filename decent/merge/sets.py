@@ -1,4 +1,4 @@
-"""The results of a run by the set of merged workers: which is the run's, and their file names.
+"""Choose and name the merged models of a run, which has several after a network partition.
 
 A run ends with one result. If the network falls apart there may be several, each of another set of
 workers. The run's result is that of the largest set, or of equally large ones that with the lowest
@@ -18,13 +18,13 @@ MAX_IDS = 12
 
 
 def main_result(sets: Iterable[Iterable[int]]) -> list[int]:
-    """Return the set whose result is the run's, or an empty list if there is no result."""
+    """Return the largest group of merged workers, whose model is the run's result; [] if none."""
     found = [sorted(among) for among in sets]
     return max(filter(None, found), key=lambda among: (len(among), [-i for i in among]), default=[])
 
 
 def result_file_name(among: Iterable[int]) -> str:
-    """Return the file name of another result, such as `merged-0-2-3.safetensors`."""
+    """Name the model that a subset of workers has merged, such as `merged-0-2-3.safetensors`."""
     ids = sorted(among)
     name = "-".join(map(str, ids))
     if len(ids) > MAX_IDS:
@@ -34,7 +34,7 @@ def result_file_name(among: Iterable[int]) -> str:
 
 
 def result_files(sets: Iterable[Iterable[int]]) -> dict[str, list[int]]:
-    """Return the file name of each result and its workers, the run's own result first."""
+    """Map the file name of each merged model to its workers, the largest group first."""
     distinct = {tuple(sorted(among)) for among in sets} - {()}
     first = main_result(distinct)
     others = sorted(distinct - {tuple(first)}, key=lambda among: (-len(among), among))

@@ -1,5 +1,4 @@
-"""Merge along a sphere: the mean of vectors is shorter than they are, but a point on the arc
-between them is not."""
+"""Merge models by spherical interpolation (SLERP), which does not shrink their norm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Merges of what models have learnt since they were equal: the task vectors τ_i = x_i − x_0.
+"""Merge operators on task vectors: the differences τ_i = x_i − x_0 from a common base model.
 
 They are made for models that were fine-tuned from one base, each for another task. If the models
 began with different weights, there is no x_0, and these operators cannot be used.

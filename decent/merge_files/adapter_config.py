@@ -123,7 +123,7 @@ class AdapterConfig:
 
 
 def _pattern_value(pattern: Mapping[str, Value] | None, module: str, otherwise: Value) -> Value:
-    """Return the value that a pattern of the configuration gives to a module."""
+    """Look up a module in peft's `rank_pattern` or `alpha_pattern`, with a default."""
     for key, value in (pattern or {}).items():
         if re.match(rf"(.*\.)?({key})$", module):
             return value
@@ -191,7 +191,7 @@ def _check_supported(config: AdapterConfig) -> None:
 
 
 def _check_agreement(first: AdapterConfig, other: AdapterConfig) -> None:
-    """Raise ModelError if the tensors of two adapters have different meanings."""
+    """Raise ModelError if two adapters differ in a setting that must match, such as `peft_type`."""
     for key in MUST_AGREE:
         one = _normalise_setting(first.settings.get(key))
         two = _normalise_setting(other.settings.get(key))
@@ -201,14 +201,14 @@ def _check_agreement(first: AdapterConfig, other: AdapterConfig) -> None:
 
 
 def _normalise_setting(value: Any) -> Any:
-    """Return a setting so that equal meanings are equal: no value is None, sets are sorted."""
+    """Normalise a setting for comparison: empty values become None, lists of names are sorted."""
     if isinstance(value, list) and all(isinstance(each, str) for each in value):
         return sorted(value) or None
     return value or None
 
 
-class _Base(NamedTuple):
-    """A base model; "" is unknown."""
+class _BaseModel(NamedTuple):
+    """The name and revision of an adapter's base model; "" where unknown."""
 
     name: str
     revision: str
@@ -217,7 +217,7 @@ class _Base(NamedTuple):
         return f"{self.name} (revision {self.revision})" if self.revision else self.name
 
 
-def _base_model(config: AdapterConfig) -> _Base:
+def _base_model(config: AdapterConfig) -> _BaseModel:
     """Return the base model of an adapter.
 
     The folder of a model differs between machines, so only the last part of its path counts.
@@ -225,11 +225,11 @@ def _base_model(config: AdapterConfig) -> _Base:
     path = str(config.settings.get("base_model_name_or_path") or "").replace("\\", "/").rstrip("/")
     cached = re.search(r"models--([^/]+)/snapshots/", path)  # in the cache of huggingface_hub
     name = cached[1].rpartition("--")[2] if cached else path.rpartition("/")[2]
-    return _Base(name, config.settings.get("revision") or "")
+    return _BaseModel(name, config.settings.get("revision") or "")
 
 
-def _are_different_bases(one: _Base, other: _Base) -> bool:
-    """Tell whether these are two base models, as far as is known."""
+def _are_different_bases(one: _BaseModel, other: _BaseModel) -> bool:
+    """Return whether two base models differ in name or revision, ignoring unknown fields."""
     return any(a != b for a, b in zip(one, other, strict=True) if a and b)
 
 
@@ -250,7 +250,7 @@ def find_other_bases(configs: Sequence[AdapterConfig]) -> list[str]:
 def with_targets_of_all(
     configs: Sequence[AdapterConfig], modules: Collection[str]
 ) -> AdapterConfig:
-    """Return the first configuration for an adapter of all `modules` that any adapter changes."""
+    """Return the first adapter's configuration, extended to target the modules of all adapters."""
     first = configs[0]
     settings = first.settings | {"init_lora_weights": True}
     settings.pop("eva_config", None)  # for another way to initialise the weights

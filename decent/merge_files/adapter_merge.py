@@ -56,7 +56,7 @@ AdaLoRA, LoCon, LoHa, LoKr, VeRA, OFT and BOFT"""
 
 
 class Layer(NamedTuple):
-    """The names of a layer's two factors."""
+    """The tensor names of a LoRA layer's factors A and B."""
 
     a: str
     b: str
@@ -96,7 +96,7 @@ class Adapter:
         return self._kinds[layer.a][1][0]
 
     def scale(self, layer: Layer) -> float | None:
-        """Return the scale s of a layer; None if it is unknown."""
+        """Return the scale of a LoRA layer, usually α/r; None if it is unknown."""
         if self.config is not None:
             return self.config.scale(layer.module)
         if layer.alpha in self:
@@ -130,20 +130,20 @@ class Adapter:
 
 @dataclass
 class MergedLayer:
-    """The tensors of a merged layer, by name, and squares of norms that say what was lost."""
+    """The tensors of a merged LoRA layer, and squared norms that measure the merge's error."""
 
     rank: int
     tensors: dict[str, Tensor] = field(default_factory=dict)
     mean: float = 0.0
-    """of the mean change"""
+    """the squared norm of the mean change"""
     lost: float = 0.0
-    """of what the cut to the rank has lost"""
+    """the squared error of the truncation to `rank`"""
     error_of_factors: float = 0.0
-    """of the distance between the mean change and the product of the mean factors; NaN if these
-    have no mean, because the adapters' ranks differ"""
+    """the squared distance between the mean change and the product of the mean factors; NaN if the
+    adapters' ranks differ"""
 
     def merge(self, changes: Sequence[Change], weights: Sequence[float], rank: int) -> Change:
-        """Return the mean of `changes` with this rank."""
+        """Return the weighted mean of `changes` at the given `rank`, and record the error."""
         mean = mean_change(changes, weights)
         if mean.rank <= rank:
             merged = widen(mean, rank)
@@ -181,12 +181,12 @@ class MergedLayers:
 
     @property
     def lost(self) -> float:
-        """The part of the mean change that the cut to the rank has lost, from 0 to 1."""
+        """The relative error, 0 to 1, from truncating the mean update to the merged rank."""
         return self._relative_norm([layer.lost for layer in self.layers])
 
     @property
     def error_of_factors(self) -> float | None:
-        """The distance of the product of the mean factors from the mean change, relative to it.
+        """The relative error that averaging the factors A and B separately would have caused.
 
         None if the adapters' ranks differ, because then their factors have no mean.
         """
@@ -239,7 +239,7 @@ def merge_layers(
         _check_metadata(models)
         _check_no_experts(layers, models[0])
         adapters = [Adapter(model, None) for model in models]
-        layers = [_in_order(layer, models) for layer in layers]
+        layers = [_with_factors_in_order(layer, models) for layer in layers]
     ranks = {layer: _choose_rank(layer, adapters, rank) for layer in layers}
     config = None
     if configs:
@@ -255,12 +255,12 @@ def merge_layers(
 
 
 def _without_peft(name: str) -> str:
-    """Return a name in the base model for one in a model with an adapter of peft."""
+    """Remove peft's additions from a tensor name, which gives its name in the base model."""
     return name.removeprefix("base_model.model.").replace(".base_layer", "")
 
 
 def _check_no_experts(layers: Sequence[Layer], model: MergeInput) -> None:
-    """Raise ModelError if a layer has the factors of several experts, one after the other.
+    """Raise ModelError if a LoRA layer stacks the factors of a mixture of experts.
 
     peft adapts a parameter with a matrix for each expert in this way (`target_parameters`).
     """
@@ -272,12 +272,14 @@ def _check_no_experts(layers: Sequence[Layer], model: MergeInput) -> None:
     }
     for layer in layers:
         if layer.module in stacked and layer.a in kinds and len(kinds[layer.a][1]) == 2:
-            message = f"{model.path} has an adapter of experts, which decent merge does not support"
+            message = (
+                f"{model.path} adapts a mixture of experts, which decent merge does not support"
+            )
             raise ModelError(f"{message}: {layer.a}", remedy=MERGE_INTO_BASE)
 
 
-def _in_order(layer: Layer, models: Sequence[MergeInput]) -> Layer:
-    """Return a layer whose change is B·A, also if the model computes x·A·B and not B·A·x.
+def _with_factors_in_order(layer: Layer, models: Sequence[MergeInput]) -> Layer:
+    """Swap a layer's factors if they are stored transposed, so that its update is always B·A.
 
     The factors can be multiplied either way if m = n, but the rank is the smaller size.
     """
@@ -291,7 +293,7 @@ def _in_order(layer: Layer, models: Sequence[MergeInput]) -> Layer:
 
 
 def _check_metadata(models: Sequence[MergeInput]) -> None:
-    """Raise ModelError if the metadata that diffusers writes give the adapters other scales."""
+    """Raise ModelError if the adapters' diffusers metadata differ in rank or alpha."""
     found = []
     for model in models:
         with ModelError.about(model.path, remedy="save the adapter again"):
@@ -318,7 +320,7 @@ def _choose_rank(layer: Layer, adapters: Sequence[Adapter], rank: Rank) -> int:
 
 
 def _check_equal_scales(layer: Layer, adapters: Sequence[Adapter], rank: Rank) -> None:
-    """Raise an error if a layer whose scale is unknown cannot have the same one in all adapters."""
+    """Raise an error unless a LoRA layer's unknown scale can be taken as equal in all adapters."""
     remedy = "give the folders of the adapters, each with its adapter_config.json"
     first, *others = adapters
     if rank is not None:
@@ -329,7 +331,7 @@ def _check_equal_scales(layer: Layer, adapters: Sequence[Adapter], rank: Rank) -
                 message = f"{one.model.path} has no tensor {layer.a}, but {two.model.path} has"
                 raise ModelError(message, remedy=remedy)
             if one.scale(layer) is None and two.scale(layer) is not None:
-                message = f"{one.model.path} does not tell the scale of {layer.module}"
+                message = f"{one.model.path} does not record the scale of {layer.module}"
                 raise ModelError(f"{message}, but {two.model.path} does", remedy=remedy)
         if first.rank(layer) != other.rank(layer):
             raise ModelError(
@@ -346,7 +348,7 @@ def _merge_layer(
     weights: Sequence[float],
     config: AdapterConfig | None,
 ) -> MergedLayer:
-    """Merge a layer; `config` is that of the merged adapter."""
+    """Merge one LoRA layer of all adapters. `config` describes the merged adapter."""
     owners = [adapter for adapter in adapters if layer.a in adapter]
     first = owners[0]
     scale = first.scale(layer) or 1.0

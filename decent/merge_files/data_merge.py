@@ -65,7 +65,7 @@ def fisher_mean(points: Sequence[Tensor], importances: Sequence[Tensor]) -> Tens
 def gram_matrices(
     model: nn.Module, batches: Iterable[Any], forward: Callable[[nn.Module, Any], object]
 ) -> dict[str, Tensor]:
-    """Return G for each linear layer and convolution of `model`, by the name of its weight.
+    """Return the Gram matrix of each linear or convolution layer's inputs, by weight name.
 
     `forward(model, batch)` runs the model on each of the `batches`.
     """
@@ -123,7 +123,7 @@ def regression_mean(
 
 
 def greedy_soup(points: Tensor, measure: Callable[[Tensor], float]) -> Tensor:
-    """Return the mean [d] of those of `points` [n, d] that improve it, adding the best first.
+    """Return a greedy model soup: average `points` [n, d], best first, skipping any that hurt.
 
     `measure` returns how good a point is on held-out data; higher is better.
     """

@@ -73,7 +73,7 @@ BLOCK = 32 * PART
 
 
 class MergedFile(NamedTuple):
-    """What a merge of files has done, besides writing the result."""
+    """The report of a merge of model files: differing integer tensors, LoRA layers, warnings."""
 
     differing: list[str]
     """names of the integer tensors that differ between the models; the result has those of the
@@ -292,7 +292,7 @@ class _TensorMerger:
             yield from ready
 
     def _merged_part(self, name: str, flat: Sequence[Tensor], start: int) -> Tensor:
-        """Return `PART` merged values of a tensor; `flat` has its values in each model."""
+        """Merge one slice of a tensor, from offset `start`; `flat` has each model's values."""
         merged = self._merge_values([values[start : start + PART] for values in flat])
         if torch.isfinite(merged.sum()):
             return merged.to(flat[0].dtype)
@@ -356,7 +356,7 @@ class _TensorMerger:
         return (new_v if name == norm.v else new_u).to(u.dtype)
 
     def _average_tensor(self, name: str, *related: str) -> Tensor:
-        """Return the mean of a tensor, or the operator's result, as in the merge of a run.
+        """Merge one tensor of all models, by the weighted mean or the chosen operator.
 
         `related` are tensors on which it depends. Infinities stay if all have the same sign; with
         both signs there is no mean, and ModelError is raised.
@@ -414,7 +414,7 @@ class _TensorMerger:
             alias, name = next(iter(tied.ties.items()))
             raise ModelError(
                 f"{alias} is tied to {name} in {tied.path}, but not in {other.path}",
-                remedy="merge only models with the same ties",
+                remedy="merge only models with the same tied weights",
             )
         kinds = model.kinds()
         for name, (dtype, shape) in first.kinds().items():

@@ -55,7 +55,7 @@ def merge_folders(
         for module in ["", *modules]:
             folders = [each / module if module else each for each in models]
             if _has_weights(folders[0]) or not modules:
-                files = [*map(model_file, _existing(folders))]
+                files = [*map(model_file, _require_subfolders(folders))]
                 start = base and model_file(base / module if module else base)
                 target = out / module / file_name(files[0])
                 done.files[target] = merge(files, target, start)
@@ -77,7 +77,7 @@ def merge_folders(
     return done
 
 
-def _existing(folders: Sequence[Path]) -> Iterator[Path]:
+def _require_subfolders(folders: Sequence[Path]) -> Iterator[Path]:
     for folder in folders:
         if not folder.exists() and folder.parent.is_dir() and folder.name == folders[0].name:
             raise ModelError(

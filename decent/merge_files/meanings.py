@@ -1,4 +1,4 @@
-"""Check that the rows of tensors mean the same in all models, by the files next to them.
+"""Check that the models to merge have the same labels and vocabulary, and align their order.
 
 The rows of a classifier belong to the labels in `config.json`, and those of embeddings to the
 tokens of the tokenizer. If only their order differs, the rows get the order of the first model.
@@ -29,7 +29,7 @@ NO_MEANING = re.compile(r"^_|version$|dtype$|^use_cache$|^id2label$|^label2id$")
 
 
 def align_meanings(models: Sequence[MergeInput]) -> list[str]:
-    """Give the rows of all models the order of the first, and return warnings.
+    """Reorder classifier and embedding rows to match the first model, and return warnings.
 
     Raises ModelError if they have different labels or tokens.
     """
@@ -38,7 +38,9 @@ def align_meanings(models: Sequence[MergeInput]) -> list[str]:
     for other in others:
         warnings += _align_labels(first, other)
         warnings += _align_tokens(first, other)
-        warnings += compare_settings(_beside(first, "config.json"), _beside(other, "config.json"))
+        warnings += compare_settings(
+            _companion_file(first, "config.json"), _companion_file(other, "config.json")
+        )
     return warnings
 
 
@@ -68,7 +70,7 @@ def _align_labels(first: MergeInput, other: MergeInput) -> Iterator[str]:
             "order was taken to be the same"
         )
     elif ours.keys() != theirs.keys():
-        raise _missing_error("label", first, ours, other, theirs)
+        raise _row_mismatch_error("label", first, ours, other, theirs)
     elif not heads:
         raise ModelError(
             f"{other.path.parent} has its labels in another order than {first.path.parent}, and it "
@@ -77,7 +79,7 @@ def _align_labels(first: MergeInput, other: MergeInput) -> Iterator[str]:
         )
     else:
         for name in heads:
-            other.reorder(name, 0, _order(ours, theirs, len(theirs)))
+            other.reorder(name, 0, _row_permutation(ours, theirs, len(theirs)))
 
 
 def _align_tokens(first: MergeInput, other: MergeInput) -> Iterator[str]:
@@ -90,14 +92,14 @@ def _align_tokens(first: MergeInput, other: MergeInput) -> Iterator[str]:
     has_new_tokens = any("trainable_tokens" in name for name in other.names)
     if not (has_rows or has_new_tokens):
         yield (
-            f"{first.path.parent} and {other.path.parent} have tokenizers with other tokens; the "
+            f"{first.path.parent} and {other.path.parent} have different vocabularies; the "
             "result has that of the first"
         )
     elif ours.keys() != theirs.keys() or has_new_tokens:
-        raise _missing_error("token", first, ours, other, theirs)
+        raise _row_mismatch_error("token", first, ours, other, theirs)
     else:
         for name, axis, size in embeddings:
-            other.reorder(name, axis, _order(ours, theirs, size))
+            other.reorder(name, axis, _row_permutation(ours, theirs, size))
 
 
 def _embeddings(model: MergeInput, tokens: int) -> Iterator[tuple[str, int, int]]:
@@ -109,8 +111,8 @@ def _embeddings(model: MergeInput, tokens: int) -> Iterator[tuple[str, int, int]
             yield name, axis, shape[axis]
 
 
-def _order(ours: Rows, theirs: Rows, size: int) -> list[int]:
-    """Return for each of our rows which of theirs has the same meaning."""
+def _row_permutation(ours: Rows, theirs: Rows, size: int) -> list[int]:
+    """Return the permutation that puts the labels or tokens `theirs` in the order of `ours`."""
     order = [*range(size)]
     for name, row in ours.items():
         if row < size:
@@ -118,7 +120,7 @@ def _order(ours: Rows, theirs: Rows, size: int) -> list[int]:
     return order
 
 
-def _missing_error(
+def _row_mismatch_error(
     kind: str, first: MergeInput, ours: Rows, other: MergeInput, theirs: Rows
 ) -> ModelError:
     name = min(ours.keys() ^ theirs.keys() or {key for key in ours if ours[key] != theirs[key]})
@@ -132,7 +134,7 @@ def _missing_error(
 
 
 def _labels(model: MergeInput) -> Rows:
-    labels = _read_table(_beside(model, "config.json")).get("id2label") or {}
+    labels = _read_table(_companion_file(model, "config.json")).get("id2label") or {}
     with ModelError.about(f"id2label of {model.path.parent}"):
         rows = {str(label): int(row) for row, label in labels.items()}
     return rows if len(rows) == len(labels) else {}  # equal names cannot be told apart
@@ -140,25 +142,25 @@ def _labels(model: MergeInput) -> Rows:
 
 def _tokens(model: MergeInput) -> Rows:
     """Return the vocabulary of the tokenizer next to a model; empty if there is none."""
-    tokenizer = _read_table(_beside(model, "tokenizer.json"))
+    tokenizer = _read_table(_companion_file(model, "tokenizer.json"))
     with ModelError.about(f"the tokenizer in {model.path.parent}"):
         vocabulary = tokenizer.get("model", {}).get("vocab") or _read_table(
-            _beside(model, "vocab.json")
+            _companion_file(model, "vocab.json")
         )
         if not isinstance(vocabulary, Mapping):  # pairs of a token and its score
             vocabulary = {token: row for row, (token, _) in enumerate(vocabulary)}
         added = {each["content"]: each["id"] for each in tokenizer.get("added_tokens", ())}
-        rows = {**vocabulary, **_read_table(_beside(model, "added_tokens.json")), **added}
+        rows = {**vocabulary, **_read_table(_companion_file(model, "added_tokens.json")), **added}
         return {token: row for token, row in rows.items() if isinstance(row, int)}
 
 
-def _beside(model: MergeInput, name: str) -> Path | None:
-    """Return a file that describes `model`. A model with a name of its own has none."""
+def _companion_file(model: MergeInput, name: str) -> Path | None:
+    """Return the path of file `name` next to `model`; None if the model's file name is custom."""
     return model.path.parent / name if model.path.name.partition(".")[0] in MODELS else None
 
 
 def _read_table(path: Path | None) -> dict[str, Any]:
-    """Return the table in a file of JSON; empty if there is none."""
+    """Read a JSON object from a file; {} if it is missing or invalid."""
     try:
         content = None if path is None else json.loads(path.read_bytes())
     except (OSError, ValueError):

@@ -32,10 +32,10 @@ INDEX_REMEDY = 'an index is JSON with "weight_map", which gives the file of each
 
 
 class MergeInput:
-    """A model in open files. `ties` are the aliases of tied tensors, alias → name."""
+    """A model to merge, read lazily from safetensors files. `ties` maps aliases to names."""
 
     def __init__(self, path: Path, files: dict[str, Any]) -> None:
-        """`files`: the open file of each tensor, see `open_tensors`."""
+        """Wrap the model at `path`; `files` maps each tensor's name to its open file."""
         self.path = path
         self._files = files
         self.metadata: dict[str, str] = {}
@@ -119,7 +119,7 @@ def model_in_folder(folder: Path) -> Path:
 
 
 def file_name(model: Path) -> str:
-    """Return the name under which the libraries find a whole model of the same kind as `model`."""
+    """Return the name of the single, unsharded file for `model`, such as `model.safetensors`."""
     return f"{model.name.partition('.')[0]}.safetensors"
 
 

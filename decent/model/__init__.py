@@ -1,1 +1,1 @@
-"""A model of torch as decent sees it: the flat parameter vector, buffers, adapters and files."""
+"""Helpers for torch models: the flat parameter vector, buffers, adapters and model files."""

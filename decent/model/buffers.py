@@ -109,8 +109,7 @@ def tensors_by_kind(model: nn.Module) -> dict[str, Tensors]:
 
 
 def averaged_tensors(model: nn.Module, table: MergeTable, without: Collection[str] = ()) -> Tensors:
-    """Return the tensors of `model` that are averaged over the workers, `without` those of these
-    plain names."""
+    """Return the buffers and frozen parameters to average, except those named in `without`."""
     kinds = tensors_by_kind(model)
     found: Tensors = {}
     if table.norm_statistics != "local":
@@ -122,7 +121,7 @@ def averaged_tensors(model: nn.Module, table: MergeTable, without: Collection[st
 
 
 def describe_tensors(model: nn.Module, table: MergeTable) -> dict[str, str]:
-    """Return dtype and shape of all tensors that must match at all workers, by plain name.
+    """Return the dtype and shape of each tensor that must match at all workers, by name.
 
     These are the learnable parameters, in order, and the tensors that are averaged besides them.
     """
@@ -132,7 +131,7 @@ def describe_tensors(model: nn.Module, table: MergeTable) -> dict[str, str]:
 
 
 def without_precision(description: str) -> str:
-    """Return one of these descriptions with the same word for all precisions that may be mixed."""
+    """Replace bfloat16, float16 and float32 with "float" in the description of a tensor."""
     return re.sub(r"^(bfloat16|float16|float32)\b", "float", description)
 
 
@@ -188,7 +187,7 @@ def update_spectral_norms(model: nn.Module) -> None:
 
 
 class Replica(NamedTuple):
-    """A worker's model, which has the merged parameters already, and the worker's weight.
+    """A worker's model and its weight, for merging buffers. The parameters are merged already.
 
     Norm statistics are measured on `batches`, if given, with `forward` (see `norms.recalibrate`).
     The parameters with the plain names in `base` are still those with which all workers began.
@@ -226,24 +225,24 @@ def merge_buffers(
             _digests_of_shapes(replica.model, tensors)
             for replica, tensors in zip(replicas, averaged, strict=True)
         ]
-        same_shapes, same_precisions = _equal_at_all(shapes, mean, workers).tolist()
+        same_shapes, same_precisions = _equal_across_workers(shapes, mean, workers).tolist()
         if same_shapes and not same_precisions:
-            averaged = _without_rounded_bases(replicas, averaged, mean, workers)
+            averaged = _without_mixed_precision_frozen(replicas, averaged, mean, workers)
         if same_shapes and averaged[0]:
-            _average_different(replicas, averaged, mean, workers)
+            _average_differing_tensors(replicas, averaged, mean, workers)
     for replica in replicas:
         update_spectral_norms(replica.model)
     return policy_report(first.model, table, measured, same_shapes)
 
 
 def _digests_of_shapes(model: nn.Module, tensors: Tensors) -> list[bytes]:
-    """Return a digest of the names and shapes of `tensors`, and one with their precisions."""
+    """Return two digests of the tensors' names and shapes: without precisions, and with them."""
     exact = _describe_shapes(model, tensors)
     rough = {name: without_precision(each) for name, each in exact.items()}
     return [hashlib.blake2b(repr(each).encode()).digest() for each in (rough, exact)]
 
 
-def _without_rounded_bases(
+def _without_mixed_precision_frozen(
     replicas: Sequence[Replica], averaged: Sequence[Tensors], mean: Mean, workers: int
 ) -> list[Tensors]:
     """Leave out the frozen parameters whose precision differs between the workers."""
@@ -252,25 +251,25 @@ def _without_rounded_bases(
         [hashlib.blake2b(str(each.dtype).encode()).digest() for each in tensors.values()]
         for tensors in averaged
     )
-    equal = dict(zip(averaged[0], _equal_at_all(dtypes, mean, workers), strict=True))
+    equal = dict(zip(averaged[0], _equal_across_workers(dtypes, mean, workers), strict=True))
     return [
         {name: each for name, each in tensors.items() if equal[name] or name not in frozen}
         for tensors in averaged
     ]
 
 
-def _average_different(
+def _average_differing_tensors(
     replicas: Sequence[Replica], averaged: Sequence[Tensors], mean: Mean, workers: int
 ) -> None:
     """Average the tensors whose values differ between workers."""
     digests = ([_tensor_digest(name, tensors) for name in tensors] for tensors in averaged)
-    equal = dict(zip(averaged[0], _equal_at_all(digests, mean, workers), strict=True))
+    equal = dict(zip(averaged[0], _equal_across_workers(digests, mean, workers), strict=True))
     different = [{n: t for n, t in tensors.items() if not equal[n]} for tensors in averaged]
     if different[0]:
         vectors = []
         weights = []
         for replica, tensors in zip(replicas, different, strict=True):
-            spoilt = _not_finite(tensors)
+            spoilt = _non_finite_norm_statistic(tensors)
             if spoilt:
                 print(f"{spoilt} is not finite: the buffers of the other workers are used")
             vector = flatten_tensors(tensors)
@@ -281,8 +280,8 @@ def _average_different(
             restore_tensors(tensors, merged)
 
 
-def _not_finite(tensors: Tensors) -> str:
-    """Return the name of norm statistics that one bad batch has spoilt; empty if there are none."""
+def _non_finite_norm_statistic(tensors: Tensors) -> str:
+    """Return the name of a running mean or variance with NaN or infinity; "" if there is none."""
     for name, tensor in tensors.items():
         if name.endswith((MEAN, VARIANCE)) and not tensor.isfinite().all():
             return name
@@ -292,8 +291,10 @@ def _not_finite(tensors: Tensors) -> str:
 def policy_report(
     model: nn.Module, table: MergeTable, measured: bool, same_shapes: bool = True
 ) -> dict[str, dict[str, Any]]:
-    """Return what was done to each kind of tensor that `model` has, and to how many, for the
-    summary. `measured`: norm statistics were measured again."""
+    """Report how each kind of buffer of `model` was merged, and how many tensors it has.
+
+    `measured` says whether norm statistics were recalibrated.
+    """
     average = "average"
     if not same_shapes:
         average = "local, because shapes differ between workers"
@@ -316,7 +317,9 @@ def policy_report(
     }
 
 
-def _equal_at_all(digests: Iterable[list[bytes]], mean: Mean, workers: int) -> NDArray[np.bool_]:
+def _equal_across_workers(
+    digests: Iterable[list[bytes]], mean: Mean, workers: int
+) -> NDArray[np.bool_]:
     """Return for each digest whether it is the same at all workers; `digests` has one list per
     replica.
 
@@ -332,7 +335,7 @@ def _equal_at_all(digests: Iterable[list[bytes]], mean: Mean, workers: int) -> N
 
 
 def _describe_shapes(model: nn.Module, tensors: Tensors) -> dict[str, str]:
-    """Return a description of each tensor's dtype and shape, by plain name."""
+    """Describe each tensor's dtype and shape, by its name without wrapper prefixes."""
     return {
         plain_name(model, name): f"{str(each.dtype)[6:]} of shape {[*each.shape]}"
         for name, each in tensors.items()

@@ -18,7 +18,7 @@ class Copies(Protocol):
     """Copies between a device and the host. Only the training thread calls these methods."""
 
     def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
-        """Return host memory from and to which the other methods copy."""
+        """Allocate a host buffer for copies to and from the device."""
 
     def to_device(self, memory: Tensor, device: torch.device) -> Tensor:
         """Return a copy of host memory on the device, for work that is queued from now on.
@@ -34,7 +34,7 @@ class Copies(Protocol):
 
 
 class NoCopies:
-    """For parameters that are in host memory already."""
+    """The `Copies` interface for parameters on the CPU: plain synchronous copies."""
 
     def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
         return torch.empty(size, dtype=dtype, device="cpu")
@@ -55,7 +55,7 @@ def has_streams(device: torch.device) -> bool:
 
 
 class Lanes(NamedTuple):
-    """The streams of one GPU for the two directions, and the number 1 in its memory."""
+    """A GPU's upload and download streams, and a constant 1 that sets completion flags."""
 
     to_device: Any
     to_host: Any
@@ -63,7 +63,7 @@ class Lanes(NamedTuple):
 
 
 class StreamCopies:
-    """Copies through pinned memory, on separate streams of GPUs like this `device`.
+    """Asynchronous copies between host and GPU, through pinned memory and on separate streams.
 
     After the values, the GPU copies a 1 to a flag in host memory. So another thread can see that
     they have arrived without a call of CUDA, which would break a graph that the script records.
@@ -90,7 +90,7 @@ class StreamCopies:
     def to_device(self, memory: Tensor, device: torch.device) -> Tensor:
         if device.type == "cpu":
             return memory
-        stream = self._lanes_of(device).to_device
+        stream = self._streams_of(device).to_device
         computing = self._backend.current_stream(device)
         with self._backend.stream(stream):
             values = memory.to(device, non_blocking=True)
@@ -101,7 +101,7 @@ class StreamCopies:
     def to_host(self, values: Tensor, memory: Tensor) -> HasArrived:
         if values.is_cpu:
             return NoCopies().to_host(values, memory)
-        _, stream, one = self._lanes_of(values.device)
+        _, stream, one = self._streams_of(values.device)
         if memory.data_ptr() not in self._flags:
             with torch.inference_mode(False):  # otherwise it could never be changed
                 self._flags[memory.data_ptr()] = self.host_memory(1, one.dtype)
@@ -121,7 +121,7 @@ class StreamCopies:
                 with self._backend.stream(stream):  # otherwise another GPU might get a context
                     stream.synchronize()
 
-    def _lanes_of(self, device: torch.device) -> Lanes:
+    def _streams_of(self, device: torch.device) -> Lanes:
         if device not in self._lanes:
             one = torch.ones(1, dtype=torch.int32, device=device)
             new_stream = self._backend.Stream

@@ -58,7 +58,7 @@ def describe_accelerators() -> list[str]:
 
 @cache
 def most_precise(device: torch.device) -> torch.dtype:
-    """Return float64, or float32 if the device lacks that, as mps and some of Intel's do."""
+    """Return the most precise float dtype of `device`: float64, or float32 (as on mps)."""
     try:
         torch.zeros(1, dtype=torch.float64, device=device).add_(1)
     except (TypeError, RuntimeError):
@@ -79,7 +79,7 @@ def generator_states() -> dict[str, list[torch.Tensor]]:
 
 
 def restore_generators(states: Mapping[str, Any]) -> None:
-    """Set those generators again, as far as this machine has the same accelerators."""
+    """Restore the RNG states from `generator_states`, for the accelerators of this machine."""
     for device in map(torch.device, _available()[1:]):
         own = states.get(device.type, ())
         if device.index < len(own):

@@ -15,13 +15,15 @@ from decent.model.memory import has_values, local_part
 from decent.model.modules import plain_name
 
 SMALL = 1 << 16
-"""bytes of frozen parameters that may be stored everywhere"""
+"""frozen parameters of up to this many bytes in total are stored in every model file"""
 SAMPLE = 1024
-"""values of a parameter that show whether it has changed"""
+"""the number of values that are sampled from a parameter to detect a change"""
 
 
 class FrozenParameters:
-    """The frozen parameters of `model`, unless they are small altogether.
+    """Tracks which frozen parameters are unchanged, so that files can leave them out.
+
+    None are tracked if their total size is small.
 
     A script may change them without a gradient, as it does with a moving average. So some values of
     each are remembered.
@@ -38,7 +40,7 @@ class FrozenParameters:
         self._samples = {name: _sample_values(each) for name, each in self._parameters.items()}
 
     def unchanged(self) -> dict[str, Tensor]:
-        """Return those that have not changed since this object was made, by plain name."""
+        """Return the frozen parameters that have not changed since tracking began, by name."""
         return {
             name: parameter
             for name, parameter in self._parameters.items()
@@ -47,8 +49,10 @@ class FrozenParameters:
 
 
 def packed_names(model: nn.Module) -> list[str]:
-    """Return the plain names of the frozen parameters that are quantised or offloaded. Each worker
-    may store them in its own way, so they cannot be compared."""
+    """Return the names of the frozen parameters that are quantised or offloaded.
+
+    Each worker may store them in its own way, so they cannot be compared.
+    """
     return [
         plain_name(model, name)
         for name, each in model.named_parameters(remove_duplicate=False)
@@ -57,8 +61,7 @@ def packed_names(model: nn.Module) -> list[str]:
 
 
 def is_part(name: str, of: Collection[str]) -> bool:
-    """Tell whether a tensor belongs to one of these parameters. If one is quantised, its scales and
-    the like have its name with further parts."""
+    """Return whether `name` is a parameter in `of`, or belongs to one, as its scales do."""
     while name and name not in of:
         name = name.rpartition(".")[0]
     return bool(name)

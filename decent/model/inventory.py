@@ -28,13 +28,16 @@ class Inventory:
     stored_once: FrozenParameters
     """the frozen parameters that are too large for each worker's files"""
     devices: frozenset[torch.device]
-    """of the learnable parameters"""
+    """the devices that hold the learnable parameters"""
     is_sharded: bool
     """whether any parameter is divided among several processes"""
 
 
 def inspect_model(model: nn.Module) -> Inventory:
-    """Return the inventory of `model`. Raises ModelError if it cannot be averaged or saved."""
+    """Collect the parameters and devices of `model`.
+
+    Raises ModelError if it cannot be averaged or saved.
+    """
     check_savable(model)
     check_no_shared_memory(model)
     trained = learnable(model)

@@ -1,4 +1,4 @@
-"""Changes of low rank, and their mean.
+"""Arithmetic on low-rank weight updates, such as LoRA's B·A: means, truncation and norms.
 
 An adapter such as LoRA (Hu et al., arXiv 2106.09685) changes a weight [m, n] by a product of two
 factors, B [m, r] and A [r, n], with a small rank r. The mean of several adapters is
@@ -33,7 +33,7 @@ PARTNERS = {
 
 
 class Change(NamedTuple):
-    """The matrix `b` [m, r] · `a` [r, n]."""
+    """A low-rank weight update, stored as its factors: `b` [m, r] · `a` [r, n]."""
 
     b: Tensor
     a: Tensor
@@ -49,7 +49,7 @@ class Change(NamedTuple):
 
 
 def factor_pairs(names: Collection[str]) -> dict[str, str]:
-    """Return the factors among tensors with these `names`: the name of each A, and of its B."""
+    """Find the LoRA factors among tensor `names`, and map the name of each A to that of its B."""
     pairs = {}
     for name in names:
         for pattern, replacement in PARTNERS.items():
@@ -60,8 +60,10 @@ def factor_pairs(names: Collection[str]) -> dict[str, str]:
 
 
 def parameters_of_other_adapters(model: nn.Module) -> Iterator[nn.Parameter]:
-    """Yield the parameters of layers that have factors A and B, but do not compute just B·A: with a
-    further factor between them, as AdaLoRA and LoCon, or with those of several experts."""
+    """Yield the parameters of LoRA variants whose update is not simply B·A.
+
+    AdaLoRA and LoCon have a third factor, and some layers stack the factors of several experts.
+    """
     for module in model.modules():
         if not (hasattr(module, "lora_A") or hasattr(module, "lora_down")):
             continue
@@ -73,7 +75,7 @@ def parameters_of_other_adapters(model: nn.Module) -> Iterator[nn.Parameter]:
 
 
 def mean_change(changes: Sequence[Change], weights: Sequence[float]) -> Change:
-    """Return the weighted mean exactly.
+    """Return the exact weighted mean of low-rank updates.
 
     Its rank is the sum of all ranks, unless all changes have the same A: then the mean has it too.
     """
@@ -89,7 +91,7 @@ def mean_change(changes: Sequence[Change], weights: Sequence[float]) -> Change:
 
 
 def mean_of_factors(changes: Sequence[Change], weights: Sequence[float]) -> Change:
-    """Return the product of the mean factors, which is not the mean of the changes."""
+    """Average the factors B and A separately, which only approximates the mean of the B·A."""
     shares = [weight / sum(weights) for weight in weights]
     b = sum(share * change.b for share, change in zip(shares, changes, strict=True))
     a = sum(share * change.a for share, change in zip(shares, changes, strict=True))
@@ -110,7 +112,7 @@ def in_shared_basis(changes: Sequence[Change]) -> tuple[Change, list[Change]]:
 
 
 def cut_to_rank(change: Change, rank: int) -> Change:
-    """Return the closest change of this rank, in two factors of equal size.
+    """Return the best approximation of `change` with this rank, by a truncated SVD.
 
     If a lower rank is enough, the rest is as `widen` adds it.
     """
@@ -126,7 +128,7 @@ def cut_to_rank(change: Change, rank: int) -> Change:
 
 
 def widen(change: Change, rank: int) -> Change:
-    """Return the same matrix as a product of `rank` or more columns and rows.
+    """Pad the factors of `change` to at least `rank`, without changing their product.
 
     As where LoRA begins, the new rows of A are random and the new columns of B are 0. If both were
     0, their gradients would be too, and training could never use them.
@@ -140,7 +142,7 @@ def widen(change: Change, rank: int) -> Change:
 
 
 def inner_product(one: Change, other: Change) -> float:
-    """Return the sum of all products of corresponding values, without computing the matrices."""
+    """Return the Frobenius inner product of two low-rank matrices, without forming them."""
     return float(((one.b.T @ other.b) * (one.a @ other.a.T)).sum())
 
 

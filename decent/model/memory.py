@@ -28,8 +28,7 @@ def is_sharded(tensor: Tensor) -> bool:
 
 
 def has_values(tensor: Tensor) -> bool:
-    """Return whether the values of `tensor` are in memory of its own. Those of an offloaded weight
-    are not, nor those of some kinds of quantised ones."""
+    """Return whether `tensor` has storage. Offloaded and some quantised weights have none."""
     try:
         return not tensor.is_meta and (tensor.numel() == 0 or tensor.data_ptr() != 0)
     except RuntimeError:
@@ -43,7 +42,7 @@ def digest_tensors(*tensors: Tensor) -> bytes:
 
 
 class SomeValues:
-    """Remembers a few values of each of these `tensors`."""
+    """Samples a few values of each tensor, to detect cheaply whether it changes later."""
 
     COUNT = 16
 
@@ -56,7 +55,7 @@ class SomeValues:
         return flat[:: max(1, len(flat) // self.COUNT)].to("cpu", copy=True)
 
     def have_changed(self) -> bool:
-        """Return whether any of them is another now. Another type or device is no change."""
+        """Return whether a sampled value has changed. A new dtype or device does not count."""
         for tensor, before in zip(self._tensors, self._values, strict=True):
             now = before if tensor.is_meta else self._values_of(tensor)
             if not torch.equal(now, before.to(now.dtype)):

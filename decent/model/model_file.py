@@ -86,7 +86,7 @@ def save_model(
 
 
 def _as_os_error(error: SafetensorError, path: Path) -> OSError:
-    """Return the error of the operating system that a SafetensorError only has as text."""
+    """Convert a SafetensorError to the OSError that its message describes."""
     found = re.search(r"\(os error (\d+)\)", str(error))
     if found:
         return OSError(int(found[1]), os.strerror(int(found[1])), str(path))
@@ -130,7 +130,7 @@ def parameter_order(model: nn.Module, parameters: Iterable[nn.Parameter]) -> dic
 
 
 def check_savable(model: nn.Module) -> dict[str, Tensor]:
-    """Return the tensors that `save_model` writes for `model`, by plain name.
+    """Check that `model` can be saved as safetensors, and return the tensors to write, by name.
 
     Raises ModelError if the file could not restore the model unchanged: state that is not a tensor,
     tensors that safetensors cannot store, tensors that partly share memory, missing parameters.
@@ -206,7 +206,7 @@ def _why_not_storable(tensor: Tensor) -> str:
 
 
 def load_state(path: Path) -> dict[str, Tensor]:
-    """Return a file's tensors for the plain model's `load_state_dict`, with all tied names."""
+    """Load a safetensors file as a state dict, with tied tensors under all of their names."""
     with open_model(path) as file:
         state: dict[str, Tensor] = {name: file.get_tensor(name) for name in [*file.keys()]}
         aliases = read_aliases(path, file.metadata() or {}, state)

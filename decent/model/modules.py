@@ -1,4 +1,4 @@
-"""Names of a model's tensors without wrappers, and modes that a model is put in for a while.
+"""Strip wrapper prefixes from tensor names; temporarily unfreeze a model or set eval mode.
 
 torch.compile, DataParallel, DistributedDataParallel, FSDP and activation checkpointing wrap a
 model, or a module within it. That adds `_orig_mod.`, `module.` and the like to the names of all
@@ -23,7 +23,7 @@ PARALLEL = "module"
 
 
 def plain_name(model: nn.Module, name: str) -> str:
-    """Return the `name` of a parameter or buffer of `model` without the parts of wrappers."""
+    """Return a tensor's `name` without the prefixes of wrappers such as DDP and torch.compile."""
     module: nn.Module | None = model
     kept = []
     for part in name.split("."):
@@ -36,7 +36,7 @@ def plain_name(model: nn.Module, name: str) -> str:
 
 
 def without_wrappers(name: str, parallel: bool = False) -> str:
-    """Return a tensor's `name` from a file without the parts that only wrappers add.
+    """Remove wrapper prefixes, such as `_orig_mod.`, from a tensor name that was read from a file.
 
     With `parallel`, leave out `module` as well, which may also be a submodule of the model.
     """
@@ -62,7 +62,7 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def unfrozen(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
-    """Make all `parameters` learnable, and freeze those again that were frozen before."""
+    """Set `requires_grad` on all `parameters` inside the block, and restore it afterwards."""
     frozen = [parameter for parameter in parameters if not parameter.requires_grad]
     for parameter in frozen:
         parameter.requires_grad_(True)

@@ -134,7 +134,7 @@ def spectral_norms(names: Collection[str]) -> Iterator[SpectralTensors]:
 
 
 def infer_dimension(weight: Tensor, u: Tensor, v: Tensor) -> int | None:
-    """Return the dimension of `weight` to which u belongs, None if the shapes do not match.
+    """Infer the `dim` of a spectral norm from its vectors u and v; None if no shape matches.
 
     If several dimensions have the right size, return the one for which u and v are closest to what
     power iteration makes of each other.
@@ -156,7 +156,7 @@ def infer_dimension(weight: Tensor, u: Tensor, v: Tensor) -> int | None:
 
 
 def dimension_in_model(model: nn.Module, norm: SpectralTensors) -> int | None:
-    """Return the dimension of the weight to which u belongs, as the model's module has it."""
+    """Return the `dim` with which a spectral norm of `model` was registered; None if unknown."""
     if norm.u.endswith(".0._u"):
         found: int | None = getattr(model.get_submodule(norm.u.removesuffix("._u")), "dim", None)
         return found

@@ -1,4 +1,4 @@
-"""Save a model with an adapter as the library peft does, so that its functions open the run folder.
+"""Save a model's adapter in peft's format, so that peft can load it from the run folder.
 
 The base of such a model is frozen. If it was loaded by a name or path, it can be loaded again, and
 the run does not store it a second time.
@@ -22,19 +22,19 @@ from decent.model.vector import learnable
 
 
 def find_peft_model(model: nn.Module) -> Any | None:
-    """Return the part of `model` that holds adapters of peft, without wrappers; None without."""
+    """Return the module of `model` that holds peft adapters; None if there is none."""
     return next((module for module in model.modules() if hasattr(module, "peft_config")), None)
 
 
 def base_name(peft_model: Any) -> str:
-    """Return the name or path from which the base was loaded; empty if it was not."""
+    """Return the name or path from which the base model was loaded; "" if there is none."""
     base = peft_model.get_base_model() if hasattr(peft_model, "get_base_model") else peft_model
     in_diffusers = getattr(getattr(base, "config", None), "_name_or_path", "")
     return str(getattr(base, "name_or_path", "") or in_diffusers or "")
 
 
 def apply_adapter(peft_model: Any) -> nn.Module | None:
-    """Return a copy of the base with the adapter's changes in its weights; None if impossible."""
+    """Return a copy of the base model with the adapter merged in; None if peft cannot do that."""
     if not hasattr(peft_model, "merge_and_unload"):
         return None
     try:
@@ -56,7 +56,7 @@ def save_adapter(folder: Path, peft_model: Any) -> None:
     options = {"selected_adapters": selected} if hasattr(peft_model, "merge_and_unload") else {}
     with tempfile.TemporaryDirectory(dir=folder) as temporary:
         try:
-            if _is_of_diffusers(peft_model):  # its save_pretrained would write the base
+            if _is_diffusers_model(peft_model):  # its save_pretrained would write the base
                 for name in selected:
                     peft_model.save_lora_adapter(Path(temporary, name), name)
             else:
@@ -76,6 +76,6 @@ def save_adapter(folder: Path, peft_model: Any) -> None:
                 write_atomic(target / file.name, file.read_bytes())
 
 
-def _is_of_diffusers(peft_model: Any) -> bool:
+def _is_diffusers_model(peft_model: Any) -> bool:
     """Return whether this is a model of diffusers itself, and not peft's wrapper around one."""
     return hasattr(type(peft_model), "save_lora_adapter")

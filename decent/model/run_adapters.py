@@ -1,4 +1,4 @@
-"""Merge the low-rank adapters of a run by the changes that they make to the model.
+"""Merge the workers' LoRA adapters by averaging the products B·A, not the separate factors.
 
 When models are merged, the factors of their adapters have been averaged like all other parameters.
 The product of these means is not the mean of the products (see `low_rank`). The two are close if
@@ -31,7 +31,7 @@ Mean = Callable[[Sequence[NDArray[np.float64]]], NDArray[np.float64]]
 """takes the vectors of the workers in this process to the weighted mean over all workers"""
 
 NEGLIGIBLE = 0.01
-"""relative error of the mean factors below which they stay"""
+"""separately averaged factors are kept if their relative error is at most this"""
 
 
 def has_adapters(layout: Layout) -> bool:
@@ -58,7 +58,7 @@ def _factor_names(layout: Layout) -> dict[str, str]:
 def merge_adapters(
     layout: Layout, merged: Vector, own: Sequence[Vector], mean: Mean
 ) -> tuple[Vector, float | None]:
-    """Return the merged parameters with the mean changes of all adapters.
+    """Correct the LoRA factors in `merged`, so that B·A approximates the workers' mean B·A.
 
     `merged` is the mean vector, and `own` has those of the workers in this process before the
     merge. Also returns how far the mean factors are off, relative to the mean changes, or None
@@ -66,7 +66,7 @@ def merge_adapters(
     """
     if not has_adapters(layout):
         return merged, None
-    changes = _Changes(
+    changes = _AdapterAverager(
         _read_low_rank(layout, merged), [_read_low_rank(layout, vector) for vector in own], mean
     )
     off = changes.error_of_mean_factors()
@@ -96,8 +96,8 @@ def _write_low_rank(layout: Layout, vector: Vector, changes: dict[str, Change]) 
         parts[a][:] = changes[a].a.reshape(-1).numpy()
 
 
-class _Changes:
-    """The low-rank changes of a model: the `merged` factors, and each worker's `own` ones."""
+class _AdapterAverager:
+    """Averages LoRA updates across workers, from the `merged` factors and each worker's `own`."""
 
     def __init__(
         self, merged: dict[str, Change], own: Sequence[dict[str, Change]], mean: Mean
@@ -107,7 +107,7 @@ class _Changes:
         self._mean = mean
 
     def error_of_mean_factors(self) -> float:
-        """Estimate the relative distance of the mean factors from the mean changes.
+        """Estimate the relative error of mean(B)·mean(A) as an approximation of mean(B·A).
 
         Both are multiplied by the same random signs. On average this does not change the ratio of
         their squared norms, and all layers together are one estimate.
@@ -126,7 +126,7 @@ class _Changes:
         return math.sqrt(wrong / total) if total else 0.0
 
     def means(self) -> dict[str, Change]:
-        """Return the mean change of each layer, cut to the rank of its factors."""
+        """Return each layer's mean B·A over the workers, truncated to the adapter's rank."""
         random = stream(0, "columns")
         columns = {}
         for name, change in self._merged.items():
@@ -137,7 +137,7 @@ class _Changes:
         basis = {
             name: _orthonormal_basis(each) for name, each in self._multiply_layers(columns).items()
         }
-        products = self._transposed_times(basis)
+        products = self._multiply_layers_transposed(basis)
         own = {
             name: _with_fixed_signs(
                 cut_to_rank(Change(basis[name], products[name].T), len(change.a))
@@ -154,7 +154,7 @@ class _Changes:
         return {name: Change(b[name], a[name]) for name in own}
 
     def _multiply_layers(self, right: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return M·v of each layer."""
+        """Return M·`right` for each layer, where M is the mean of B·A over all workers."""
         return self._average_over_workers(
             [
                 {name: own.b @ (own.a @ right[name]) for name, own in changes.items()}
@@ -162,8 +162,8 @@ class _Changes:
             ]
         )
 
-    def _transposed_times(self, left: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return Mᵀ·u of each layer."""
+    def _multiply_layers_transposed(self, left: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Return Mᵀ·`left` for each layer, where M is the mean of B·A over all workers."""
         return self._average_over_workers(
             [
                 {name: own.a.T @ (own.b.T @ left[name]) for name, own in changes.items()}

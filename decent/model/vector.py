@@ -148,7 +148,7 @@ def to_vector(model: nn.Module) -> Vector:
 def add_residual(
     parameters: Iterable[nn.Parameter], rows: Iterable[Vector], residual: Sequence[float]
 ) -> None:
-    """Add Σ_s residual[s]·rows[s] to the gradients, which DADAO adds to ∇f before a step.
+    """Add the correction term of the DADAO method, Σ_s residual[s]·rows[s], to the gradients.
 
     `rows` yields an array [S, numel] for each of the `parameters`, in the same order. A parameter
     without a gradient counts as having gradient 0, and a sparse gradient becomes dense, as the sum

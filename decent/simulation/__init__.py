@@ -1,4 +1,4 @@
-"""Simulation in virtual time: the `Worker`s of a real run, and faster engines without messages."""
+"""Simulate runs in virtual time, with the real worker code or with faster vectorised engines."""
 
 from __future__ import annotations
 

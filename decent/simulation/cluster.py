@@ -71,7 +71,7 @@ class Pace:
 
 
 def paces(config: Config, n: int, *, unit: bool = False) -> list[Pace]:
-    """Return the pace of each of n workers for a configuration.
+    """Return the distribution of step durations for each of n simulated workers.
 
     With `unit`, the expected duration of a step is 1. The durations of different workers vary by
     the factor exp(σz − σ²/2), where σ is `simulation.step_spread`. It has mean 1, so the expected
@@ -96,7 +96,7 @@ class Fault:
 
 
 class Cluster:
-    """Workers, the network between them, and virtual time in seconds.
+    """A discrete-event simulation of workers and their network, in virtual seconds.
 
     `learner` takes the local steps of each worker, as many as the worker has planned; then the
     worker takes part in the merge with its weight. Without a learner there are contacts, but no
@@ -173,7 +173,7 @@ class Cluster:
         return self
 
     def finished(self) -> bool:
-        """Return whether all workers that are alive have the merge, and know that the others do."""
+        """Return whether every live worker has completed the final merge."""
         return self.merging and all(
             me in self.merges and self.merges[me].closed
             for me in self.workers
@@ -248,14 +248,14 @@ class Cluster:
             act()
 
     def total(self) -> np.ndarray[tuple[int, ...], np.dtype[np.float64]]:
-        """Return Σ_i state_i over the workers alive, [S, d], in double precision, as of now."""
+        """Return the sum of all live workers' current states, [vectors, d], in float64."""
         for me in self.alive:
             self.workers[me].refresh(self.now_s)
         states = [self.workers[me].slots.plain().astype(float) for me in self.alive]
         return np.asarray(np.sum(states, axis=0))
 
     def close(self) -> None:
-        """End the run as it is: the workers that are alive complete their ledgers."""
+        """Stop the simulation, and let each live worker finish its audit log."""
         for me in self.alive:
             self.workers[me].close(self.now_s)
 
@@ -344,7 +344,7 @@ class Cluster:
             )
 
     def _shared_chunk(self, look: m.Look) -> Array | None:
-        """Return the chunk that a `Look` refers to, as it is in the sender's memory now."""
+        """Simulate a shared-memory read: return the sender's current values of a chunk."""
         slots = self.workers[look.src].slots
         if look.src in self.down or look.chunk >= slots.chunks:
             return None

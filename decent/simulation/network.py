@@ -23,7 +23,7 @@ HEADER_BYTES = 100
 
 @dataclass
 class Network:
-    """The links between workers.
+    """Simulated links between workers, with latency, bandwidth, jitter and packet loss.
 
     Pairs without an edge have the link `default`, and links without a bandwidth have that of
     `default`.

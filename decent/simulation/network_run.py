@@ -50,7 +50,7 @@ METRICS_EVERY = 10
 
 
 class NetworkRun:
-    """The trainers and workers of `config` on a `Cluster`."""
+    """A simulated run of `config`: real worker code on a modelled network, in virtual time."""
 
     def __init__(self, config: Config, out: Path | None) -> None:
         self.config = config
@@ -110,7 +110,7 @@ class NetworkRun:
         return journal
 
     def _make_worker(self, me: int) -> Worker:
-        """Return a worker whose vector is the memory of its trainer's model."""
+        """Create a worker whose parameter vector shares memory with its trainer's model."""
         config = self.config
         trainer = self.trainers[me]
         vector = self.dynamics.initial(to_vector(trainer.model))
@@ -276,8 +276,7 @@ class NetworkRun:
         return held_out_table(self.trainers[0].task, among, totals, counts)
 
     def _merged_vector(self, among: Sequence[int]) -> tuple[Vector, float | None]:
-        """Return the merged parameters of these workers, and how far the mean factors of their
-        adapters were off; None without adapters."""
+        """Return the merged parameters, and the error of averaging LoRA factors, if any."""
         merges = [self.cluster.merges[me] for me in among]
         merged = merges[0].result
         assert merged is not None
@@ -287,7 +286,7 @@ class NetworkRun:
         return merge_adapters(layout, merged, own, lambda vectors: average(vectors, weights))
 
     def details(self) -> Outcome:
-        """Return the entries of the outcome that only these simulations have."""
+        """Return the faults, virtual time and held-out losses, for the run's outcome."""
         faults: list[Fault] = [
             {"worker": me, "at_s": round(self.cluster.died_s[me], 3), "what": cause}
             for me, cause in self.cluster.down.items()
@@ -298,7 +297,7 @@ class NetworkRun:
         return outcome
 
     def close(self) -> None:
-        """Complete the workers' ledgers, and close all files."""
+        """Finish the workers' audit logs, and close all files."""
         self.cluster.close()
         for journal in self._journals:
             journal.close()

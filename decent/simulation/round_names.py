@@ -1,4 +1,4 @@
-"""A round-based method as the first line and the summary of a run describe it.
+"""The labels with which a run's title and summary describe a synchronous, round-based method.
 
 Such a method replaces the schedule and the dynamics of its configuration, and many do not use the
 topology either. This module is outside of `rounds`, which needs torch.
@@ -27,12 +27,12 @@ def is_round_based(config: Config) -> bool:
 
 
 def uses_rounds_key(config: Config) -> bool:
-    """Return whether `method.rounds` has an effect on the method."""
+    """Return whether the method uses `method.rounds`, the setting that selects mixing matrices."""
     return config.method.name not in (*WITHOUT_GRAPH, *ON_TOPOLOGY)
 
 
 def graph_of_method(config: Config) -> str | None:
-    """Return the name of the graph that takes the place of the topology; None if there is none."""
+    """Name the graph that the method uses instead of the configured topology, or return None."""
     if config.method.name in WITHOUT_GRAPH:
         return "complete"
     if uses_rounds_key(config) and config.method.rounds != "static":
@@ -41,7 +41,7 @@ def graph_of_method(config: Config) -> str | None:
 
 
 def names_of(config: Config) -> MethodNames:
-    """Return the names of the round-based method of `config`."""
+    """Return the labels of a round-based method for the summary: averaging, graph and so on."""
     return {
         "averaging": "all" if config.method.name in WITH_MEANS else "pairs",
         "graph": graph_of_method(config) or Path(config.topology.name).stem,

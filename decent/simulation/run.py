@@ -77,7 +77,7 @@ def simulate(
 
 
 def _without_averaging(config: Config) -> Config:
-    """Return `config` without exchanges, means, and the outer steps that follow means."""
+    """Return `config` changed so that workers do not communicate before the final merge."""
     dynamics = config.dynamics
     if dynamics.name == "diloco" and takes_means(config.make_schedule()):
         dynamics = DynamicsTable(name="gossip")
@@ -124,8 +124,7 @@ def compare(config: Config) -> dict[str, Any]:
 
 
 def _train_alone(trainers: Sequence[Trainer], steps: int) -> dict[str, float]:
-    """Return the task's measures of the first trainer's model after so many steps of its own. It
-    takes the batches of all workers in turn."""
+    """Train one model for `steps` steps on all workers' batches in turn; return its metrics."""
     first = trainers[0]
     for step in range(steps):
         source = trainers[step % len(trainers)]

@@ -41,7 +41,7 @@ Watch = Callable[[list[Status]], object]
 MEASURED_AT_END = 64
 """The largest number of local models that are measured at the end of a run."""
 MEASURED_IN_RUN = 4
-"""The same for each point of the curve at which local models are measured."""
+"""The largest number of local models that are measured at one point of the curve."""
 LOCAL_MEASUREMENTS = 10
 """How often local models are measured in the course of a run."""
 
@@ -77,7 +77,7 @@ class Costs(NamedTuple):
 
 
 class StackedRun(ABC):
-    """A simulated run of the n workers of `config`, and of n more for each further replica."""
+    """Base class of simulations that keep all workers' parameters as rows of one tensor."""
 
     def __init__(self, config: Config, out: Path | None) -> None:
         self.config = config
@@ -104,11 +104,11 @@ class StackedRun(ABC):
 
     @abstractmethod
     def train(self, watch: Watch) -> None:
-        """Simulate to the end: `record` the points of the curve, and call `watch` with `status`."""
+        """Simulate to the end, recording the training curve and passing progress to `watch`."""
 
     @abstractmethod
     def costs(self) -> Costs:
-        """Return the costs so far."""
+        """Return the simulated time and the numbers of gradients and exchanges so far."""
 
     @abstractmethod
     def points(self) -> Tensor:
@@ -139,7 +139,7 @@ class StackedRun(ABC):
             self._journal.close()
 
     def record(self) -> None:
-        """Add a point to the curve.
+        """Measure the workers' current models, and append the metrics to the training curve.
 
         With several replicas, it has the mean of each measure over them, and the standard error.
         """
@@ -176,7 +176,7 @@ class StackedRun(ABC):
         self._recording_s += time.perf_counter() - started_s
 
     def _measure_local_models(self, points: Tensor) -> dict[str, float]:
-        """Return the task's measures of some local models, and the divergence of the models."""
+        """Return the mean metrics of a few workers' models, and how their predictions differ."""
         models = [self.model(points[me], me) for me in _evenly_spaced(self.n, MEASURED_IN_RUN)]
         by_model = [self.task.evaluate(model) for model in models]
         measures = {f"local_{name}": fmean(each[name] for each in by_model) for name in by_model[0]}
@@ -205,7 +205,7 @@ class StackedRun(ABC):
         }
 
     def details(self) -> Outcome:
-        """Return the entries of the outcome that only these simulations have."""
+        """Return the simulation's event counts, speed and training curve, for the run's outcome."""
         costs = self.costs()
         ideal: IdealSummary = {
             "time": costs.time,
@@ -224,7 +224,7 @@ class StackedRun(ABC):
         return (self.costs().events - self._events_before) / max(took_s, 1e-9)
 
     def results(self) -> list[WorkerResult]:
-        """Return the results of the first replica's workers.
+        """Return each worker's result; if several seeds are simulated, those of the first.
 
         If there are many workers, only some of them have measures.
         """
@@ -242,7 +242,7 @@ class StackedRun(ABC):
         ]
 
     def merge(self) -> tuple[dict[str, float], list[int]]:
-        """Merge the models of the first replica and save the result.
+        """Merge the workers' models (of the first seed, if there are several), and save the result.
 
         Returns the merged model's measures, and the workers that were merged.
         """
@@ -272,7 +272,7 @@ class StackedRun(ABC):
         return model
 
     def merge_points(self, points: Tensor) -> Tensor:
-        """Return the merge of the first replica's rows of `points`, [d]."""
+        """Merge the first n rows of `points`, one for each worker, into one parameter vector."""
         if isinstance(self.merge_operator, Joint):
             rows = points[: self.n].cpu().double().numpy()
             base = self.initial_points()[0].double().numpy()

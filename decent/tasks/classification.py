@@ -167,7 +167,7 @@ def _read_digits() -> Labelled:
 DEBIAN = Path("/usr/share/datasets/fashion-mnist")
 REMEDY = "install it (apt-get install dataset-fashion-mnist) or name its folder with path="
 MEAN, DEVIATION = 0.286, 0.330
-"""of the training images, after pooling"""
+"""pixel statistics of the training images, after pooling"""
 MAX_BYTES = 1 << 28
 """size of an uncompressed file, at most"""
 

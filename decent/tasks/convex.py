@@ -46,24 +46,24 @@ class Convex(Objective):
 
     @abstractmethod
     def values(self, points: Tensor) -> Tensor:
-        """Return F [k] at `points` [k, d]."""
+        """Return the mean objective of all workers at each row of `points` [k, d]."""
 
     @abstractmethod
     def dual_gradients(self, y: Tensor, workers: Tensor) -> Tensor:
-        """Return ∇f_i* [k, d] at the rows of `y` [k, d], for `workers` [k], as a new tensor."""
+        """Return a new tensor [k, d]: the gradients of the workers' convex conjugates at `y`."""
 
     def gaps(self, points: Tensor) -> Tensor:
-        """Return F − F(x*) [k] at `points` [k, d], at least 0."""
+        """Return the optimality gap F(x) − F(x*) ≥ 0 at each row of `points` [k, d]."""
         return (self.values(points) - self.optimal_value).clamp_(min=0)
 
     def measures(self, points: Tensor) -> dict[str, float]:
-        """Return the means over `points` [k, d] of the squared distance to x* and of F − F(x*)."""
+        """Return the mean squared distance to the optimum, and the mean optimality gap."""
         distance = (points - self.optimum).square().sum(1).mean()
         return {"distance": float(distance), "gap": float(self.gaps(points).mean())}
 
 
 class Point(nn.Module):
-    """A vector x [d] as a model, initially N(0, I) or zeros; maps designs A […, m, d] to A x."""
+    """A linear model with weights x [d], initially N(0, I) or zeros: maps A […, m, d] to A x."""
 
     def __init__(self, size: int, start: str = "normal", dtype: torch.dtype = DTYPE) -> None:
         super().__init__()
@@ -92,18 +92,18 @@ class ConvexTask(Options, ABC):
 
     @abstractmethod
     def local(self, worker: int) -> Local:
-        """Return A_i [m, d] and b_i [m] of `worker`, independent of the number of workers."""
+        """Return a worker's design matrix [m, d] and targets [m], for any number of workers."""
 
     @abstractmethod
     def misfit(self, predictions: Tensor, targets: Tensor) -> Tensor:
-        """Return the mean misfit between `predictions` A x and `targets`."""
+        """Return the mean loss of `predictions` against `targets`, without the ℓ2 penalty."""
 
     @abstractmethod
     def problem(self, designs: NDArray[np.float64], targets: NDArray[np.float64]) -> Convex:
-        """Return the problem with `designs` [n, m, d] and `targets` [n, m]."""
+        """Build the convex problem from all design matrices [n, m, d] and `targets` [n, m]."""
 
     def objective(self, workers: int) -> Convex:
-        """Return the problem of `workers` workers, which is created once."""
+        """Return the convex problem for this number of workers; the latest one is cached."""
         if workers < 1:
             raise TaskError(f"workers = {workers} is less than 1")
         self._workers = workers
@@ -129,7 +129,7 @@ class ConvexTask(Options, ABC):
         return self._solved_objective().measures(torch.from_numpy(to_vector(model))[None])
 
     def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        """Return plain SGD at 1/(4L), the γ that DADAO's other constants assume."""
+        """Return plain SGD with the step size 1/(4L) that DADAO assumes for an L-smooth loss."""
         return torch.optim.SGD(model.parameters(), lr=1 / (4 * self._solved_objective().L))
 
     def _solved_objective(self) -> Convex:

@@ -150,7 +150,7 @@ def newton(slope: Slope, start: Tensor, gradient: Tensor | float = 0.0) -> Tenso
 
 
 def _gradient(signed: Tensor, x: Tensor, l2: float) -> Tensor:
-    """Return gradients [k, d] at rows `x` [k, d], on `signed` samples [k, m, d]."""
+    """Return the logistic loss's gradients at `x` [k, d]; `signed` is label·features [k, m, d]."""
     pull = torch.sigmoid(-(signed @ x[:, :, None]))
     return l2 * x - (signed.mT @ pull)[:, :, 0] / signed.shape[1]
 

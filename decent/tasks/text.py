@@ -130,7 +130,7 @@ class Text(Options):
 
 @lru_cache(maxsize=2)
 def _documents(root: Path) -> list[tuple[str, bytes]]:
-    """Return names and contents, in the order of a hash, so that every k-th is a fair sample."""
+    """Return the names and contents of the documents in `root`, shuffled by a hash of the name."""
     found = list(_read_documents(root))
     if not found:
         raise TaskError(
@@ -172,7 +172,7 @@ def _read_documents(root: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def _text_paths(root: Path) -> list[Path]:
-    """Return the files in `root`; of Python's library, its sources without its tests."""
+    """Return the files in `root`; for Python's standard library, its sources without tests."""
     if root != LIBRARY:
         return text_files.find_files(root)
     sources = text_files.find_files(root, "*.py")

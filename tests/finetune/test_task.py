@@ -86,9 +86,9 @@ def test_packed_texts_do_not_see_each_other(base: Path, texts: Path) -> None:
     packed = make(base, texts)
     alone = make(base, texts)
     model = packed.model()
-    tokens = [tokens for _, tokens in packed._tested]
-    total, count = packed._test(model, tokens)
-    parts = [alone._test(model, [each]) for each in tokens]
+    tokens = [tokens for _, tokens in packed._test_samples]
+    total, count = packed._summed_test_loss(model, tokens)
+    parts = [alone._summed_test_loss(model, [each]) for each in tokens]
     assert count == sum(number for _, number in parts)
     assert total == pytest.approx(sum(loss for loss, _ in parts), rel=1e-4)
 
@@ -192,13 +192,13 @@ def test_the_loss_is_that_of_each_text_alone(
     task = make(save_model(tmp_path, base, kind, **sizes), texts, full=True, context=256)
     model = task.model().eval()
     total = count = 0
-    for _, (ids, counted) in task._tested:
+    for _, (ids, counted) in task._test_samples:
         given = torch.from_numpy(ids).long()[None]
         labels = given.masked_fill(~torch.from_numpy(counted), -100)
         total += model(input_ids=given, labels=labels).loss.item() * counted[1:].sum()
         count += counted[1:].sum()
     assert task.evaluate(model)["loss"] == pytest.approx(total / count, rel=1e-4)
-    assert task._packs == packs
+    assert task._can_pack_texts == packs
 
 
 @pytest.mark.parametrize("option", ["load_in_4bit", "gradient_checkpointing"])

@@ -1,1 +1,1 @@
-"""Measurements that print medians and ratios against the alternative in the same run."""
+"""Benchmarks for `decent dev bench`, which print medians and ratios to a baseline."""

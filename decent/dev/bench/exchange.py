@@ -1,4 +1,4 @@
-"""Measure what an exchange costs, next to torch.distributed or hivemind.
+"""Benchmark averaging between two processes, compared with torch.distributed or hivemind.
 
 Two processes each have a vector of float32, which they average. In turn, they do it with decent
 through shared memory, with decent over TCP in each codec, with gloo's all-reduce, with gloo's send
@@ -109,7 +109,7 @@ def bench_exchange(
 
 
 def _run_processes(settings: dict[str, Any]) -> dict[str, Any]:
-    """Run both processes, and return what the first one has printed."""
+    """Run the benchmark's two ranks as subprocesses, and return the measurements of rank 0."""
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, "-m", "decent.dev.bench.exchange"]
         options: dict[str, Any] = {
@@ -137,7 +137,7 @@ def _run_processes(settings: dict[str, Any]) -> dict[str, Any]:
 
 
 class ExchangeEnd:
-    """One end of an exchange: a communicator whose worker starts exchanges only when told to."""
+    """One rank of the exchange benchmark: a worker that averages with its peer only on request."""
 
     def __init__(
         self,
@@ -194,12 +194,12 @@ class ExchangeEnd:
             self.serve_until(lambda: peer.answers.seq > seq and not peer.answers.replies)
 
     def serve_until(self, ready: Callable[[], bool]) -> None:
-        """Let the communicator work until `ready` returns true."""
+        """Send and receive messages until `ready()` is true, or raise TimeoutError."""
         start_s = time.perf_counter()
         while not ready():
             self._communicator.serve(0.01)
             if time.perf_counter() > start_s + ANSWER_S:
-                raise TimeoutError("the other process does not answer")
+                raise TimeoutError("the benchmark's other process does not answer")
 
 
 class Measured(NamedTuple):

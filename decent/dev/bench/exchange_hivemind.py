@@ -17,7 +17,7 @@ ANSWER_S = 120.0
 
 
 class Averager:
-    """One of the two processes, with its vector."""
+    """One rank of the benchmark, which averages a vector with hivemind's DecentralizedAverager."""
 
     def __init__(self, rank: int, params: int) -> None:
         hivemind: Any = import_module("hivemind")
@@ -42,7 +42,7 @@ class Averager:
         )
 
     def prepare(self) -> None:
-        """Find the other process."""
+        """Wait for hivemind's matchmaking, so that it is not part of the measured time."""
         self._step = self._averager.step(
             wait=False,
             require_trigger=True,
@@ -58,6 +58,6 @@ class Averager:
             time.sleep(0.01)
 
     def average(self) -> None:
-        """Average both vectors."""
+        """Run hivemind's all-reduce with the other rank, and wait for it."""
         self._step.allow_allreduce()
         self._step.result(timeout=ANSWER_S)

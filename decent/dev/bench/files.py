@@ -1,4 +1,4 @@
-"""Measure the merging of models in files, next to a program that only reads all and writes one.
+"""Benchmark merging model files, compared with just reading all of them and writing one.
 
 Both are measured in turn, in one process. Files are read from the page cache if it has room for
 them. The measured memory is what the merge allocates at most; mapped files are not counted, since
@@ -28,7 +28,7 @@ BLOCK = 1 << 20
 def bench_files(
     models: int, megabytes: int, method: str, rounds: int, note: Callable[[str], object]
 ) -> Figures:
-    """Return the seconds of both programs, their ratio, and the memory of the merge."""
+    """Time a merge of model files and plain file I/O; return both, their ratio and peak memory."""
     import torch
     from safetensors.torch import save_file
 

@@ -75,7 +75,7 @@ def bench_gossip(
 
 
 def _derive_figures(measured: dict[str, Any], stats: dict[str, Any]) -> dict[str, Any]:
-    """Return the figures that follow from the measurements of worker 0."""
+    """Compute step times, overhead ratios and wait percentiles from worker 0's raw timings."""
     rounds = list(zip(measured["gossip_rounds"], measured["alone_rounds"], strict=True))
     ratios = [statistics.median(gossip) / statistics.median(alone) for gossip, alone in rounds]
     alone = list(chain(*measured["alone_rounds"]))

@@ -1,4 +1,4 @@
-"""Measure the merge over slow links with high latency, next to the minimum that links allow.
+"""Benchmark the final merge over slow simulated links, compared with the theoretical minimum.
 
     bytes   2·(n − 1) models over all links: the sums go up the edges of a tree, and the mean comes
             down
@@ -34,7 +34,7 @@ def bench_merge(
     round_trip_ms: float,
     note: Callable[[str], object] = lambda line: None,
 ) -> Figures:
-    """Return the figures of a merge on a ring, for each size of the model and each bandwidth."""
+    """Return the time and traffic of a merge on a ring, for each model size and bandwidth."""
     if workers < 2:
         raise ConfigError(f"--workers {workers}", "2 or more")
     if min([*megabytes, *mbps]) <= 0:
@@ -53,7 +53,7 @@ def bench_merge(
 
 
 def _measure_merge(topology: Topology, values: int, link: Link) -> Figures:
-    """Return the time and the traffic of the merge of models with so many values."""
+    """Simulate merging models of `values` parameters; return the time and the traffic."""
     settings = RunSettings(steps=1, limits=Limits(chunk=CHUNK))
     workers = [
         Worker(me, topology, Gossip(), Never(), np.zeros((1, values), np.float32), settings)

@@ -1,4 +1,4 @@
-"""Measure the relay, next to a direct TCP connection and to a program that copies in a loop.
+"""Benchmark the relay, compared with a direct TCP connection and a simple forwarding loop.
 
 A sender and a receiver are connected in three ways, in turn: directly, through a relay in a process
 of its own, and through a process that receives a block and sends it on.
@@ -25,7 +25,7 @@ Place = tuple[str, int]
 
 
 class Copy(NamedTuple):
-    """How fast the bytes of one copy arrived, and what they cost the process in the middle."""
+    """The throughput of one transfer, and the CPU time per GB of the forwarding process."""
 
     mb_per_s: float
     cpu_s_per_gb: float = 0.0
@@ -33,7 +33,7 @@ class Copy(NamedTuple):
 
 def bench_relay(mb: int, rounds: int) -> dict[str, Any]:
     """Return throughput and processor time, as medians over `rounds` copies of `mb` megabytes."""
-    kinds = {"direct": _time_direct_connection, "relay": _through_relay, "loop": _through_loop}
+    kinds = {"direct": _time_direct_connection, "relay": _time_relay, "loop": _time_copy_loop}
     copies: dict[str, list[Copy]] = {kind: [] for kind in kinds}
     for _ in range(rounds):
         for kind, copy in kinds.items():
@@ -62,8 +62,8 @@ def _time_direct_connection(size: int) -> Copy:
         return Copy(size / seconds / 1e6)
 
 
-def _through_relay(size: int) -> Copy:
-    with _Process(_run_relay) as between:
+def _time_relay(size: int) -> Copy:
+    with _ForwardingProcess(_run_relay) as between:
 
         def wait() -> socket.socket:
             connection = _connect_to_relay(between.place, "wait")
@@ -74,8 +74,11 @@ def _through_relay(size: int) -> Copy:
         return Copy(size / seconds / 1e6, between.cpu_s() / size * 1e9)
 
 
-def _through_loop(size: int) -> Copy:
-    with socket.create_server(("127.0.0.1", 0)) as listener, _Process(_run_copy_loop) as between:
+def _time_copy_loop(size: int) -> Copy:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        _ForwardingProcess(_run_copy_loop) as between,
+    ):
         between.pipe.send(listener.getsockname())
         place = between.place
         seconds = _time_transfer(
@@ -126,15 +129,15 @@ def _read_line(connection: socket.socket) -> str:
 # the process between the two
 
 
-class _Process:
-    """A process that runs `serve`, which sends the place where it listens."""
+class _ForwardingProcess:
+    """A forwarding subprocess that runs `serve`, and reports its address through a pipe."""
 
     def __init__(self, serve: Callable[[Connection], None]) -> None:
         context = get_context("spawn")
         self.pipe, theirs = context.Pipe()
         self._process = context.Process(target=serve, args=(theirs,), daemon=True)
 
-    def __enter__(self) -> _Process:
+    def __enter__(self) -> _ForwardingProcess:
         self._process.start()
         self.place: Place = self.pipe.recv()
         return self
@@ -150,7 +153,7 @@ class _Process:
 
 
 def _run_relay(pipe: Connection) -> None:
-    """Run a relay."""
+    """Run a relay; send its address through `pipe`, and its CPU time when asked."""
     relay = Relay(socket.create_server(("127.0.0.1", 0)), TOKEN)
     start_s = time.process_time()
     pipe.send(("127.0.0.1", relay.port))
@@ -159,7 +162,7 @@ def _run_relay(pipe: Connection) -> None:
 
 
 def _run_copy_loop(pipe: Connection) -> None:
-    """Copy from the next connection to the place that the pipe gives."""
+    """Accept one connection, and forward its bytes to the address received through `pipe`."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         start_s = time.process_time()
         pipe.send(listener.getsockname())

@@ -1,4 +1,4 @@
-"""Measure how fast the ideal simulation is, next to simpler programs that compute the same.
+"""Benchmark the vectorised simulator against simpler programs that compute the same.
 
     per_event   DADAO on a ridge regression with 5 features, ring of 16 workers. The other program
                 handles one event at a time, as published code does, with autograd and a matrix
@@ -44,8 +44,10 @@ def bench_simulate(
     most: int | None = None,
     on_part: Callable[[str], None] = print,
 ) -> Figures:
-    """Return all figures. `threads` is the number that torch uses, and `on_part` takes the name of
-    each part before it is measured. With `most`, growth is measured up to so many workers."""
+    """Run the simulator's benchmarks with `threads` torch threads, and return their results.
+
+    `on_part` is called with each one's name. With `most`, scaling is measured up to `most` workers.
+    """
     torch.set_num_threads(threads)
     figures: Figures = {"threads": torch.get_num_threads()}
     parts: dict[str, Callable[[], Figures]] = {
@@ -73,12 +75,14 @@ def measure_events(rounds: int, seeds: int = 512) -> Figures:
     for turn in range(rounds + 1):
         events = Superposed(topology, 1, seed=turn).until(10.0)
         state = torch.zeros(6, 16, 5, dtype=torch.float64)
-        times_s = _times_s(lambda: simulate_event_by_event(designs, targets, system, events, state))  # noqa: B023
+        times_s = _wall_and_cpu_s(
+            partial(simulate_event_by_event, designs, targets, system, events, state)
+        )
         speeds.setdefault("one_at_a_time", []).append([len(events.time) / t for t in times_s])
         for name, count, span in (("one_run", 1, 300.0), ("many_runs", seeds, 20.0)):
             start = torch.zeros(6, 16 * count, problem.size, dtype=torch.float64)
             engine = Engine(problem, system, Superposed(topology, count, seed=turn), start)
-            times_s = _times_s(lambda: engine.run(span))  # noqa: B023
+            times_s = _wall_and_cpu_s(lambda: engine.run(span))  # noqa: B023
             done = engine.gradients + engine.exchanges
             speeds.setdefault(name, []).append([done / t for t in times_s])
     found: Figures = {"seeds": seeds}
@@ -120,15 +124,14 @@ def simulate_event_by_event(
 
 
 def measure_training(rounds: int, workers: int) -> Figures:
-    """Return the microseconds of a gradient event with its exchanges, and those of plain
-    training."""
+    """Return the microseconds per step of simulated workers, and of a plain training loop."""
     found: Figures = {"workers": workers, "models_per_step": RATE}
     for batch in (16, 64):
         engines = {name: _digits_engine(workers, batch, name) for name in ("gossip", "a2cid2")}
         times_s: dict[str, list[float]] = {}
         for _ in range(rounds + 1):
             for name, engine in engines.items():
-                times_s.setdefault(name, []).append(_gradient_s(engine, 4.0))
+                times_s.setdefault(name, []).append(_seconds_per_gradient(engine, 4.0))
             all_samples_s = _plain_step_s(workers * batch, 4) / workers
             same_batch_s = _plain_step_s(batch, 100)
             times_s.setdefault("plain_all_samples", []).append(all_samples_s)
@@ -174,7 +177,7 @@ def _digits_engine(workers: int, batch: int, dynamics: str) -> Engine:
     return IdealRun(config).engine
 
 
-def _gradient_s(engine: Engine, span: float) -> float:
+def _seconds_per_gradient(engine: Engine, span: float) -> float:
     """Return the seconds per gradient event, with the exchanges in between."""
     before = engine.gradients
     start = time.perf_counter()
@@ -197,7 +200,7 @@ def _plain_step_s(batch: int, steps: int) -> float:
     return (time.perf_counter() - start) / steps
 
 
-def _times_s(action: Callable[[], object]) -> tuple[float, float]:
+def _wall_and_cpu_s(action: Callable[[], object]) -> tuple[float, float]:
     """Return the wall time and the CPU time of an action, in seconds."""
     start_s = time.perf_counter()
     start_cpu_s = time.process_time()

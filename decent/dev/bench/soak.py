@@ -45,7 +45,7 @@ def bench_soak(
     rate: float = 4.0,
     on_sample: Callable[[str], None] = print,
 ) -> Figures:
-    """Return figures after two minutes, at the end, and their differences.
+    """Run workers for `minutes`; return their resource use early on, at the end, and its growth.
 
     In a run of less than four minutes, the first ones are those after half of the time. `rate` is
     the number of models that a worker should send per step.
@@ -111,7 +111,7 @@ class Sampler:
             self._note(f"after {at_s:.0f} s: {self._latest['exchanges']:,.0f} exchanges")
 
     def figures(self) -> Figures:
-        """Return the early sample, the last one, and their difference."""
+        """Return the resource use early in the run, at its end, and the difference."""
         early = self._early
         end = self._latest
         if early is None or end is None or early is end:
@@ -145,7 +145,7 @@ def _process_figures(pid: int) -> Figures:
 
 
 def _growth_of_figures(early: Figures, end: Figures) -> Figures:
-    """Return how much each figure has grown."""
+    """Return `end` minus `early` for each resource measurement, also in nested dicts."""
     found: Figures = {}
     for name, value in end.items():
         if isinstance(value, dict) and name in early:

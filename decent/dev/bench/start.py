@@ -1,4 +1,4 @@
-"""Measure how long a run takes to start, next to importing torch once.
+"""Measure how long a run takes to start, compared with importing torch once.
 
 `decent launch` starts workers with a script that makes a few steps with a tiny model. The time ends
 when the last worker has done its first step.
@@ -61,7 +61,7 @@ def _first_steps_s(workers: int, environment: dict[str, str]) -> float:
 
 
 def train() -> None:
-    """Train a tiny model for a few steps. For the workers."""
+    """Train a tiny model in a benchmark worker, and record when the first step ends."""
     import torch
 
     model = torch.nn.Linear(4, 1)

@@ -52,7 +52,7 @@ DAMAGING = ("nan", *MAGNIFYING)
 RARE = (*RESTARTING, *MAGNIFYING)
 """kinds that take a worker out of the training for a while"""
 RARITY = 0.25
-"""how often each of these is drawn, relative to the other kinds"""
+"""how often a kind in `RARE` is drawn, relative to the other kinds"""
 SHARES = {"duplicate": (0.2, 1.0), "reorder": (0.2, 1.0), "corrupt": (0.1, 0.5)}
 """kinds that affect only a share of the messages → the smallest and the largest share"""
 AMOUNTS = {"delay": (0.02, 1.0), "slow": (3e3, 3e5), "huge": (1e3, 1e6), "diverge": (30.0, 300.0)}
@@ -74,7 +74,7 @@ MAJORITY = 3
 LONGEST = 0.3
 """the longest fault, as a part of the time after which a peer is declared dead"""
 LONGEST_SILENCE = 0.6
-"""the longest silence of an edge, by several faults in a row, as a part of the same time"""
+"""the longest silence of an edge, as a fraction of the timeout that declares a peer dead"""
 PAUSE_S = 1.5
 """In a pause this long between two faults a heartbeat gets through, which ends the silence."""
 DRAWS = 50
@@ -141,8 +141,10 @@ class Fault:
 
 
 def default_kinds(averaging: str | None) -> tuple[Kind, ...]:
-    """Return the kinds of faults that this way to average has to survive. Huge updates show only in
-    comparison with a majority, which a pair does not have."""
+    """Return the kinds of faults to inject by default for this averaging mode.
+
+    Pairwise averaging gets no huge updates, because detecting them needs a majority.
+    """
     if averaging == "all":
         return KINDS
     return tuple(kind for kind in KINDS if kind not in MAGNIFYING)
@@ -222,7 +224,7 @@ def _choose_victims(seed: int, topology: Topology, count: int) -> dict[int, int]
 
 
 def _choose_unreliable(seed: int, topology: Topology, victims: Iterable[int]) -> int | None:
-    """Return the survivor that makes the huge updates; None if the others are no majority."""
+    """Choose the worker that will send huge updates; None if too few survive to outvote it."""
     survivors = sorted({*range(topology.n)} - {*victims})
     if len(survivors) < MAJORITY:
         return None

@@ -52,8 +52,10 @@ STOP_S = 10.0
 
 
 class FaultInjector:
-    """A context manager around the run of `config` in the folder `run`. Call `watch` with the
-    workers' statuses several times a second."""
+    """A context manager that injects the planned `faults` into the run in the folder `run`.
+
+    Call `watch` with the workers' statuses several times a second.
+    """
 
     def __init__(self, faults: Sequence[Fault], config: Config, run: Path) -> None:
         topology = config.make_topology()
@@ -87,7 +89,9 @@ class FaultInjector:
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._threads = [
-            threading.Thread(target=self._repeat, args=(job,), name="fault injector", daemon=True)
+            threading.Thread(
+                target=self._repeat_until_stopped, args=(job,), name="fault injector", daemon=True
+            )
             for job in (self._carry_messages, self._answer_step)
         ]
 
@@ -123,7 +127,7 @@ class FaultInjector:
     def _has_ended(self, worker: int) -> bool:
         return self._statuses[worker].get("state") in ENDED
 
-    def _repeat(self, job: Callable[[], None]) -> None:
+    def _repeat_until_stopped(self, job: Callable[[], None]) -> None:
         try:
             while not self._stop.is_set():
                 job()
@@ -133,7 +137,7 @@ class FaultInjector:
     # the thread for messages
 
     def _carry_messages(self) -> None:
-        """Wait for messages, and pass them on as the links let them."""
+        """Forward messages between workers, through links that may delay, drop or corrupt them."""
         now_s = time.perf_counter()
         if now_s >= self._next_refresh_s:
             self._next_refresh_s = now_s + REFRESH_S
@@ -161,7 +165,7 @@ class FaultInjector:
     # the thread for steps
 
     def _answer_step(self) -> None:
-        """Wait for a step. Also begin the faults of the merge, and end the pauses that are over."""
+        """Answer a worker's step announcement, inject merge faults that are due, and end pauses."""
         self._listener.answer(self._on_step, MAX_WAIT_S)
         with self._lock:
             now_s = time.perf_counter()
@@ -174,7 +178,7 @@ class FaultInjector:
             self._resume_paused(now_s)
 
     def _on_step(self, step: Step) -> Damage:
-        """Begin the faults of this step, and return what the worker has to do to its update."""
+        """Inject this step's planned faults; return how the worker must corrupt its update."""
         worker = step.worker
         with self._lock:
             now_s = time.perf_counter()
@@ -247,8 +251,7 @@ class FaultInjector:
         return [pid for name, pid in processes.items() if pid and fault.target in (name, "both")]
 
     def _communicator_pid(self, worker: int) -> int | None:
-        """Return the communicator of the process that has made the worker's latest step; None if it
-        has ended, or the status still has that of a process before a restart."""
+        """Return the PID of a worker's communicator process; None if it has ended or is stale."""
         pid = self._statuses[worker].get("communicator")
         with suppress(ProcessLookupError):
             if pid is not None and os.getpgid(pid) == self._steps[worker].pid:

@@ -70,7 +70,7 @@ def headline(result: Result) -> str:
 
 
 def _figure_rows(result: Result) -> dict[str, str]:
-    """Return the labels and values of the figures."""
+    """Return the statistics of a chaos run as table rows, label → formatted value."""
     exchanges = result["exchanges"]
     audit = result["audit"]
     rows = {label: f"{exchanges[key]:,.0f}" for key, label in LABELS.items()}

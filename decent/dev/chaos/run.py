@@ -1,4 +1,4 @@
-"""Make a run of real processes under faults, from its configuration to the verdict.
+"""Run real worker processes with injected faults, and judge whether the run has survived.
 
 The workers are those of `decent launch`, with its processes, sockets and protocol. `prepare`
 changes the configuration of a run for this, and its config.toml has the changes. Between the
@@ -34,9 +34,9 @@ from decent.transport import configured
 FILE = "chaos.json"
 TASK = "decent.dev.chaos.task:PacedTask"
 MIN_IDLE_S = 45.0
-"""a run hangs if it makes no progress for at least so long, …"""
+"""the shortest time without progress that counts as a hang"""
 IDLE = 3.0
-"""… and for so many times the time after which a silent peer is declared dead"""
+"""a hang also lasts at least this multiple of the timeout that declares a peer dead"""
 
 
 def prepare(config: Config, settings: FaultSettings, shared_memory: bool = False) -> Config:
@@ -61,7 +61,7 @@ def prepare(config: Config, settings: FaultSettings, shared_memory: bool = False
     check_not_simulated(config)
     if configured.uses_encryption(config, topology):
         raise ConfigError(
-            "this run is encrypted, so no proxy can be between its workers",
+            "cannot inject faults: this run is encrypted, so its messages cannot pass a proxy",
             remedy="remove runtime.encrypt, and let the workers listen on 127.0.0.1",
         )
     step_s = config.simulation.step_s
@@ -75,7 +75,7 @@ def prepare(config: Config, settings: FaultSettings, shared_memory: bool = False
 
 
 def plan(config: Config, settings: FaultSettings) -> list[Fault]:
-    """Return the faults of this run."""
+    """Return the faults to inject into this run, drawn from its seed."""
     return plan_faults(
         config.seed,
         settings,
@@ -154,5 +154,5 @@ def undisturbed_loss(config: Config) -> float:
     if outcome["interrupted"]:
         raise KeyboardInterrupt
     if "loss" not in outcome["merged"]:
-        raise ConfigError(f"the task {name} measures no loss", remedy="leave out --loss-within")
+        raise ConfigError(f"the task {name} reports no loss", remedy="leave out --loss-within")
     return outcome["merged"]["loss"]

@@ -33,10 +33,10 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """The damage to one update."""
+    """How a worker must corrupt one optimizer step: a scaled learning rate, or NaN or infinity."""
 
     factor: float = 1.0
-    """of the learning rate"""
+    """multiplies the learning rate"""
     values: str = ""
     """the parameters that are overwritten afterwards, and with what, such as "one nan" """
 
@@ -46,7 +46,7 @@ class _Address(msgspec.Struct):
 
 
 class StepListener:
-    """The injector's end, which the workers of the run in the folder `run` find there."""
+    """The UDP socket on which workers announce their steps to the fault injector."""
 
     def __init__(self, run: Path) -> None:
         self._file = run / FILE
@@ -55,7 +55,7 @@ class StepListener:
         write_stored(self._file, {"port": self._socket.getsockname()[1]})
 
     def answer(self, on_step: Callable[[Step], Damage], at_most_s: float) -> None:
-        """Wait for one step, and answer with what `on_step` returns."""
+        """Wait for a worker to announce a step, and reply with what `on_step` returns."""
         self._socket.settimeout(at_most_s)
         try:
             data, sender = self._socket.recvfrom(MAX_BYTES)

@@ -39,7 +39,7 @@ class PacedTask:
 
     @contextmanager
     def around_update(self, trainer: Trainer) -> Iterator[None]:
-        """Let the faults of this step begin, and do their damage to the update."""
+        """Announce this optimizer step to the fault injector, and corrupt it as instructed."""
         from decent.runtime import world
 
         run = world.here().folder

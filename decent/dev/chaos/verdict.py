@@ -47,7 +47,7 @@ End = Mapping[str, Any]
 
 
 class LossLimit(NamedTuple):
-    """The loss of an undisturbed run, and the share of it by which the run's loss may differ."""
+    """The loss of a run without faults, and the relative deviation from it that is allowed."""
 
     undisturbed: float
     within: float
@@ -67,7 +67,7 @@ def judge(
         each for each in outcome.get("restarts", ()) if each["worker"] not in injector.killed
     ]
     deaths = [each for each in outcome.get("faults", ()) if each["worker"] not in injector.killed]
-    unexplained = _unexplained_ends([*restarts, *deaths], injector.injected)
+    unexplained = _unexplained_exits([*restarts, *deaths], injector.injected)
     lost = {each["worker"] for each in deaths if each not in unexplained}
     survivors = [worker for worker in range(workers) if worker not in {*injector.killed, *lost}]
     restarted = {each["worker"] for each in restarts}
@@ -108,8 +108,8 @@ def judge(
 # findings
 
 
-def _unexplained_ends(ends: Iterable[End], injected: Sequence[Fault]) -> list[End]:
-    """Return the ends of workers that no fault explains. Each fault explains one end at most.
+def _unexplained_exits(ends: Iterable[End], injected: Sequence[Fault]) -> list[End]:
+    """Return the worker exits that no injected fault explains. A fault explains at most one.
 
     A huge update explains only an end because of values that are not finite. A restart that came
     too late is no further end.
@@ -136,7 +136,7 @@ def _unexplained_ends(ends: Iterable[End], injected: Sequence[Fault]) -> list[En
 def _without_damaged_states(
     entries: Mapping[int, list[Entry]], injected: Sequence[Fault]
 ) -> dict[int, list[Entry]]:
-    """Return the ledgers up to the states that a fault has made NaN or infinite.
+    """Return the workers' audit logs without the parts that an injected fault made non-finite.
 
     Such a ledger ends like that of a killed worker. The same state at another worker is a finding.
     """
@@ -155,7 +155,7 @@ def _without_damaged_states(
 
 
 def _audit_findings(survivors: set[int], restarted: set[int], report: AuditReport) -> Iterator[str]:
-    """Yield the audit's findings, and gaps that only workers that died may have."""
+    """Yield the audit's errors, and half-applied exchanges or incomplete logs of survivors."""
     for finding in report.findings:
         yield finding.what
     for chunk in report.one_sided:
@@ -221,13 +221,13 @@ def _fault_figures(injector: FaultInjector) -> dict[str, Any]:
 
 
 def _count_means(run: Path, workers: int) -> int:
-    """Return how many means were completed. A worker's own count begins again when it restarts."""
+    """Count the completed global averages from traces, since counters reset on a restart."""
     events = (event for worker in range(workers) for event in read_events(run, worker))
     return len({event.number for event in events if event.event == "mean"})
 
 
 def _exchange_figures(results: Iterable[Mapping[str, Any]]) -> dict[str, float]:
-    """Return the sums of the counters of all workers that have a result."""
+    """Sum the exchange counters of all workers that have a result."""
     stats = [each.get("stats") or {} for each in results]
     return {name: round(sum(each.get(name, 0) for each in stats), 3) for name in COUNTED}
 

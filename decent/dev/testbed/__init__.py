@@ -31,13 +31,13 @@ from decent.topology.links import DEFAULT_LINK, all_links, update_link
 
 __all__ = ["COMMANDS", "DEFAULT_LINK", "Testbed", "update_link"]
 GRACE_S = 10.0
-"""After Ctrl-C, commands that print nothing for so long are killed."""
+"""After Ctrl-C, commands are killed once they print nothing for this many seconds."""
 COMMANDS = ("cut A B", "heal A B", "set A B latency=120ms", "stats")
 """what `Testbed.execute` understands"""
 
 
 class Testbed:
-    """A context manager: inside it there is a host for each worker.
+    """A context manager that emulates a network, with a network namespace for each worker.
 
     At its end the hosts are removed, and the processes on them killed. `default` has the properties
     of links that the topology does not give.
@@ -140,7 +140,7 @@ class Testbed:
         self._update_links(pair)
 
     def heal(self, a: int | str, b: int | str) -> None:
-        """Undo `cut`."""
+        """Restore the link between workers a and b after a `cut`."""
         pair = self._worker_pair(a, b)
         self._cut.discard(pair)
         self._update_links(pair)
@@ -156,7 +156,7 @@ class Testbed:
         return self._network.stats() if self._network else {}
 
     def execute(self, command: str) -> str:
-        """Execute one of `COMMANDS`, and return the answer."""
+        """Execute a command such as "cut A B" or "stats", and return its output."""
         match command.split():
             case ["cut", a, b]:
                 self.cut(a, b)
@@ -195,7 +195,7 @@ class Testbed:
         return a, b
 
     def _update_links(self, *pairs: Edge) -> None:
-        """Bring these links, in both directions, to their present state."""
+        """Apply the current settings of these links to the emulated network, in both directions."""
         links = {}
         for a, b in pairs:
             link = self.links[a, b]

@@ -34,7 +34,7 @@ class Netem:
             run_tool(f"tc -n {host} -batch -", _create_queues("eth0", len(hosts)))
 
     def set_links(self, links: Mapping[Edge, Link]) -> None:
-        """Change these links."""
+        """Set the latency, bandwidth and loss of these links, given by (sender, receiver)."""
         for (sender, receiver), link in links.items():
             queue = f"dev eth0 parent 1:{receiver + 1:x} netem {_netem_options(link)}"
             run_tool(f"tc -n {self._hosts[sender]} qdisc replace {queue}")

@@ -43,7 +43,10 @@ MAX_WAIT_S = 0.1
 
 
 class Switch(threading.Thread):
-    """Joins `hosts`. `set_links` has to be called with a link for each pair, in each direction."""
+    """A thread that forwards packets between the TUN devices of `hosts`, over emulated links.
+
+    Call `set_links` with a link for each pair, in each direction.
+    """
 
     def __init__(self, hosts: Sequence[str]) -> None:
         super().__init__(name="testbed", daemon=True)
@@ -66,7 +69,7 @@ class Switch(threading.Thread):
         self.start()
 
     def set_links(self, links: Mapping[Edge, Link]) -> None:
-        """Change these links, by (sender, receiver)."""
+        """Set the latency, bandwidth and loss of these links, given by (sender, receiver)."""
         for ends, link in links.items():
             if ends not in self._links:
                 self._links[ends] = OneWayLink(link, stream(0, "testbed", *ends))
@@ -104,7 +107,7 @@ class Switch(threading.Thread):
                     self._devices[receiver].write(packet)
 
     def _receive(self, device: FileIO) -> None:
-        """Take packets that a host has sent."""
+        """Read packets from a host's TUN device, and queue them until their arrival time."""
         sender = self._devices.index(device)
         for packet in islice(iter(partial(device.read, MAX_BYTES), None), BATCH):
             receiver = int.from_bytes(packet[HEADER + 16 : HEADER + 20]) - int(FIRST_ADDRESS)

@@ -22,7 +22,7 @@ next window."""
 
 
 class Plan(NamedTuple):
-    """The events of a window in batches.
+    """Simulation events, grouped into batches in which no worker occurs twice.
 
     The columns have a row for each visit, that is, for each worker of an event: one for a gradient
     and two for an exchange. Batch b has `sizes[b]` = (gradients g, exchanges e): first the g rows
@@ -44,7 +44,7 @@ def plan(
     whole: bool = True,
     clock: Callable[[Floats], Floats] = lambda time: time,
 ) -> tuple[Plan, Events]:
-    """Return the batches of `events`, and the events that wait for the next window.
+    """Group `events` into batches without a shared worker; also return those that are deferred.
 
     With `whole`, no events wait. `last` [workers] has the time of each worker's latest event and is
     updated. These times, and those that elapse, are measured by `clock`.
@@ -53,7 +53,7 @@ def plan(
     batch = visits.batches(patient)
     sizes = _batch_sizes(events, batch)
     if not whole:
-        sizes = sizes[: _count_to_last_large(sizes)]
+        sizes = sizes[: _count_without_small_tail(sizes)]
     rows = sum(g + 2 * e for g, e in sizes)
     batch_of_visit = batch[visits.event]
     order = np.argsort((3 * batch_of_visit + visits.side) * len(batch) + visits.event)[:rows]
@@ -66,7 +66,7 @@ def plan(
 
 
 class Visits:
-    """The events of each worker in order: a queue for each worker, one queue after the other.
+    """An index of simulation events by worker: each worker's events in order, concatenated.
 
     An exchange is a visit to each of its two workers. `worker`, `event`, `mate` and `side` are
     columns with an entry for each visit. `mate` is the position of the visit to the other end of
@@ -92,7 +92,7 @@ class Visits:
         self.start = np.searchsorted(self.worker, np.arange(workers + 1))
 
     def elapsed(self, time: Floats, last: Floats) -> Floats:
-        """Return the time between each visit and the previous visit to the same worker."""
+        """Return for each event of each worker the time since that worker's previous event."""
         times = time[self.event]
         previous = np.roll(times, 1)
         first = self.start[:-1][self.start[:-1] < self.start[1:]]
@@ -101,7 +101,7 @@ class Visits:
         return elapsed
 
     def batches(self, patient: bool = False) -> Ints:
-        """Return the number of the batch of each event."""
+        """Return a batch index for each event, such that no worker occurs twice in a batch."""
         batch = np.zeros(self.events, dtype=np.int64)
         head = self.start[:-1].copy()  # for each worker, its next visit
         end = self.start[1:]
@@ -129,8 +129,8 @@ def _batch_sizes(events: Events, batch: Ints) -> list[tuple[int, int]]:
     return [(int(g), int(e)) for g, e in counts.reshape(-1, 2)]
 
 
-def _count_to_last_large(sizes: list[tuple[int, int]]) -> int:
-    """Return the number of batches up to the last one that is large."""
+def _count_without_small_tail(sizes: list[tuple[int, int]]) -> int:
+    """Return the number of batches without the small ones at the end."""
     events = np.array([g + e for g, e in sizes])
     large = np.flatnonzero(events >= TAIL * events.max(initial=0))
     return int(large[-1]) + 1 if len(large) else 0

@@ -17,7 +17,7 @@ ROUNDS = 1000
 
 
 class Changing(Superposed):
-    """Gradients at rate 1 per worker, and exchanges at the same rate on all edges of a round.
+    """Poisson gradient steps (rate 1 per worker) and exchanges, on a time-varying graph.
 
     A worker sends `models` models per unit of time, on average over all workers, in every round.
     For the constants of the dynamics, take χ₁ and χ₂ of the mean graph, `mean_topology`.

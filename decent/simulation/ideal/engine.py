@@ -32,8 +32,8 @@ WINDOW = (1 << 16, 1 << 20)
 VISITS_PER_WORKER = 16
 """Visits planned at a time for each worker, between these limits."""
 VISITS_PER_WORKER_LONG = 4
-"""The same for long vectors, without limits. There the time for planning is negligible, and short
-windows show progress more often."""
+"""Visits planned at a time for each worker if vectors are long. Planning time is negligible then,
+and short windows show progress more often."""
 LONG = 1000
 """The length from which vectors are long."""
 SHORT = 64
@@ -43,7 +43,7 @@ TILE_BYTES = 24 << 20
 
 
 class Engine:
-    """The events of a source, carried out on n workers with the dynamics `system`.
+    """Simulates n workers on one tensor, with gradient steps and instantaneous exchanges.
 
     One unit of time is an expected local step, as in the papers. `state` [S, n, d] has all slots as
     the papers define them; `initial_state` makes it from parameters. If the source has more workers
@@ -110,7 +110,7 @@ class Engine:
 
     @property
     def basis(self) -> Floats:
-        """The coordinates T [S, S] of `rows` (see `flow`)."""
+        """The change-of-basis matrix [S, S] with which a worker's S state vectors are stored."""
         return np.array(self._drift.basis, np.float64)
 
     @property
@@ -120,7 +120,7 @@ class Engine:
         return isinstance(self._drift, Modes)
 
     def convert_rows(self, rows: Tensor, basis: Floats) -> Tensor:
-        """Return `rows`, which are in the coordinates `basis`, in those of this engine."""
+        """Convert worker states from the coordinates `basis` to those that this engine uses."""
         if np.array_equal(basis, self.basis):
             return rows
         return _transform_slots(rows, self.basis @ np.linalg.inv(basis))
@@ -137,7 +137,7 @@ class Engine:
 
     @property
     def window(self) -> float:
-        """The units of time that are planned at a time."""
+        """The span of simulated time whose events are drawn and batched together."""
         least, most = WINDOW
         visits = min(max(VISITS_PER_WORKER * self.workers, least), most)
         if self.objective.size >= LONG:
@@ -160,7 +160,7 @@ class Engine:
                 watch()
 
     def _apply_events(self, events: Events, whole: bool) -> None:
-        """Carry out events, means over all workers, and outer steps, in order.
+        """Apply gradient steps, exchanges, global averages and outer steps in time order.
 
         Unless `whole`, some of the last events wait for the next window.
         """
@@ -173,16 +173,16 @@ class Engine:
         common += [(at, 1, self._take_outer_step) for at in outer_steps]
         for at, _, act in sorted(common, key=lambda each: each[:2]):
             before = events.time <= at
-            self._carry_out(events.select(before), whole=True)
+            self._apply_in_batches(events.select(before), whole=True)
             self.rows, self.last = self._drift_rows(self.rows, self.last, at)
             act()
             events = events.select(~before)
-        self._carry_out(events, whole)
+        self._apply_in_batches(events, whole)
 
     def _drift_rows(
         self, rows: Tensor, since: Floats, time: float | Floats
     ) -> tuple[Tensor, Floats]:
-        """Let all workers' `rows`, which are as of the times `since`, drift to `time`.
+        """Advance each worker's state by its linear ODE, from the times `since` to `time`.
 
         Returns the rows and the times that they are now as of.
         """
@@ -195,13 +195,13 @@ class Engine:
         self.rows = self._after_outer_step(self.rows)
 
     def _after_outer_step(self, rows: Tensor) -> Tensor:
-        """Return all workers' rows after an outer step."""
+        """Return all workers' states after a step of the outer optimizer, as in DiLoCo."""
         assert self.system.outer is not None
         basis = self._drift.basis
         return _transform_slots(rows, basis @ self.system.outer @ np.linalg.inv(basis))
 
     def _take_mean(self) -> None:
-        """Let all workers of each replica exchange at the same time.
+        """Average over all workers, separately in each replica of the simulation.
 
         An exchange moves two workers by `mix` times the difference of their messages. The mean
         moves each worker by 2·`mix` times its difference from the mean message. So where two
@@ -218,7 +218,7 @@ class Engine:
             self._take_outer_step()
 
     def state(self, time: float | Floats | None = None) -> Tensor:
-        """Return all slots as the papers define them, [S, n, d].
+        """Return the S state vectors of each worker, such as parameters and momentum, [S, n, d].
 
         Workers drift to a common `time`, or to one for each worker. By default each worker is as of
         its latest event.
@@ -230,7 +230,7 @@ class Engine:
         return self._slots_at(slice(1), self.time if time is None else time)[:, 0]
 
     def _slots_at(self, which: slice, time: float | Floats | None) -> Tensor:
-        """Return some of the slots of all workers at `time`, [n, T, d]."""
+        """Return the state vectors `which` of all workers at `time`, [workers, vectors, d]."""
         rows = self.rows.clone()
         since = self.last
         if time is not None and not np.ndim(time):
@@ -242,11 +242,11 @@ class Engine:
         return _transform_slots(rows, np.linalg.inv(self._drift.basis)[which])
 
     def _drift_coefficients(self, elapsed: Floats) -> list[Tensor]:
-        """Return the coefficients of drift over these times, on the engine's device."""
+        """Return the coefficients that advance the state's ODE by `elapsed`, on the device."""
         return [each.to(self.device, self.rows.dtype) for each in self._drift.coefficients(elapsed)]
 
-    def _carry_out(self, events: Events, whole: bool) -> None:
-        """Carry out gradients and exchanges; unless `whole`, some wait for the next window."""
+    def _apply_in_batches(self, events: Events, whole: bool) -> None:
+        """Apply gradient steps and exchanges; unless `whole`, the last few may be deferred."""
         planned, self.left = plan(
             events, self.last, patient=self._patient, whole=whole, clock=self._clock
         )
@@ -259,7 +259,7 @@ class Engine:
         self.tally += counts.reshape(self.tally.shape)
 
     def _run_group(self, planned: Plan, span: slice, sizes: list[tuple[int, int]]) -> None:
-        """Run successive batches, after preparing drift coefficients and data for all of them."""
+        """Run successive batches of events, with data and ODE coefficients prepared once."""
         worker = planned.worker[span]
         is_gradient = planned.side[span] == 0
         workers = torch.from_numpy(worker).to(self.device)
@@ -295,11 +295,11 @@ class Engine:
     def _run_batch(
         self, workers: Tensor, drifts: Sequence[Tensor], drawn: Tensor, g: int, e: int
     ) -> None:
-        """Run g gradients and e exchanges.
+        """Apply a batch of `g` gradient steps and `e` pairwise exchanges.
 
         `workers` has those of the gradients, then the first ends and the second ends of exchanges.
         """
-        rows = torch.index_select(self.rows, 0, workers, out=self._room_for(len(workers)))
+        rows = torch.index_select(self.rows, 0, workers, out=self._row_buffer(len(workers)))
         if drifts:
             rows = self._drift.apply(rows, drifts)
         if g:
@@ -308,7 +308,7 @@ class Engine:
             self._jumps.exchange(rows[g:].view(2, e, *rows.shape[1:]))
         self.rows.index_copy_(0, workers, rows)
 
-    def _room_for(self, count: int) -> Tensor:
+    def _row_buffer(self, count: int) -> Tensor:
         """Return memory for `count` rows, which is reused because allocation would be slow."""
         if len(self._buffer) < count:
             self._buffer = self.rows.new_empty(count, *self.rows.shape[1:])
@@ -355,13 +355,13 @@ class Engine:
 
 
 def initial_state(dynamics: Dynamics, points: Tensor) -> Tensor:
-    """Return the state [S, n, d] of workers at rest at the rows of `points` [n, d]."""
+    """Return the initial state [vectors, n, d] of workers whose parameters are `points` [n, d]."""
     flat = points.reshape(-1).cpu().numpy()
     return torch.from_numpy(dynamics.initial(flat)).reshape(-1, *points.shape)
 
 
 def _transform_slots(rows: Tensor, matrix: NDArray[np.floating]) -> Tensor:
-    """Apply `matrix` [T, S] to the slots of `rows` [n, S, d]; returns [n, T, d]."""
+    """Multiply each worker's S state vectors, `rows` [n, S, d], by `matrix` [T, S]."""
     if np.array_equal(matrix, np.eye(rows.shape[1])):
         return rows.contiguous()
     transformed = rows.new_zeros(len(rows), len(matrix), rows.shape[2])

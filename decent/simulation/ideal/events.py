@@ -35,7 +35,7 @@ BLOCK = 64  # steps of a worker that are drawn at a time
 
 
 class Events(NamedTuple):
-    """Columns of length E; each worker's events are in order of time."""
+    """Gradient steps and exchanges as arrays of time, worker and peer, in order for each worker."""
 
     time: Floats
     worker: Ints
@@ -55,12 +55,12 @@ class Events(NamedTuple):
 
     @classmethod
     def none(cls) -> Events:
-        """Return columns without events."""
+        """Return an empty set of events."""
         return cls(np.empty(0), np.empty(0, np.int64), np.empty(0, np.int64))
 
 
 class Source(Protocol):
-    """A source of events."""
+    """Generates the gradient steps and exchanges of a simulation."""
 
     workers: int
     rate: float
@@ -77,7 +77,7 @@ class Source(Protocol):
 
 
 class Scheduled:
-    """The events of workers with a schedule.
+    """Generates the gradient steps and exchanges of workers that follow a communication schedule.
 
     Worker i of replica r draws what it draws in a run with the seed `seed + r`. A worker stops
     after `steps` steps, or, with a Poisson pace or without gradients, at the time `steps`.
@@ -103,10 +103,10 @@ class Scheduled:
         self._horizon = float(steps) if stops_at_time and steps is not None else np.inf
         most = None if stops_at_time else steps
         seeds_and_workers = [(seed + r, i) for r in range(replicas) for i in range(n)]
-        self._steps: list[_Blocks] = []
+        self._steps: list[_EventBuffer] = []
         if gradients:
             self._steps = [
-                _Blocks(_steps(paces[i], stream(own_seed, "pace", i), most))
+                _EventBuffer(_steps(paces[i], stream(own_seed, "pace", i), most))
                 for own_seed, i in seeds_and_workers
             ]
         views = [View.of(topology, i, own_seed, steps) for own_seed, i in seeds_and_workers]
@@ -140,7 +140,7 @@ class Scheduled:
         return events.select(np.argsort(events.time, kind="stable"))
 
     def _progress(self, worker: int, steps: int | None, time: float) -> float | None:
-        """Return the share of a worker's steps that is done at `time`."""
+        """Return the fraction of a worker's steps that is done at `time`."""
         if steps is None:
             return None
         done = self._steps[worker].count_until(time) if self._steps else int(time)
@@ -156,7 +156,7 @@ def _concatenate_events(parts: Sequence[WorkerEvents]) -> Events:
     return Events(np.concatenate(times), workers, np.concatenate(peers))
 
 
-class _Blocks:
+class _EventBuffer:
     """The events of one worker, from an iterator of blocks that is only read as far as needed."""
 
     def __init__(self, blocks: Iterator[WorkerEvents]) -> None:
@@ -188,13 +188,13 @@ class _Blocks:
         return self._latest, peers
 
     def count_until(self, time: float) -> int:
-        """Return the number of events up to `time`, at the earliest that of the latest call."""
+        """Count the events up to `time`, which must not precede the last `until`'s interval."""
         before_latest = self._returned - len(self._latest)
         return before_latest + int(np.searchsorted(self._latest, time, "right"))
 
 
 def _steps(pace: Pace, rng: np.random.Generator, most: int | None) -> Iterator[WorkerEvents]:
-    """Yield a worker's gradients in blocks; `most` limits their number."""
+    """Yield the times of a worker's gradient steps in blocks, at most `most` steps in total."""
     time = 0.0
     left = np.inf if most is None else most
     while left > 0:
@@ -207,13 +207,13 @@ def _steps(pace: Pace, rng: np.random.Generator, most: int | None) -> Iterator[W
 def _contacts(
     schedule: Schedule, view: View, progress: Progress
 ) -> Callable[[float], WorkerEvents]:
-    """Return a function that returns a worker's contacts since its last call and before a time.
+    """Return a function that gives the exchanges that a worker starts next, up to a time.
 
     They come in blocks if the schedule offers that, and otherwise one by one, as in a real run.
     """
     blocks = in_blocks(schedule, view)
     if blocks is not None:
-        return _Blocks(blocks).until
+        return _EventBuffer(blocks).until
     agenda = Agenda(schedule, view, means=True)
 
     def until(time: float) -> WorkerEvents:

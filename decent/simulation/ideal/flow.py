@@ -1,4 +1,4 @@
-"""Drift, gradients and exchanges of many workers at once, in coordinates that make them fast.
+"""Vectorised updates of worker states: the linear ODE between events (drift), and the events.
 
 The flow matrix A is decomposed as A = V·D·V⁻¹ with real matrices. D has real eigenvalues a on its
 diagonal, and a block [[a, b], [−b, a]] for each pair a ± ib. So expm(A·Δt) = V·expm(D·Δt)·V⁻¹ only
@@ -38,7 +38,7 @@ EQUAL = 1e-13
 
 
 class Modes:
-    """The coordinates T = V⁻¹. Raises ValueError if A has no eigenvectors that form a basis."""
+    """Solves the linear ODE x' = `flow`·x in its eigenbasis. Raises ValueError if it has none."""
 
     still = False
 
@@ -52,7 +52,7 @@ class Modes:
         self._partner = torch.from_numpy((np.eye(len(flow)) + 2 * (rotation != 0)).argmax(1))
 
     def coefficients(self, elapsed: Floats) -> list[Tensor]:
-        """Return the coefficients for `apply` after the times `elapsed` [k] ≥ 0.
+        """Return the decay and rotation factors that advance the ODE by `elapsed` [k] ≥ 0.
 
         These are the factor of each coordinate itself and, if there are rotations, the factor of
         its partner, [k, S, 1] each.
@@ -65,21 +65,21 @@ class Modes:
         return [decay * torch.cos(angle), decay * torch.sin(angle)]
 
     def apply(self, rows: Tensor, coefficients: Sequence[Tensor]) -> Tensor:
-        """Return `rows` [k, S, d] after the drift; this may change `rows` in place."""
+        """Advance the worker states `rows` [k, S, d] by the ODE, in place."""
         if len(coefficients) == 1:
             return rows.mul_(coefficients[0])
         partners = rows.index_select(1, self._partner.to(rows.device))
         return rows.mul_(coefficients[0]).addcmul_(partners, coefficients[1])
 
     def matrices(self, elapsed: Floats) -> Tensor:
-        """Return expm(A·Δt) for each elapsed time, [k, S, S]."""
+        """Return the ODE's transition matrix expm(A·Δt) for each elapsed time, [k, S, S]."""
         start = torch.from_numpy(self.basis).repeat(len(elapsed), 1, 1)
         drifted = self.apply(start, self.coefficients(elapsed))
         return torch.from_numpy(self._vectors) @ drifted
 
 
 class Relative:
-    """The coordinates T = `System.basis`."""
+    """Solves the workers' linear ODE in a basis where a gradient changes only the parameters."""
 
     def __init__(self, system: System) -> None:
         self.basis = system.basis
@@ -90,14 +90,14 @@ class Relative:
         self._is_triangular = len(self._flow) == 2 and not self._flow[:, 0].any()
 
     def coefficients(self, elapsed: Floats) -> list[Tensor]:
-        """Return the coefficients for `apply`: expm(A·Δt) for each elapsed time, [k, S, S]."""
+        """Return the ODE's transition matrix expm(A·Δt) for each elapsed time, [k, S, S]."""
         if self._modes is not None:
             return [self._modes.matrices(elapsed)]
         times = torch.from_numpy(elapsed)[:, None, None]
         return [torch.linalg.matrix_exp(torch.tensor(self._flow) * times)]
 
     def apply(self, rows: Tensor, coefficients: Sequence[Tensor]) -> Tensor:
-        """Return `rows` [k, S, d] after the drift; this may change `rows` in place."""
+        """Return the worker states `rows` [k, S, d] advanced by the ODE; may work in place."""
         [matrices] = coefficients
         if not self._is_triangular:
             return torch.bmm(matrices, rows)
@@ -127,7 +127,7 @@ def _eigendecomposition(flow: Floats) -> tuple[NDArray[Any], NDArray[Any]]:
 
 
 def _well_conditioned_eigenmodes(system: System) -> Modes | None:
-    """Return the modes of a system, or None if they differ from the matrix exponential.
+    """Return an eigenbasis solver for the system's ODE; None if it would be inaccurate.
 
     They are compared over the time scales of the flow.
     """
@@ -144,7 +144,7 @@ def _well_conditioned_eigenmodes(system: System) -> Modes | None:
 
 
 def drift(system: System, short: bool) -> Modes | Relative:
-    """Return the coordinates to use for a system, whose vectors are `short` or not."""
+    """Choose the solver for a system's ODE: the eigenbasis for `short` vectors, if it is stable."""
     if short and system.flow.any():
         modes = _well_conditioned_eigenmodes(system)
         if modes is not None and np.linalg.cond(modes.basis) < LARGEST_CONDITION:
@@ -153,7 +153,7 @@ def drift(system: System, short: bool) -> Modes | Relative:
 
 
 class Combination:
-    """A linear combination of the slots, Σ_s v[s]·row[s]."""
+    """A linear combination of a worker's state vectors, with the coefficients `vector`."""
 
     def __init__(self, vector: NDArray[np.float64], like: Tensor) -> None:
         self.weights = torch.from_numpy(vector).to(like.device, like.dtype)
@@ -163,33 +163,33 @@ class Combination:
             self.slot = int(used[0])
 
     def __call__(self, rows: Tensor) -> Tensor:
-        """Return the combination […, d] of `rows` […, S, d]; a view if it is just a slot."""
+        """Combine the S state vectors in `rows` […, S, d]; a view if only one is selected."""
         if self.slot is not None:
             return rows[..., self.slot, :]
         return torch.matmul(self.weights, rows)
 
 
 class Jumps:
-    """The gradients and exchanges of a system in the coordinates `basis` [S, S].
+    """How gradient steps and exchanges change a worker's state, in the coordinates `basis`.
 
     A displacement of the parameters changes the state by the displacement times `kick` [S, 1].
     """
 
     def __init__(self, system: System, basis: NDArray[np.floating], like: Tensor) -> None:
         inverse = np.linalg.inv(basis)
-        self.probe = Combination(_without_rounding(system.probe @ inverse), like)
-        self.message = Combination(_without_rounding(system.message @ inverse), like)
-        residual = _without_rounding(system.residual @ inverse)
+        self.probe = Combination(_snap_to_integers(system.probe @ inverse), like)
+        self.message = Combination(_snap_to_integers(system.message @ inverse), like)
+        residual = _snap_to_integers(system.residual @ inverse)
         self.residual = Combination(residual, like) if residual.any() else None
-        kick = _without_rounding(basis @ system.kick) / (system.kick[0] or 1.0)
-        mix = _without_rounding(basis @ system.mix)
+        kick = _snap_to_integers(basis @ system.kick) / (system.kick[0] or 1.0)
+        mix = _snap_to_integers(basis @ system.mix)
         self.plain = self.probe.slot == 0 and not kick[1:].any()
         """Whether gradients are taken at slot 0 and change only slot 0."""
         self.kick = torch.from_numpy(kick).to(like.device, like.dtype)[:, None]
         self.mix = torch.from_numpy(mix).to(like.device, like.dtype)[:, None]
 
     def exchange(self, ends: Tensor) -> None:
-        """Change both ends of e exchanges, `ends` [2, e, S, d], in place.
+        """Apply e pairwise exchanges in place; `ends` [2, e, S, d] has both partners' states.
 
         Each end changes by b·(the other's message − its own).
         """
@@ -197,7 +197,7 @@ class Jumps:
         ends.addcmul_((messages.flip(0) - messages)[:, :, None], self.mix)
 
 
-def _without_rounding(vector: NDArray[np.float64]) -> NDArray[np.float64]:
+def _snap_to_integers(vector: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return the vector, with values rounded if they are whole numbers up to rounding errors."""
     whole = np.rint(vector)
     rounding = 1e-14 * np.abs(vector).max(initial=0)

@@ -1,4 +1,4 @@
-"""An ideal simulation of a configuration, and its checkpoint.
+"""Run, checkpoint and resume a simulation in which exchanges take no time.
 
 `checkpoint.safetensors` has the state, each worker's clock and counts, the optimizer's state, norm
 statistics, events that have been planned but not carried out, and the state of torch's generator.
@@ -70,9 +70,10 @@ class IdealRun(StackedRun):
         )
         system = system_on(dynamics, self.topology)
         clocks = source.moment.clocks if system.flow.any() else []
-        if clocks and not self._can_follow(system, clocks):
+        if clocks and not self._can_rescale_time(system, clocks):
             raise ConfigError(
-                f"dynamics {dynamics.name!r} cannot follow this intensity in an ideal simulation",
+                f"an ideal simulation of dynamics {dynamics.name!r} does not support the changing "
+                "exchange rate (intensity) of this schedule",
                 remedy="use a2cid2 with an intensity that depends only on progress, or gossip, or "
                 'set method = "network"',
             )
@@ -89,8 +90,8 @@ class IdealRun(StackedRun):
         if resume and out is not None:
             self._restore_checkpoint(RunFolder(out).checkpoint)
 
-    def _can_follow(self, system: System, clocks: Sequence[Clock]) -> bool:
-        """Return whether drift by the schedule's clocks has the effect of the changed rates.
+    def _can_rescale_time(self, system: System, clocks: Sequence[Clock]) -> bool:
+        """Return whether rescaling time can model the schedule's changing exchange rates.
 
         This is so if the system at twice the rates does the same in half the time, and if the
         clocks are known in advance.
@@ -126,7 +127,7 @@ class IdealRun(StackedRun):
                 self.record()
 
     def costs(self) -> Costs:
-        """Return the costs so far; a mean over all counts n − 1 exchanges, up and down a tree."""
+        """Return the time, gradients and exchanges so far; a global average is n − 1 exchanges."""
         means = int(self.engine.means[0]) * (self.n - 1) * self.replicas
         return Costs(self.engine.time, self.engine.gradients, self.engine.exchanges + means)
 
@@ -160,7 +161,7 @@ class IdealRun(StackedRun):
         return {"steps": steps, "loss": float(self.engine.losses[me]), "stats": stats}
 
     def points_to_merge(self) -> Tensor:
-        """Return the parameters to merge; with `merge.of = "rest"`, the limits of their drift."""
+        """Return the parameters to merge; with `merge.of = "rest"`, after momentum has run out."""
         rest = self.engine.system.rest
         if self.config.merge.of == "x" or rest is None:
             return self.points()
@@ -197,7 +198,7 @@ class IdealRun(StackedRun):
         basis = stored.pop("basis").numpy()
         if not len(basis) and self.engine.has_modes:
             message = (
-                f"{path} does not say in which coordinates it is, and these depend on the "
+                f"{path} does not record the basis of its state, which depends on the "
                 "processor. So the simulation starts again, with the same result"
             )
             warnings.warn(message, InputWarning, stacklevel=2)
@@ -214,7 +215,7 @@ class IdealRun(StackedRun):
         self.objective.skip(torch.from_numpy(self.engine.tally[0]))
 
     def _has_configuration(self, text: str) -> bool:
-        """Return whether `text` is this run's configuration, in the form of any version."""
+        """Return whether the TOML `text`, of any format version, is this run's configuration."""
         try:
             return from_dict(tomllib.loads(text)).to_toml() == self.config.to_toml()
         except (InputError, tomllib.TOMLDecodeError):

@@ -51,7 +51,7 @@ class GradientTracking:
     name: ClassVar[str] = "tracking"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         eta = self._safe_step(problem) if self.step is None else self.step
         x = problem.start
         messages = 0.0
@@ -68,7 +68,10 @@ class GradientTracking:
             q = mixed + gradient - previous
 
     def _safe_step(self, problem: Problem) -> float:
-        """Return half of the bound above; raises ConfigError where it does not apply."""
+        """Return the default step size, (1 + λ_min(W))²/(4L) for the mixing matrix W.
+
+        Raises ConfigError unless W is symmetric and constant.
+        """
         L = problem.constants(self.name, "set its step size, such as method.step=0.1")[1]
         W = problem.mixing.weights(0)
         next_W = problem.mixing.weights(1)
@@ -111,7 +114,7 @@ class ADOM:
     name: ClassVar[str] = "adom"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         mu, L = problem.constants(self.name)
         W, chi, T = self._gossip_matrix(problem)
         tau_2 = math.sqrt(mu / L)
@@ -154,7 +157,7 @@ class ADOM:
             yield Round(x, k, k * 2 * T * len(problem.topology.edges))
 
     def _gossip_matrix(self, problem: Problem) -> tuple[Tensor, float, int]:
-        """Return W, its χ, and T, how many times an edge is used to apply W once."""
+        """Return the gossip matrix, its condition number, and its cost in exchanges per edge."""
         matrix, gap = problem.gossip_matrix()
         if not self.multi_consensus:
             return matrix, 1 / gap, 1
@@ -186,7 +189,7 @@ class MSDA:
     name: ClassVar[str] = "msda"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         mu, L = problem.constants(self.name)
         dual_gradients = problem.dual_gradients(self.name)
         matrix, gap = problem.gossip_matrix()
@@ -206,7 +209,7 @@ class MSDA:
 
 
 def chebyshev(matrix: Tensor, gap: float, K: int, points: Tensor) -> Tensor:
-    """Return P_K(W) X = (I − T_K(M/ρ)/T_K(1/ρ)) X.
+    """Apply K rounds of Chebyshev-accelerated gossip: P_K(W) X = (I − T_K(M/ρ)/T_K(1/ρ)) X.
 
     M = I − 2W/(1 + γ), and ρ = (1 − γ)/(1 + γ) is its largest |eigenvalue| apart from consensus.
     """
@@ -248,7 +251,7 @@ class Continuized:
     name: ClassVar[str] = "continuized"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         mu, L = problem.constants(self.name)
         dual_gradients = problem.dual_gradients(self.name)
         yield Round(problem.start, 0, 0)
@@ -267,7 +270,7 @@ class Continuized:
         updated = np.zeros(problem.n)  # for each worker, the time that its y and z are as of
 
         def drift(workers: Ints, times: Floats) -> Tensor:
-            """Let `workers` drift to `times`, in place, and return their rows."""
+            """Advance the dual variables of `workers` to `times`; return their indices."""
             elapsed = times - updated[workers]
             updated[workers] = times
             share = torch.as_tensor(-np.expm1(-2 * eta * elapsed) / 2).to(y)[:, None]

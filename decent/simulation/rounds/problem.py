@@ -83,7 +83,7 @@ class Problem:
         return torch.arange(self.n, device=self.start.device)
 
     def gradient(self, points: Tensor, workers: Tensor | None = None) -> Tensor:
-        """Return a new ∇f_i at each row of `points`: one row for each of `workers`, or of all."""
+        """Return each worker's gradient at its row of `points`, by default for all workers."""
         if workers is None:
             workers = self.workers
         drawn = self.objective.draw(workers)
@@ -131,7 +131,7 @@ class Problem:
         return float(mu), float(L)
 
     def dual_gradients(self, method: str) -> DualGradients:
-        """Return the function (y [k, d], workers [k]) ↦ ∇f_i*(y_i).
+        """Return the function that computes gradients of the workers' convex conjugates f_i*.
 
         ∇f_i*(y_i) is the minimiser of f_i(x) − ⟨x, y_i⟩. Raises ConfigError, which names
         `method`, if the objective does not have the function.
@@ -175,7 +175,10 @@ class Method(Protocol):
         """The method's name in reports and configurations."""
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, which costs nothing, and then every round, without end."""
+        """Yield the workers' parameters and total costs, initially and after every round.
+
+        The iterator never ends.
+        """
 
 
 class RandomEdges:
@@ -216,7 +219,7 @@ def disjoint_batches(pairs: Ints) -> list[Ints]:
 
 @dataclass(frozen=True)
 class Curve:
-    """Costs and measures of a run; one entry for each recorded round, in the units above."""
+    """The gradients per worker, total messages and metrics of a run at each recorded round."""
 
     gradients: Floats
     messages: Floats
@@ -282,7 +285,7 @@ def rounds_to_record(
     every: float = 0.0,
     messages: float = math.inf,
 ) -> Iterator[Round]:
-    """Yield the rounds of `method` to record.
+    """Run `method` until its budget is spent, and yield a round after each `every` gradients.
 
     These are the start, one round for each `every` gradients per worker, and the first round that
     has used up the budget: `gradients` per worker, or `messages` in total.

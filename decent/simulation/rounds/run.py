@@ -19,7 +19,7 @@ from decent.topology.varying import Varying
 
 
 class RoundsRun(StackedRun):
-    """`config.method`, for `config.steps` gradients per worker, without schedule and dynamics.
+    """A simulated run of a synchronous method such as D-PSGD, for `config.steps` steps per worker.
 
     Raises ConfigError if the task does not suit the method, and RuntimeFault if it diverges.
     """
@@ -48,7 +48,7 @@ class RoundsRun(StackedRun):
         self.latest = Round(points, 0, 0)
 
     def _check_averaging(self) -> None:
-        """Raise ConfigError if the user has set an averaging that the method does not have."""
+        """Raise ConfigError if the setting `averaging` contradicts the chosen method."""
         config = self.config
         averaging = round_names.names_of(config)["averaging"]
         is_set = "averaging" not in config.defaulted
@@ -84,7 +84,7 @@ class RoundsRun(StackedRun):
             watch([self.status()])
 
     def details(self) -> Outcome:
-        """Return the entries of the outcome, with the graph that the method has used."""
+        """Return the simulation's statistics, graph and warnings, for the run's outcome."""
         return {
             **super().details(),
             "topology": self._summarise_graph(),
@@ -92,8 +92,10 @@ class RoundsRun(StackedRun):
         }
 
     def _summarise_graph(self) -> TopologySummary:
-        """Return the graph that the method has used, and what it has sent. It has no χ's, because
-        these belong to the rates of a topology, which no round-based method follows."""
+        """Summarise the graph that the method has used, and the models sent per step.
+
+        χ₁ and χ₂ are None: they depend on edge rates, which no round-based method follows.
+        """
         name = round_names.graph_of_method(self.config)
         if name is None:
             edges = len(self.topology.edges)
@@ -128,7 +130,7 @@ class RoundsRun(StackedRun):
         return [f"the method {config.method.name} has not used {', '.join(unused)}"]
 
     def costs(self) -> Costs:
-        """Return the costs so far."""
+        """Return the simulated time and the numbers of gradients and exchanges so far."""
         gradients = self.latest.gradients
         return Costs(gradients, self.n * gradients, self.latest.messages)
 

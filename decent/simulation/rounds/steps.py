@@ -40,7 +40,7 @@ class AllReduce:
     name: ClassVar[str] = "all_reduce"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local()
         first_worker = problem.workers[:1]
         x = problem.start.mean(dim=0, keepdim=True)
@@ -70,7 +70,7 @@ class DPSGD:
     name: ClassVar[str] = "dpsgd"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local(self._step_times_smoothness(problem))
         x = problem.start
         messages = 0.0
@@ -82,7 +82,7 @@ class DPSGD:
             yield Round(x, k + 1, messages)
 
     def _step_times_smoothness(self, problem: Problem) -> float:
-        """Return η·L for local steps without an optimizer."""
+        """Return the default step size, in units of 1/L for an L-smooth objective."""
         if self.adapt_first:
             return 1.0
         W = problem.mixing.weights(0)
@@ -116,7 +116,7 @@ class RandomGossip:
             )
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         x = problem.start
         optimizer = problem.local()
         edges = RandomEdges(problem.topology, self.seed)
@@ -162,7 +162,7 @@ class GossipPGA(WithPeriod):
     gossips: ClassVar[bool] = True
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         x = problem.start
         optimizer = problem.local()
         messages = 0.0
@@ -214,7 +214,7 @@ class DiLoCo(WithPeriod):
     name: ClassVar[str] = "diloco"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local()
         outer = SGD(self.lr, self.momentum, nesterov=True)
         first_worker = problem.workers[:1]
@@ -256,7 +256,7 @@ class NoLoCo(WithPeriod):
     name: ClassVar[str] = "noloco"
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
-        """Yield the start, and then every round."""
+        """Yield the workers' parameters and total costs, initially and after every round."""
         optimizer = problem.local()
         theta = problem.start
         phi = problem.start

@@ -1,2 +1,1 @@
-"""Fine-tuning of language models without code: texts in the shapes that people have, an adapter on
-a frozen model, and a comparison of the adapters at the end."""
+"""The built-in task that fine-tunes a language model with LoRA, on data in common formats."""

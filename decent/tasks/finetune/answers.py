@@ -1,4 +1,4 @@
-"""Let the base and the result answer some held-out questions, so that people can compare them."""
+"""Generate answers to held-out prompts, to compare the base model with the fine-tuned one."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from decent.tasks.finetune.templates import Template
 
 NEW_TOKENS = 48
 LONGEST_S = 5.0
-"""for one answer"""
+"""the time limit for generating one answer"""
 OPENING = 12
 """words of a text that the model continues"""
 
 
 def question_of(sample: Sample) -> str:
-    """Return the last message before the first answer, or the first words of a text."""
+    """Return a sample's prompt: the message before the first answer, or a text's first words."""
     if sample.messages:
         return sample.messages[_first_answer(sample) - 1].content
     words = sample.text.split()
@@ -25,7 +25,7 @@ def question_of(sample: Sample) -> str:
 
 
 def answer_all(model: Any, tokenizer: Any, samples: Sequence[Sample]) -> Iterator[str]:
-    """Yield the model's likeliest answer to the question of each sample."""
+    """Yield the model's answer to each sample's prompt, by greedy decoding."""
     template = Template(tokenizer, for_training=False)
     for sample in samples:
         prompt = question_of(sample)

@@ -43,7 +43,7 @@ ROLES = {
 }
 """names of roles → their names in chat templates"""
 PIECE = 8192
-"""characters of the pieces of long texts, at most"""
+"""the largest number of characters in a piece of a long text"""
 
 
 class Message(NamedTuple):
@@ -59,18 +59,18 @@ class Message(NamedTuple):
 
     @property
     def reasoning(self) -> str:
-        """The thoughts before this answer, if it has any."""
+        """The reasoning trace that precedes this answer; "" if there is none."""
         fields = self.fields or {}
         return next((str(fields[name]) for name in REASONING if name in fields), "")
 
     @property
     def calls(self) -> list[dict[str, Any]]:
-        """The calls of tools in this answer."""
+        """The tool calls in this message."""
         return [*(self.fields or {}).get("tool_calls", ())]
 
     @property
     def is_learned(self) -> bool:
-        """True for a wanted answer that is not empty."""
+        """Whether the loss covers this message: a non-empty assistant turn that is not masked."""
         has_content = bool(self.content.strip() or self.calls or self.reasoning)
         return self.role == "assistant" and self.is_wanted and has_content
 
@@ -99,27 +99,27 @@ class Sample(NamedTuple):
 
 
 class UnusableRow(Exception):
-    """A row is no sample; the text says why."""
+    """A row of the data set cannot be used for training; the message says why."""
 
 
 def _normalise_spaces(text: str) -> str:
     return " ".join(text_files.normalise_text(text).split())
 
 
-class _Cells:
-    """The values of a row or a message that have not been used yet."""
+class _UnparsedFields:
+    """The fields of a data row or chat message that the parser has not consumed yet."""
 
     def __init__(self, row: Mapping[Any, Any]) -> None:
         self.left = {column_name(name): each for name, each in row.items() if each is not None}
 
     def take(self, *names: str) -> Any:
-        """Return the first of these values that is not empty, or else any; None without one."""
+        """Pop one of the fields `names`, the first non-empty one if any; None if absent."""
         present = [name for name in names if name in self.left]
         chosen = next((name for name in present if self.left[name] != ""), None)
         return self.left.pop(chosen or present[0]) if present else None
 
     def count_left(self, kind: str, ignored: Problems) -> None:
-        """Count the values that were not used."""
+        """Count the non-empty fields that the parser has not consumed, in `ignored`."""
         ignored.update(
             f"{kind} {name!r}" for name, each in self.left.items() if each not in ("", [])
         )
@@ -131,12 +131,12 @@ def samples_of(row: Row, source: str = "", ignored: Problems | None = None) -> I
     Raises UnusableRow if there are none.
     """
     ignored = Counter() if ignored is None else ignored
-    cells = _Cells(row)
+    cells = _UnparsedFields(row)
     if _from_json(cells.left.get("weight")) in (0, 1) and not _from_json(cells.take("weight")):
         raise UnusableRow("rows with weight 0")
     messages = _take_messages(cells)
     if messages is not None:
-        yield _conversation(messages, cells, source, ignored)
+        yield _conversation_sample(messages, cells, source, ignored)
     else:
         text = cells.take(*TEXTS)
         if text is None:
@@ -150,8 +150,8 @@ def samples_of(row: Row, source: str = "", ignored: Problems | None = None) -> I
     cells.count_left("the column", ignored)
 
 
-def _take_messages(cells: _Cells) -> list[Any] | None:
-    """Return the messages of a row as they are written; None if it is no conversation."""
+def _take_messages(cells: _UnparsedFields) -> list[Any] | None:
+    """Extract the raw chat messages of a row; None if the row is not a conversation."""
     messages = _from_json(cells.take(*CONVERSATIONS))
     if messages is not None:
         if not isinstance(messages, list):
@@ -173,7 +173,7 @@ def _take_messages(cells: _Cells) -> list[Any] | None:
         return [*_as_context(questions[0]), *answer]
     if not all(isinstance(each, str) for each in questions):
         raise UnusableRow("questions or answers that are not text")
-    return [*_history(cells), {"role": "user", "content": "\n\n".join(questions)}, *answer]
+    return [*_history_messages(cells), {"role": "user", "content": "\n\n".join(questions)}, *answer]
 
 
 def _as_messages(answer: Any) -> list[Any]:
@@ -188,11 +188,11 @@ def _as_messages(answer: Any) -> list[Any]:
 
 
 def _as_context(messages: list[Any]) -> list[Any]:
-    """Return messages that only lead up to the answer, and are not learned."""
+    """Return the messages with weight 0, so that the loss ignores them."""
     return [each | {"weight": 0} if isinstance(each, dict) else each for each in messages]
 
 
-def _history(cells: _Cells) -> Iterator[Any]:
+def _history_messages(cells: _UnparsedFields) -> Iterator[Any]:
     """Yield the messages before a question, which are given as pairs or as messages."""
     history = _from_json(cells.take("history") or [])
     if not isinstance(history, list):
@@ -205,8 +205,10 @@ def _history(cells: _Cells) -> Iterator[Any]:
             yield each
 
 
-def _conversation(written: Sequence[Any], cells: _Cells, source: str, ignored: Problems) -> Sample:
-    """Return messages as a sample, up to the last answer. `cells` are the rest of their row."""
+def _conversation_sample(
+    written: Sequence[Any], cells: _UnparsedFields, source: str, ignored: Problems
+) -> Sample:
+    """Build a sample from raw chat messages, up to the last answer, and the row's other cells."""
     for name in VERDICTS:
         verdict = _from_json(str(cells.left.get(name)).lower())
         if isinstance(verdict, bool) and cells.left.pop(name) is not None and not verdict:
@@ -232,7 +234,7 @@ def _conversation(written: Sequence[Any], cells: _Cells, source: str, ignored: P
 
 
 def _role_of(message: Any) -> str:
-    """Return the role of a written message; empty if it has none."""
+    """Return the normalised role of a raw chat message; "" if it has none."""
     role = message.get("role") or message.get("from") if isinstance(message, Mapping) else None
     return ROLES.get(role.lower(), role.lower()) if isinstance(role, str) else ""
 
@@ -240,7 +242,7 @@ def _role_of(message: Any) -> str:
 def _parse_message(written: Any, ignored: Problems) -> Message:
     if not isinstance(written, Mapping):
         raise UnusableRow("conversations that are not lists of messages")
-    cells = _Cells(written)
+    cells = _UnparsedFields(written)
     is_call = cells.take("role", "from") == "function_call"
     content = cells.take("content", "value")
     calls = cells.take("tool_calls", "function_call")
@@ -267,7 +269,7 @@ def _parse_message(written: Any, ignored: Problems) -> Message:
 
 
 def _parse_calls(written: Any) -> list[Any]:
-    """Return calls of tools in the form of transformers, whose arguments are a table."""
+    """Convert tool calls to the format of transformers, with their arguments as a dict."""
     calls = _from_json(written)
     calls = [calls] if isinstance(calls, dict) else calls
     if not _is_list_of_tables(calls):
@@ -295,14 +297,14 @@ def _is_list_of_tables(value: Any) -> bool:
 
 
 def _without_none(value: Any) -> Any:
-    """Return a value without the keys that Arrow has added because other rows have them."""
+    """Drop keys whose value is None, at any depth. Arrow adds them if other rows have them."""
     if isinstance(value, dict):
         return {key: _without_none(each) for key, each in value.items() if each is not None}
     return [*map(_without_none, value)] if isinstance(value, list) else value
 
 
 def _from_json(value: Any) -> Any:
-    """Return the value that a text has in JSON, as in a cell of CSV; anything else as it is."""
+    """Parse a string, such as a CSV cell, if it is valid JSON; return anything else as it is."""
     try:
         return json.loads(value) if isinstance(value, str) else value
     except ValueError:

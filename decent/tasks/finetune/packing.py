@@ -24,8 +24,10 @@ BLOCK = 1 << 19
 
 
 class Windows(NamedTuple):
-    """The windows, all [windows, context]. Free places at the end have token 0, position 0, and are
-    not counted."""
+    """Packed token sequences, loss masks and positions, each [windows, context].
+
+    Padding has token 0 and position 0, and is masked.
+    """
 
     tokens: NDArray[np.int32]
     counted: NDArray[np.bool_]
@@ -35,9 +37,10 @@ class Windows(NamedTuple):
 
 
 def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> Windows:
-    """Pack `texts` into as few windows of `context` tokens as is simple: the longest pieces first,
-    each into the fullest window that has room for it. Unless they may be `together`, each piece has
-    a window of its own."""
+    """Pack `texts` into windows of `context` tokens, by best-fit decreasing bin packing.
+
+    If `together` is false, each piece of a text has a window of its own.
+    """
     pieces = []
     tokens = 0
     for text in texts:
@@ -59,12 +62,11 @@ def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> Window
 
 
 def pack_on_disk(texts: Iterable[Tokens], context: int, together: bool, enough: float) -> Windows:
-    """Do the same as `pack`, block by block, into temporary files. No further texts are read once
-    there are `enough` windows."""
+    """Pack `texts` into windows in memory-mapped temporary files, until there are `enough`."""
     count = left_out = 0
     with ExitStack() as stack:
         files = [stack.enter_context(TemporaryFile()) for _ in range(3)]
-        for block in _blocks(texts, 1 if together else context):
+        for block in _group_into_blocks(texts, 1 if together else context):
             windows = pack(block, context, together)
             for file, column in zip(files, windows[:3], strict=True):
                 file.write(column.tobytes())
@@ -84,8 +86,8 @@ def pack_on_disk(texts: Iterable[Tokens], context: int, together: bool, enough: 
         )
 
 
-def _blocks(texts: Iterable[Tokens], least: int) -> Iterator[list[Tokens]]:
-    """Yield lists of texts that need about BLOCK places; each text needs at `least` so many."""
+def _group_into_blocks(texts: Iterable[Tokens], least: int) -> Iterator[list[Tokens]]:
+    """Group texts into lists of about BLOCK tokens; a short text counts as `least` tokens."""
     block = []
     places = 0
     for text in texts:
@@ -108,7 +110,7 @@ def _cut_into_pieces(text: Tokens, context: int) -> Iterator[Tokens]:
 
 
 def _assign_windows(lengths: Sequence[int], context: int) -> tuple[list[tuple[int, int]], int]:
-    """Return a window and a start in it for pieces of these lengths, and the number of windows."""
+    """Assign each piece a (window, offset) by best fit; also return the number of windows."""
     places = []
     free: list[tuple[int, int]] = []  # (free places, window), sorted
     windows = 0

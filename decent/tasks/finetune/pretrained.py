@@ -19,7 +19,7 @@ LEAK = 0.02
 
 
 def show_progress(text: str) -> None:
-    """Show in the live view and in the log what goes on before the training."""
+    """Print a progress message, and show it in the live view."""
     print(text, flush=True)
     world.here().report({"doing": text})
 
@@ -83,20 +83,22 @@ def load_tokenizer(model: str) -> Any:
         tokenizer = AutoTokenizer.from_pretrained(name)
     if not tokenizer.is_fast:
         raise TaskError(
-            f"the tokenizer of {name} cannot say where its tokens are in a text",
+            f"the tokenizer of {name} does not provide the character offsets of tokens",
             remedy="use a model with a fast tokenizer, tokenizer.json",
         )
     return tokenizer
 
 
 def keeps_texts_apart(model: Any) -> bool:
-    """Return whether a text in a window is unaffected by the one before it, if its positions begin
-    at 0 again. That is not so for recurrent layers, and some kinds of attention."""
+    """Test whether resetting position ids isolates the packed texts of one sequence.
+
+    It does not for recurrent layers, and for some kinds of attention.
+    """
     size = model.get_input_embeddings().num_embeddings
     one, other, last = torch.randint(size, (3, 1, 4), generator=torch.Generator().manual_seed(0))
 
     def effect(positions: Tensor) -> float:
-        """Return by how much the scores of the last text depend on the first."""
+        """Return how much the logits of the second packed text depend on the first text."""
         given = {"position_ids": positions[None].to(model.device), "use_cache": False}
         windows = [torch.cat([first, last], 1).to(model.device) for first in (one, other)]
         a, b = (model(input_ids=each, **given).logits[:, 4:].float() for each in windows)

@@ -39,7 +39,7 @@ SHOWN = 12
 """the most problems that a message lists"""
 DELIMITERS = ",;\t"
 TITLE_LINES = 20
-"""so many lines may stand above the names of the columns"""
+"""the number of lines in which the header of a CSV file is searched"""
 LONGEST_CELL = 1 << 30
 """characters; the csv module allows only 131,072 by default"""
 CHUNK = 1 << 20
@@ -68,7 +68,7 @@ def column_name(written: Any) -> str:
 
 
 def find_data(name: str) -> Data:
-    """Return the absolute path of a file or folder, or a name of the form OWNER/NAME as it is."""
+    """Resolve a data set's name to an absolute path, unless it is a hub name, OWNER/NAME."""
     path = Path(name).expanduser()
     is_name = re.fullmatch(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]+)?", name) and not path.parent.exists()
     return name if is_name and path.suffix not in (*TABLES, ".txt") else path.resolve()
@@ -88,21 +88,23 @@ def find_files(root: Path) -> list[Path]:
 
 
 def size_of(data: Data) -> int:
-    """Return the bytes in which the data are stored."""
+    """Return the size of the data set in bytes."""
     if isinstance(data, str):
         return sum(split.data.nbytes for split in _load_from_hub(data).values())
     return sum(path.stat().st_size for path in find_files(data))
 
 
 def read_rows(path: Path, problems: Problems) -> Iterator[Row]:
-    """Yield the rows of a file, and count in `problems` what is not a row."""
+    """Yield the rows of a data file, and count unreadable entries in `problems`."""
     return (row for _, row in RowReader(problems).read(path))
 
 
 @dataclass
 class RowReader:
-    """Reads those rows for which `keep` returns True; the others are not even parsed. What is not a
-    row is counted in `problems`. The `columns` show which line of a table is its header."""
+    """Reads the rows of a data set, skipping those for which `keep()` is false.
+
+    Unreadable entries are counted in `problems`. The known `columns` identify a CSV file's header.
+    """
 
     problems: Problems = field(default_factory=Counter)
     keep: Callable[[], bool] = lambda: True
@@ -120,7 +122,7 @@ class RowReader:
                     yield source, row
 
     def _find_parts(self, root: Path) -> Iterator[Path]:
-        """Yield the files below `root`, and in place of theirs the folders of `save_to_disk`."""
+        """Yield the data files under `root`; a folder from `save_to_disk` is yielded as a whole."""
         files = find_files(root)
         saved = [
             path.parent
@@ -142,9 +144,9 @@ class RowReader:
     def _read_path(self, path: Path) -> Iterator[Row]:
         suffix = path.suffix.lower()
         if path.is_dir():
-            yield from self._read_splits(_datasets(path.name).load_from_disk(str(path)))
+            yield from self._read_splits(_import_datasets(path.name).load_from_disk(str(path)))
         elif suffix == ".arrow":
-            yield from self._read_splits(_datasets(path.name).Dataset.from_file(str(path)))
+            yield from self._read_splits(_import_datasets(path.name).Dataset.from_file(str(path)))
         elif suffix == ".zip":
             archive = fsspec.filesystem("zip", fo=str(path), skip_instance_cache=True)
             for name in sorted(archive.find("")):
@@ -212,7 +214,7 @@ class RowReader:
                     yield from self._as_row(value)
 
     def _read_lines_of_json(self, file: TextIO) -> Iterator[Row]:
-        """Yield the row on each line, unless the file has the form of a .json file after all."""
+        """Yield the rows of a JSON Lines file, also if it turns out to be ordinary JSON."""
         start = file.read(CHUNK).lstrip()
         if ONE_VALUE.match(start):
             yield from self._read_json(file, start)
@@ -253,7 +255,7 @@ class RowReader:
             except ValueError:
                 more = file.read(max(CHUNK, len(text) - place))
                 if not more:
-                    self.problems["lists of JSON, from where they are damaged"] += 1
+                    self.problems["the rest of JSON lists after a syntax error"] += 1
                     return
                 text = text[place:] + more
                 place = 0
@@ -279,7 +281,7 @@ class RowReader:
             self.problems["lines above the names of the columns"] += len(titles)
         is_spaced = bool(top) and f"{delimiter} " in top[number]
         lines = chain(top[number:], file)
-        with _long_cells():
+        with _allowing_long_cells():
             for row in csv.DictReader(lines, delimiter=delimiter, skipinitialspace=is_spaced):
                 if None in row:
                     self.problems["rows with more cells than columns"] += 1
@@ -325,7 +327,7 @@ def _parse_or_none(text: str) -> Any:
 
 
 def _rows_in(content: Any) -> list[Any]:
-    """Return the rows in a JSON value that is no list: its only list of tables, or itself."""
+    """Return the rows in a JSON object: its only list of objects, or else the object itself."""
     if not isinstance(content, dict) or {"messages", "conversations"} & content.keys():
         return [content]
     lists = [each for each in content.values() if isinstance(each, list)]
@@ -334,7 +336,7 @@ def _rows_in(content: Any) -> list[Any]:
 
 
 @contextmanager
-def _long_cells() -> Iterator[None]:
+def _allowing_long_cells() -> Iterator[None]:
     before = csv.field_size_limit(LONGEST_CELL)
     try:
         yield
@@ -346,14 +348,14 @@ def _open_compressed(path: Path, compression: str) -> Any:
     return fsspec.core.OpenFile(fsspec.filesystem("file"), str(path), compression=compression)
 
 
-def _datasets(name: str) -> Any:
+def _import_datasets(name: str) -> Any:
     return import_extra("datasets", name)
 
 
 @lru_cache(maxsize=1)
 def _load_from_hub(name: str) -> Any:
     """Return the splits of the data set OWNER/NAME or OWNER/NAME:SUBSET."""
-    datasets = _datasets(name)
+    datasets = _import_datasets(name)
     remedy = f"there is no such folder in {Path.cwd()} either. Check task.data"
     with TaskError.about(f"the data set {name} on Hugging Face", remedy=remedy):
         return datasets.load_dataset(*name.split(":"))

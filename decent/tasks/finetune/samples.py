@@ -26,7 +26,10 @@ SHOW_S = 5.0
 
 
 class Samples(Sequence[Sample]):
-    """Samples in the order of their digests. `sources` are the subfolders or files of all."""
+    """Training samples in a temporary database, ordered by the hash of their content.
+
+    `sources` are the subfolders or files that they come from.
+    """
 
     def __init__(self, samples: Iterator[Sample]) -> None:
         self.sources = set[str]()
@@ -58,7 +61,8 @@ class Samples(Sequence[Sample]):
 def read_samples(
     root: Data, share: float = 1.0, show: Callable[[str], None] = lambda text: None
 ) -> Samples:
-    """Return the samples in a file or folder; with `share`, only those of so many random rows.
+    """Read the samples in a file or folder, from a random fraction `share` of its rows.
+
     `show` is called with the progress, if this takes long.
 
     Warns of what is not used. Raises TaskError if nothing can be.
@@ -102,5 +106,5 @@ def read_samples(
 
 
 def is_held_out(sample: Sample, share: float) -> bool:
-    """Return whether `sample` belongs to the `share` of all possible texts that is held out."""
+    """Decide by its hash whether `sample` is in the test set, a fraction `share` of the data."""
     return sample.digest < share * 2**64

@@ -52,7 +52,7 @@ from decent.tasks.finetune.tokens import Tokens, tokenize
 
 LIBRARIES = ("peft", "transformers")
 BYTES_PER_TOKEN = 12
-"""Of large data, so many are read for each token that a run needs. Plain text has about 4."""
+"""bytes to read from a large data set for each token that a run needs; plain text has about 4"""
 TEST_S = 20.0
 """time for the test of a model; if it is too short for all texts, all models get the same part"""
 
@@ -103,7 +103,7 @@ class Settings(Options):
         super().__post_init__()
         if self.full and (self.load_in_4bit or self.lora != USUAL):
             raise TaskError(
-                "full = true trains all weights, so it cannot go with load_in_4bit or lora",
+                "full = true trains all weights, so it cannot be used with load_in_4bit or lora",
                 remedy="remove one of them",
             )
         for option in ("model", "data"):
@@ -176,25 +176,25 @@ class Finetune:
     # the data
 
     def expect_samples(self, samples: int) -> None:
-        """Note that each worker will train on so many windows, so that no more are prepared."""
+        """Limit data preparation to the `samples` packed sequences that each worker trains on."""
         if not self.settings.epochs:
             self._enough = samples
 
     @property
     def planned_epochs(self) -> float:
-        """The passes over a worker's data, which replace the planned steps; 0 if those count."""
+        """The number of epochs to train; 0 if the run's `steps` decide its length."""
         return self.settings.epochs
 
     def data(self, worker: int, workers: int) -> TensorDataset:
         check_worker(worker, workers)
         if self.settings.epochs and world.here().folder is None:
-            message = "epochs is ignored: only runs with real processes can plan their own steps"
+            message = "epochs is ignored: a simulation always trains for the configured steps"
             warnings.warn(message, InputWarning, stacklevel=2)
         share = self._share_of_rows(workers)
-        windows = self._windows(self._samples_of(share), worker, workers, share < 1)
+        windows = self._training_windows(self._cached_samples(share), worker, workers, share < 1)
         while share < 1 and len(windows.tokens) < self._enough:
             share = min(1.0, 4 * share)
-            windows = self._windows(self._read(share), worker, workers, True)
+            windows = self._training_windows(self._read_samples(share), worker, workers, True)
         if not len(windows.tokens):
             raise TaskError(
                 f"there is no text in {self._root} for worker {worker} of {workers}",
@@ -203,7 +203,7 @@ class Finetune:
         return TensorDataset(*map(torch.from_numpy, windows[:3]))
 
     def _share_of_rows(self, workers: int) -> float:
-        """Return the share of all rows that the workers of this machine will need."""
+        """Estimate the fraction of the data set that the workers of this machine need."""
         settings = self.settings
         tokens = self._enough * settings.context * len(world.here().here or range(workers))
         if settings.sharding == "sources":  # which may have very different sizes
@@ -211,33 +211,35 @@ class Finetune:
         tokens += settings.test_tokens / max(settings.held_out, 0.01)
         return min(1.0, BYTES_PER_TOKEN * tokens / max(1, size_of(self._root)))
 
-    def _samples_of(self, share: float) -> Samples:
-        """Return the samples that were read first, or else those in this share of the rows."""
-        self._samples = self._samples or self._read(share)
+    def _cached_samples(self, share: float) -> Samples:
+        """Return the cached samples; the first call reads a fraction `share` of the rows."""
+        self._samples = self._samples or self._read_samples(share)
         return self._samples
 
-    def _read(self, share: float) -> Samples:
+    def _read_samples(self, share: float) -> Samples:
         if share < 1:
             show_progress(f"the run needs only a part of the data: reading {share:.1%} at random")
         return read_samples(self._root, share, show_progress)
 
-    def _windows(self, samples: Samples, worker: int, workers: int, by_digest: bool) -> Windows:
-        """Return the windows of a worker for training, and warn of what they lack."""
+    def _training_windows(
+        self, samples: Samples, worker: int, workers: int, by_digest: bool
+    ) -> Windows:
+        """Tokenize and pack a worker's training texts, and warn about dropped data."""
         problems: Problems = Counter()
         texts = (each for each in samples if not is_held_out(each, self.settings.held_out))
-        is_own = self._ownership(worker, workers, by_digest)
+        is_own = self._shard_predicate(worker, workers, by_digest)
         own = (each for number, each in enumerate(texts) if is_own(number, each))
-        tokens = (each for _, each in tokenize(_shown(own), self._tokenizer, problems))
-        windows = pack_on_disk(tokens, self.settings.context, self._packs, self._enough)
+        tokens = (each for _, each in tokenize(_with_progress(own), self._tokenizer, problems))
+        windows = pack_on_disk(tokens, self.settings.context, self._can_pack_texts, self._enough)
         if windows.left_out:
             problems["tokens that fit into no window of task.context"] = windows.left_out
-        _warn_of(problems, self._root)
+        _warn_of_unused_data(problems, self._root)
         return windows
 
-    def _ownership(
+    def _shard_predicate(
         self, worker: int, workers: int, by_digest: bool = False
     ) -> Callable[[int, Sample], bool]:
-        """Return a function that tells whether a sample with some number belongs to a worker.
+        """Return a predicate of (index, sample) that selects this worker's shard of the data.
 
         The texts of a machine are divided among the workers that run there; `by_digest`, if these
         may have read different parts of them.
@@ -246,18 +248,18 @@ class Finetune:
         here = world.here().here or range(workers)
         position = here.index(worker)
         if self.settings.sharding == "sources":
-            own = sorted(self._samples_of(1.0).sources)[position :: len(here)]
+            own = sorted(self._cached_samples(1.0).sources)[position :: len(here)]
             return lambda number, sample: sample.source in own
         if by_digest:
             return lambda number, sample: sample.digest % len(here) == position
         return lambda number, sample: number % len(here) == position
 
     @cached_property
-    def _packs(self) -> bool:
-        """Whether several texts may share a window."""
+    def _can_pack_texts(self) -> bool:
+        """Whether several texts may be packed into one sequence for this model."""
         packs = keeps_texts_apart(self._base)
         if not packs:
-            show_progress("this model does not keep texts apart, so each has a window of its own")
+            show_progress("this model does not support packing, so each sequence holds one text")
         return packs
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -265,12 +267,12 @@ class Finetune:
         return cross_entropy(scores, answers)
 
     def _scores_and_targets(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-        """Return the scores [counted, vocabulary] and the right tokens [counted] of a batch."""
+        """Return the logits [tokens, vocabulary] and targets [tokens] at unmasked positions."""
         device = next(model.parameters()).device
         used = int(batch[1].any(0).nonzero().max()) + 1
         tokens, counted, positions = (each[:, :used].to(device) for each in batch)
         tokens = tokens.long()
-        packing = {"position_ids": positions.long()} if self._packs else {}
+        packing = {"position_ids": positions.long()} if self._can_pack_texts else {}
         output = model(input_ids=tokens, use_cache=False, **packing)
         scores: Tensor = output.logits[:, :-1][counted[:, 1:]]
         return scores.float(), tokens[:, 1:][counted[:, 1:]]
@@ -283,20 +285,20 @@ class Finetune:
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
         """Return the loss on the held-out texts of this machine."""
-        total, count = self._test(model, [tokens for _, tokens in self._tested])
+        total, count = self._summed_test_loss(model, [tokens for _, tokens in self._test_samples])
         return {"loss": total / count} if count else {}
 
     def held_out_loss(self, model: nn.Module, worker: int, workers: int) -> tuple[float, int]:
         """Return the summed loss on a worker's held-out texts, and the number of tokens."""
-        is_own = self._ownership(worker, workers)
-        own = [tokens for k, (sample, tokens) in enumerate(self._tested) if is_own(k, sample)]
-        return self._test(model, own)
+        is_own = self._shard_predicate(worker, workers)
+        own = [tokens for k, (sample, tokens) in enumerate(self._test_samples) if is_own(k, sample)]
+        return self._summed_test_loss(model, own)
 
     @cached_property
-    def _tested(self) -> list[tuple[Sample, Tokens]]:
+    def _test_samples(self) -> list[tuple[Sample, Tokens]]:
         """The held-out texts of this machine that are used for the test."""
         share = self.settings.held_out
-        held_out = takewhile(partial(is_held_out, share=share), self._samples_of(1.0))
+        held_out = takewhile(partial(is_held_out, share=share), self._cached_samples(1.0))
         found = []
         total = 0
         for sample, tokens in tokenize(held_out, self._tokenizer, Counter()):
@@ -313,8 +315,8 @@ class Finetune:
             )
         return found
 
-    def _test(self, model: nn.Module, texts: Iterable[Tokens]) -> tuple[float, int]:
-        windows = pack(texts, self.settings.context, self._packs)
+    def _summed_test_loss(self, model: nn.Module, texts: Iterable[Tokens]) -> tuple[float, int]:
+        windows = pack(texts, self.settings.context, self._can_pack_texts)
         columns = [torch.from_numpy(each[: self._most_tested]) for each in windows[:3]]
         most = sys.maxsize
         total = 0.0
@@ -338,9 +340,9 @@ class Finetune:
         return total, count
 
     def present_result(self, model: Any, folder: Path) -> None:
-        """Add the tokenizer to the result in a run's `folder`, and some answers of the model."""
+        """Save the tokenizer to `folder`, with sample answers from before and after training."""
         self._tokenizer.save_pretrained(folder / PRETRAINED if self.settings.full else folder)
-        shortest = sorted(self._tested[:50], key=lambda each: len(each[1].ids))
+        shortest = sorted(self._test_samples[:50], key=lambda each: len(each[1].ids))
         samples = [sample for sample, _ in shortest[: self.settings.answers]]
         if not samples:
             return
@@ -358,8 +360,8 @@ class Finetune:
         return load_tokenizer(self.settings.model)
 
 
-def _shown(samples: Iterable[Sample]) -> Iterator[Sample]:
-    """Yield `samples`, and show from time to time how many they were."""
+def _with_progress(samples: Iterable[Sample]) -> Iterator[Sample]:
+    """Yield `samples`, and report the count so far every few seconds."""
     shown_s = time.perf_counter()
     show_progress("preparing the texts")
     for number, sample in enumerate(samples):
@@ -369,7 +371,7 @@ def _shown(samples: Iterable[Sample]) -> Iterator[Sample]:
         yield sample
 
 
-def _warn_of(problems: Problems, root: Data) -> None:
+def _warn_of_unused_data(problems: Problems, root: Data) -> None:
     if problems:
-        message = f"{Path(root).name}: not used are {describe_problems(problems)}"
+        message = f"{Path(root).name}: skipped {describe_problems(problems)}"
         warnings.warn(message, InputWarning, stacklevel=2)

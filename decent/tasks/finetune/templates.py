@@ -47,28 +47,28 @@ class Template:
         self.special = re.compile(rf"\s*(?:{'|'.join(map(re.escape, special)) or '(?!)'})")
         """a special token, with the spaces before it"""
 
-    def _source_for(self, variables: Variables) -> str:
+    def _template_source(self, variables: Variables) -> str:
         tools = (variables or {}).get("tools")
         return str(self._source or self._tokenizer.get_chat_template(None, tools))
 
     def marks_answers(self, variables: Variables) -> bool:
-        """Return whether transformers can tell which tokens are answers."""
-        return bool(MARK.search(self._source_for(variables)))
+        """Return whether the chat template marks assistant turns with `{% generation %}`."""
+        return bool(MARK.search(self._template_source(variables)))
 
     def apply(self, messages: Sequence[Message], variables: Variables, **options: Any) -> Any:
-        """Return what `apply_chat_template` does; by default the text."""
-        source = self._source_for(variables)
-        written = [_as_table(message, source) for message in messages]
+        """Render `messages` with `apply_chat_template`, by default as text."""
+        source = self._template_source(variables)
+        written = [_message_as_dict(message, source) for message in messages]
         options = {**(variables or {}), "chat_template": source, "tokenize": False, **options}
         return self._tokenizer.apply_chat_template(written, **options)
 
     def marked(self, messages: Sequence[Message], variables: Variables) -> list[slice]:
-        """Return the places in the text of a conversation that the template marks as answers."""
+        """Return the character spans that the chat template marks as assistant answers."""
         from transformers.utils.chat_template_utils import render_jinja_template
 
-        source = self._source_for(variables)
+        source = self._template_source(variables)
         rendered: Any = render_jinja_template(
-            [[_as_table(message, source) for message in messages]],
+            [[_message_as_dict(message, source) for message in messages]],
             chat_template=source,
             return_assistant_tokens_mask=True,
             **self._tokenizer.special_tokens_map | (variables or {}),
@@ -79,9 +79,9 @@ class Template:
     def left_out(
         self, messages: Sequence[Message], variables: Variables, text: str
     ) -> Iterator[str]:
-        """Yield the kinds of content that are not in the `text` of this conversation."""
+        """Yield what the chat template has dropped from `text`, such as "system messages"."""
         if any(each.calls for each in messages):
-            renamed = [*map(_with_other_calls, messages)]
+            renamed = [*map(_with_renamed_tool_calls, messages)]
             if self.apply(renamed, variables) == text:
                 yield "calls of tools"
         if (
@@ -101,7 +101,7 @@ class Template:
                 yield kind
 
     def search_answers(self, messages: Sequence[Message], variables: Variables) -> Formatted:
-        """Return a conversation as text, with the answers that are learned.
+        """Render a conversation, and search its text for the spans of the answers to train on.
 
         An answer is looked for after the prompt that asks for it, because the same words may stand
         before. The special token that follows an answer ends it, so it belongs to it.
@@ -112,7 +112,7 @@ class Template:
             if not (message.is_learned and number):  # the first one answers nothing
                 continue
             prompt = self.apply(messages[:number], variables, add_generation_prompt=True)
-            start = end = after = _common_length(prompt, text)
+            start = end = after = _common_prefix_length(prompt, text)
             if message.content.strip():
                 start, end = _find_answer(message.content, text, after)
             if message.calls or not message.content.strip():
@@ -143,15 +143,15 @@ def _training_template(tokenizer: Any) -> str | None:
     return None
 
 
-def _with_other_calls(message: Message) -> Message:
-    """Return the message with calls of another tool, if it has any."""
+def _with_renamed_tool_calls(message: Message) -> Message:
+    """Rename the tools that a message calls, to test whether a template renders tool calls."""
     calls = [each | {"function": each["function"] | {"name": "other"}} for each in message.calls]
     fields = (message.fields or {}) | {"tool_calls": calls}
     return message._replace(fields=fields) if calls else message
 
 
-def _as_table(message: Message, source: str) -> dict[str, Any]:
-    """Return a message for the template `source`, with the reasoning under the name it reads."""
+def _message_as_dict(message: Message, source: str) -> dict[str, Any]:
+    """Convert a message to a dict, with its reasoning under the key that the template reads."""
     table = {"role": message.role, "content": message.content, **(message.fields or {})}
     if message.reasoning:
         for name in REASONING:
@@ -171,7 +171,7 @@ def _find_answer(answer: str, text: str, after: int) -> tuple[int, int]:
         words = words.rpartition(END_OF_REASONING)[2].strip()
         start = text.find(words, after)
     if start < 0 or not words:
-        raise ValueError("it leaves out an answer")
+        raise ValueError("the template leaves out an answer")
     end = start + len(words)
     spaces = answer[: len(answer) - len(answer.lstrip())]
     if text.endswith(spaces, after, start):
@@ -186,13 +186,13 @@ def _end_of_calls(
     `so_far` is the conversation up to this answer."""
     for call in message.calls:
         after = max(after, text.find(call["function"]["name"], after))
-    end = _common_length(so_far, text)
+    end = _common_prefix_length(so_far, text)
     inside = [*special.finditer(text, after, end)]
     closing = inside[-1] if inside else special.search(text, after)
     return closing.start() if closing else len(text)
 
 
-def _common_length(one: str, other: str) -> int:
+def _common_prefix_length(one: str, other: str) -> int:
     """Return how many characters at the start of both texts are equal."""
     pairs = enumerate(zip(one, other, strict=False))
     return next((place for place, (a, b) in pairs if a != b), min(len(one), len(other)))

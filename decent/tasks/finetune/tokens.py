@@ -29,8 +29,10 @@ class Tokens(NamedTuple):
 def tokenize(
     samples: Iterable[Sample], tokenizer: Any, problems: Problems
 ) -> Iterator[tuple[Sample, Tokens]]:
-    """Yield samples with their tokens, except those that the chat template refuses. These, and what
-    it leaves out of others, are counted in `problems`."""
+    """Yield each sample with its tokens, skipping those that the chat template rejects.
+
+    Skipped samples, and content that the template drops, are counted in `problems`.
+    """
     template = None
     for sample in samples:
         if not sample.messages:
@@ -46,7 +48,7 @@ def tokenize(
 
 
 def _ids_of_text(text: str, tokenizer: Any) -> list[int]:
-    """Return the tokens of a text, with those that the tokenizer adds unless the text has them."""
+    """Tokenize a text with special tokens, without doubling a BOS or EOS that it has already."""
     ids: list[int] = tokenizer(text, verbose=False)["input_ids"]
     begin = tokenizer.bos_token
     if begin and text.startswith(begin) and ids[:2] == 2 * [tokenizer.bos_token_id]:
@@ -71,7 +73,7 @@ def _tokenize_conversation(
     text = template.apply(sample.messages, sample.variables)
     missing = [*template.left_out(sample.messages, sample.variables, text)]
     if "calls of tools" in missing:  # the model would learn to answer with nothing
-        raise ValueError("it leaves out calls of tools")
+        raise ValueError("the template leaves out calls of tools")
     problems.update(f"{kind} that the chat template leaves out" for kind in missing)
     formatted = None
     if template.marks_answers(sample.variables):
@@ -89,8 +91,10 @@ def _tokenize_conversation(
 
 
 def _marked_answers(sample: Sample, template: Template, text: str) -> Formatted | None:
-    """Return the answers that the template marks. None if it is unclear which of the marks are
-    answers that must not be learned."""
+    """Return the spans of the answers to train on, as the chat template marks them.
+
+    Returns None if there are no marks, or if it is unclear which belong to masked answers.
+    """
     marked = template.marked(sample.messages, sample.variables)
     answers = [each for each in sample.messages if each.role == "assistant"]
     if not all(each.is_wanted for each in answers):
