@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 from cli.conftest import decent
-from compat.conftest import Stored
 
 from decent import compat
 from decent.compat import tape
@@ -22,6 +21,7 @@ from decent.model.arithmetic import arithmetic_environment
 from decent.runtime.replay.replay import recorded_on
 from decent.worker.wire import frames
 from formats import RELEASES, archives
+from formats.conftest import Stored
 
 RECORDED = [
     (release, name)

@@ -15,7 +15,6 @@ import pytest
 import torch
 from cli.conftest import decent
 from click.testing import Result
-from compat.conftest import Stored
 from safetensors.torch import load_file, save_file
 from worker.ledgers import as_written
 from worker.test_checkpoints import busy, stride
@@ -30,6 +29,7 @@ from decent.schedule import stream
 from decent.worker import checkpoint as trees
 from decent.worker import codecs
 from formats import RELEASES
+from formats.conftest import Stored
 
 
 @pytest.mark.parametrize("release", RELEASES)
