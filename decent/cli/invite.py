@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 RUN_FOLDERS = "runs/*/config.toml", "*/config.toml", "config.toml"
 """where `decent invite` looks for a run"""
 MOST_NAMES = 8
-"""of files in one sentence"""
+"""the most file names in one sentence"""
 
 
 @click.command(short_help="Show the line that joins a run; accept or remove a machine.")
@@ -43,9 +43,9 @@ MOST_NAMES = 8
 )
 @click.option("--remove", metavar="NAME", help="Remove the machine with this name from your run.")
 def invite(folder: Path | None, accept: str | None, remove: str | None) -> None:
-    """Print the line that other people run to join the run on this machine.
+    """Print the command that other people run to join the run on this machine.
 
-    That works on every machine of a run that was started with places for others. Give its run
+    That works on every machine of a run that was started with --invite. Give its run
     folder DIR if it is not in this folder.
 
     \b
@@ -73,7 +73,7 @@ def invite(folder: Path | None, accept: str | None, remove: str | None) -> None:
 
 
 def _active_folder(given: Path | None) -> Path:
-    """Return the folder of the invited run that is active here. Raises ConfigError."""
+    """Return the folder of the running job that has an invitation. Raises ConfigError."""
     from decent.files.run_folder import RunFolder
     from decent.files.writing import is_locked
 
@@ -86,8 +86,8 @@ def _active_folder(given: Path | None) -> Path:
     example = "decent launch --invite 3 train.py"
     if running:
         raise ConfigError(
-            f"the run in {running[0]} has no places for other machines",
-            remedy=f"start a run with places, such as 3: {example}",
+            f"the run in {running[0]} was started without --invite, so nobody can join it",
+            remedy=f"start a run that others can join: {example}",
         )
     if given:
         raise ConfigError(f"no run is active in {given}", remedy=f"start one: {example}")
@@ -136,28 +136,28 @@ def launch_with_places(
     new = run.plan_to_take_part(target, own, script, range(workers))
     data = Outgoing(invite.data, new.config.script.arguments)
     offering = Offering(new.config, data, terms)
-    plan = _with_earlier_folder(new)
+    plan = _resume_if_unfinished(new)
     changed = offering.changed_files(plan.out) if plan.out and plan.resumes else []
     if changed:
         text = f"Changed since it stopped: {_list_names(changed)}. It continues if the model fits."
         click.echo(f"{text}\n", err=True)
     code = _choose_code(invite.rendezvous, folders.read_code(plan.out) if plan.out else None)
     try:
-        return _take_part(invite, plan, own, code, offering, command)
+        return _run_as_inviter(invite, plan, own, code, offering, command)
     except ModelError as error:
         if not changed or own.out:
             raise
         click.echo(
-            f"\nThe model does not fit any more: {error.message}.\nA new run begins, and the line "
-            f"of the old one leads to it. The run in {plan.out} is left behind; to continue that, "
+            f"\nThe model does not fit any more: {error.message}.\nA new run begins, and the old "
+            f"invitation leads to it. The run in {plan.out} is left behind; to continue that, "
             f"undo the change and add -o {plan.out}\n",
             err=True,
         )
     offering = Offering(new.config, data, terms)
-    return _take_part(invite, new, own, successors.new_code(code), offering, command, plan.out)
+    return _run_as_inviter(invite, new, own, successors.new_code(code), offering, command, plan.out)
 
 
-def _take_part(
+def _run_as_inviter(
     invite: Invite,
     plan: Plan,
     own: Options,
@@ -166,8 +166,8 @@ def _take_part(
     command: Sequence[str],
     before: Path | None = None,
 ) -> int:
-    """Carry out the plan as the machine that invites. `before` is the folder of a run that this one
-    follows."""
+    """Print the invitation, run this machine's workers, and return the exit code. `before` is the
+    folder of the run that this one replaces."""
     from decent.cli import run
     from decent.launcher.friends.entrance import local_hosts
     from decent.launcher.friends.invited import Participant
@@ -180,10 +180,10 @@ def _take_part(
     def on_complete(offer: Offer) -> None:
         _print_files(offer, offering.data, plan.config.script.arguments)
         _print_invitation(participant)
-        entrance.map_port_unless_nearby(invite.places, _tell)
+        entrance.map_port_unless_nearby(invite.places, _print_notice)
 
     with as_interrupts(), ExitStack() as stack:
-        entrance = _open_entrance(invite, plan, code, before or plan.out)
+        entrance = _start_server(invite, plan, code, before or plan.out)
         stack.callback(entrance.close)
         if not (entrance.addresses or invite.rendezvous):
             raise ConfigError(
@@ -204,9 +204,9 @@ def _take_part(
         return run.execute(plan, participant.launch, own, again)
 
 
-def _open_entrance(invite: Invite, plan: Plan, code: Code, earlier: Path | None) -> Entrance:
-    """Return this machine's server. The router is asked for its port if the user wants that, or if
-    the run has had the port in the `earlier` folder."""
+def _start_server(invite: Invite, plan: Plan, code: Code, earlier: Path | None) -> Entrance:
+    """Start this machine's rendezvous server. The router is asked to forward its port if the user
+    wants that, or if the run in the `earlier` folder had it forwarded."""
     from decent.launcher.friends import folders
     from decent.launcher.friends.entrance import Entrance
     from decent.launcher.servers import places_in
@@ -221,8 +221,8 @@ def _open_entrance(invite: Invite, plan: Plan, code: Code, earlier: Path | None)
     return entrance
 
 
-def _with_earlier_folder(plan: Plan) -> Plan:
-    """Return the plan with the folder of its run, if the same command has begun one before."""
+def _resume_if_unfinished(plan: Plan) -> Plan:
+    """Return the plan, set to resume if the same command has left an unfinished run."""
     from decent.files.writing import is_locked
     from decent.launcher.friends import folders
 
@@ -237,7 +237,7 @@ def _with_earlier_folder(plan: Plan) -> Plan:
     if is_locked(out):
         raise ConfigError(
             f"this run is active already, in {out}",
-            remedy="`decent invite` prints its line. For a second run, give a new folder with -o",
+            remedy="`decent invite` prints its invitation. For a second run, give a new -o DIR",
         )
     if plan.out is None:
         click.echo(
@@ -248,7 +248,7 @@ def _with_earlier_folder(plan: Plan) -> Plan:
 
 
 def _choose_code(rendezvous: str | None, before: Code | None) -> Code:
-    """Return the code of the run: with the name and token that it had `before`, if any.
+    """Return the run's invitation code, reusing the name and token of `before` if it is given.
 
     Without a relay, its addresses only say which port to use.
     """
@@ -274,12 +274,12 @@ def _choose_code(rendezvous: str | None, before: Code | None) -> Code:
     return Code((f"{address.host}:{address.port}",), before.name if before else name, token)
 
 
-def _tell(text: str) -> None:
+def _print_notice(text: str) -> None:
     print(f"decent: {text}", file=sys.stderr, flush=True)
 
 
 def _list_names(names: Sequence[str]) -> str:
-    """Return these paths for a sentence. Of many, those in one folder are counted."""
+    """Join paths with commas. If there are many, show each folder with its number of files."""
     if len(names) > MOST_NAMES:
         counts = Counter(name.partition("/")[0] for name in names)
         single = [name for name in names if counts[name.partition("/")[0]] == 1]
@@ -291,7 +291,7 @@ def _list_names(names: Sequence[str]) -> str:
 
 
 def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None:
-    """Print what others receive, and what they do not."""
+    """Print which source files and data the joining machines receive, and which they do not."""
     from decent.inputs import credentials
     from decent.system import shell
 
@@ -321,13 +321,13 @@ def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None
         )
     secret = credentials.leave_out_hidden(arguments)[1]
     if secret:
-        lines.append(f"This argument stays here: {printable(' '.join(secret))}")
+        lines.append(f"This secret argument is not sent: {printable(' '.join(secret))}")
     if lines:
         print("\n" + "\n".join(lines), file=sys.stderr)
 
 
 def _print_invitation(participant: Participant) -> None:
-    """Print the line for others, and from where they can use it."""
+    """Print the `decent join` command for others, and from which networks it works."""
     from decent.launcher.servers import accepts_connections, places_in
 
     line = participant.line
@@ -349,4 +349,4 @@ def _print_invitation(participant: Participant) -> None:
                 "does. Check that `decent relay` runs there, and that its port is open"
             )
     if problem:
-        _tell(f"warning: {problem}\n")
+        _print_notice(f"warning: {problem}\n")

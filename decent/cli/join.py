@@ -1,4 +1,4 @@
-"""`decent join`: train together with another person, by the line that they have sent."""
+"""`decent join`: train together with another person, using the invitation that they have sent."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from decent.transport.local_network import Announcement, LocalNetwork
 
 SHOWN_LINES = 12
-"""of the script, before the question whether to run it"""
+"""the number of the script's lines that are shown before asking whether to run it"""
 SHOWN_FILES = 30
 AGREED = "DECENT_AGREED"
 """The command continues in an environment with the run's libraries. This variable has the digest of
@@ -44,7 +44,7 @@ BROWSE_S = 3.0
 
 
 class JoinCommand(click.Command):
-    """Takes no word after `--` for the code, and puts all words in `ctx.meta`."""
+    """A command that passes arguments after `--` to the script, and keeps argv in `ctx.meta`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[WORDS] = [*args]
@@ -57,7 +57,7 @@ class JoinCommand(click.Command):
 @click.command(cls=JoinCommand, short_help="Join the run of another person.")
 @click.argument("code", required=False)
 @click.argument("arguments", nargs=-1, metavar="[-- ARGS...]")
-@click.option("-y", "--yes", is_flag=True, help="Agree to the code, libraries and data unasked.")
+@click.option("-y", "--yes", is_flag=True, help="Accept code, libraries and data without asking.")
 @click.option("--no-install", is_flag=True, help="Do not install the libraries that are missing.")
 @options.folder
 @options.settings
@@ -108,23 +108,23 @@ def join(
     parsed = None if code is None else Code.parse(code)
     with as_interrupts(), ExitStack() as stack:
         network = stack.enter_context(closing(LocalNetwork(local_hosts())))
-        parsed = parsed or _ask_nearby(network, own, yes)
+        parsed = parsed or _ask_to_join_local_run(network, own, yes)
         again = ["decent", "join", *([] if code else [str(parsed)]), *ctx.meta[WORDS]]
-        parsed, found, earlier = _find_latest(parsed, network, own.out)
+        parsed, found, earlier = _find_latest_run(parsed, network, own.out)
         if arguments and not found.offer.has_script:
             raise click.UsageError("this run has no script that takes arguments")
         workplace = Workplace(parsed, found, arguments)
-        environment = _agree(found, workplace, own, arguments, yes, not no_install)
+        environment = _ask_for_consent(found, workplace, own, arguments, yes, not no_install)
         if environment is not None:
             stack.close()
-            _continue_in(environment, again, _digest_of(found))
+            _restart_in_environment(environment, again, _digest_of(found))
         _receive(workplace)
         plan = _make_plan(found, workplace, own, earlier)
         before = folders.own_machine(earlier) if earlier else None
         port = next((port for _, port in places_in(before.addresses[-1:] if before else [])), None)
         announced = plan.config.runtime.announce
         if maps_port is None:
-            maps_port = found.offer.maps_port and not _is_nearby(found)
+            maps_port = found.offer.maps_port and not _is_inviter_in_local_network(found)
         entrance = Entrance(parsed.token, port, announced, maps_port)
         stack.callback(entrance.close)
         if entrance.mapping is not None:
@@ -149,8 +149,8 @@ def join(
 # finding the run
 
 
-def _ask_nearby(network: LocalNetwork, own: Options, yes: bool) -> Code:
-    """Return the code of a run in the local network, once a person there has agreed.
+def _ask_to_join_local_run(network: LocalNetwork, own: Options, yes: bool) -> Code:
+    """Ask to join a run in the local network, and return its invitation code once accepted.
 
     If no run is announced, return the code of this machine's latest unfinished run.
     """
@@ -239,29 +239,31 @@ def _earlier_folder(code: Code, out: Path | None) -> Path | None:
     return None if active and not same else next(iter(same or found), None)
 
 
-def _find_latest(
+def _find_latest_run(
     code: Code, network: LocalNetwork, out: Path | None
 ) -> tuple[Code, FoundRun, Path | None]:
-    """Return the latest run of a line, with its code and this machine's earlier folder."""
+    """Find the newest run of an invitation; return its code, the run, and our earlier folder."""
     from decent.launcher.friends import folders, join
 
     code = folders.latest_of_line(code, out)
     with _progress() as tell:
         try:
             earlier = _earlier_folder(code, out)
-            return code, _find(code, network, earlier, tell), earlier
+            return code, _find_run(code, network, earlier, tell), earlier
         except join.HasSuccessor as later:
             code = later.code
         if AGREED not in os.environ:
-            click.echo("The model has changed, so this line leads to a new run now.\n", err=True)
+            click.echo("The model has changed, so the invitation leads to a new run.\n", err=True)
         earlier = _earlier_folder(code, out)
         try:
-            return code, _find(code, network, earlier, tell), earlier
+            return code, _find_run(code, network, earlier, tell), earlier
         except join.HasSuccessor:
-            raise RuntimeFault("this line leads to two runs. Ask for a new one") from None
+            raise RuntimeFault(
+                "this invitation leads to two different runs. Ask for a new one"
+            ) from None
 
 
-def _is_nearby(found: FoundRun) -> bool:
+def _is_inviter_in_local_network(found: FoundRun) -> bool:
     """Return whether the machine that invites is in this one's network."""
     from decent.system.sockets import is_in_local_network
 
@@ -281,10 +283,10 @@ def _progress() -> AbstractContextManager[Callable[..., None]]:
     return progress_line(make_console(stderr=True))
 
 
-def _find(
+def _find_run(
     code: Code, network: LocalNetwork, earlier: Path | None, tell: Callable[[str], None]
 ) -> FoundRun:
-    """Return the run, as its machines describe it, or else as the `earlier` folder does."""
+    """Fetch the run's description from its machines; if none answers, read it from `earlier`."""
     from decent.files.machines import read_machines
     from decent.launcher.friends import folders, join
 
@@ -305,7 +307,7 @@ def _find(
 # what it sends
 
 
-def _agree(
+def _ask_for_consent(
     found: FoundRun,
     workplace: Workplace,
     own: Options,
@@ -313,8 +315,8 @@ def _agree(
     yes: bool,
     installs: bool,
 ) -> Environment | None:
-    """Show what the run sends, and return once the user has agreed. The result is the environment
-    that has to be used, if this one lacks libraries."""
+    """Show the code, libraries and data to be received, and ask for the user's consent. Return the
+    virtual environment to switch to if libraries are missing, else None."""
     from msgspec import structs
 
     from decent.launcher.friends.environment import Environment
@@ -358,7 +360,9 @@ def _show_downloads(workplace: Workplace, environment: Environment | None) -> No
         click.echo(line, err=True)
 
 
-def _continue_in(environment: Environment, command: Sequence[str], agreed: str) -> NoReturn:
+def _restart_in_environment(
+    environment: Environment, command: Sequence[str], agreed: str
+) -> NoReturn:
     """Install the libraries if necessary, and repeat this command with them."""
     from decent.system import shell
 
@@ -448,7 +452,7 @@ def _confirm_received_files(offer: Offer) -> None:
             question = "Run it? (y: yes, n: no, r: read all files first)"
             answer = click.prompt(question, default="n", err=True).strip().lower()[:1]
             if answer == "r":
-                click.echo_via_pager(_text_of(offer))
+                click.echo_via_pager(_received_file_lines(offer))
     except click.Abort:  # Ctrl-C
         answer = "n"
         click.echo(err=True)
@@ -457,7 +461,7 @@ def _confirm_received_files(offer: Offer) -> None:
         raise SystemExit(1)
 
 
-def _text_of(offer: Offer) -> Iterator[str]:
+def _received_file_lines(offer: Offer) -> Iterator[str]:
     """Yield the lines of all received files."""
     for name, data in offer.files.items():
         yield f"──── {printable(name)}\n\n"

@@ -46,7 +46,7 @@ class ScriptCommand(click.Command):
         return super().parse_args(ctx, args[:end])
 
     def _words_up_to_script(self, args: list[str]) -> int:
-        """Return the number of words up to the script, including it."""
+        """Return the number of command-line arguments up to and including the script's name."""
         own = [each for each in self.params if isinstance(each, click.Option)]
         with_value = {name for each in own if not each.is_flag for name in each.opts}
         leading = sum(isinstance(each, click.Argument) and each.nargs == 1 for each in self.params)
@@ -63,8 +63,7 @@ class ScriptCommand(click.Command):
 
 
 def _is_program(word: str, later: Sequence[str] = ()) -> bool:
-    """Return whether a word of the command line, which the `later` ones follow, is a script or a
-    command."""
+    """Return whether the argument `word` names a script or command; `later` are those after it."""
     if not word or word.startswith("-") or word.endswith(".toml"):
         return False
     if word.endswith(".py"):
@@ -99,7 +98,7 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
     "places",
     type=options.COUNT,
     metavar="N",
-    help="Keep places for N other machines, which join with the line that this prints.",
+    help="Let up to N other machines join, with the invitation that this prints.",
 )
 @click.option(
     "--rendezvous",
@@ -178,7 +177,9 @@ def launch(
     if engine and (hosts or resume):
         raise click.UsageError("give only one of --hosts, --engine and --resume")
     if places and (hosts or engine or resume or dry_run):
-        raise click.UsageError("--invite runs this machine's workers: give no other way to start")
+        raise click.UsageError(
+            "--invite cannot be combined with --hosts, --engine, --resume or --dry-run"
+        )
     if rendezvous and not places:
         raise click.UsageError("--rendezvous needs --invite; `decent worker` also takes it")
     if (wait_for or data or maps_port is not None or given["machine"]) and not places:
@@ -186,7 +187,9 @@ def launch(
     if maps_port and rendezvous:
         raise click.UsageError("--port-mapping is not used with --rendezvous: give only one")
     if (wait_for or 0) > (places or 0):
-        raise click.UsageError(f"--wait {wait_for}, but --invite has places for only {places}")
+        raise click.UsageError(
+            f"--wait {wait_for} waits for more machines than --invite {places} lets join"
+        )
     own = Options(**given)
     if places:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
@@ -211,7 +214,9 @@ def launch(
         if own.workers is None and complete.workers == 1:
             click.echo(ONE_WORKER, err=True)
     elif targets or module:
-        raise click.UsageError("--resume uses the configuration of that run: give no other")
+        raise click.UsageError(
+            "--resume uses the configuration saved with the run: do not name another, or a script"
+        )
     else:
         found = prepare_resume(resume, own.restarts or 0)
         for damage in found.damaged:

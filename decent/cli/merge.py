@@ -86,7 +86,7 @@ def merge(
         toml.apply_setting(table, each)
     operator = get(method, **table)
     if not isinstance(operator, Joint | Mean):
-        message = f"--method {method} needs figures of the run, which files of models do not have"
+        message = f"--method {method} needs statistics from training, which model files do not have"
         raise ConfigError(message, remedy="use the mean, with --weights")
     wanted_rank = _read_rank(rank)
     if len(models) < 2:

@@ -259,7 +259,7 @@ class Options:
 
     @cached_property
     def deadline(self) -> datetime | None:
-        """The earlier of the ends that --for and --until give."""
+        """The time at which training has to end: the earlier of --for and --until, or None."""
         now = datetime.now()
         ends = []
         if self.duration is not None:
@@ -324,7 +324,9 @@ processes = option_group(
         "that the learning rate still decays to its end.",
     ),
     click.option(
-        "--until", metavar="TIME", help='The same, until 07:00 or "2027-01-31 07:00".  [work.until]'
+        "--until",
+        metavar="TIME",
+        help='Like --for, with an end time: 07:00 or "2027-01-31 07:00".  [work.until]',
     ),
     flag_for("runtime.insecure"),
     flag_for("runtime.record"),

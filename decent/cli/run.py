@@ -71,8 +71,10 @@ def make_plan(
 
 
 def with_default_workers(target: Target, options: Options, script: Script) -> Options:
-    """Return the `options` with one worker for each GPU of this machine, or with one. That is for
-    a script whose configuration names neither the number of workers nor their graph."""
+    """Return `options` with the default number of workers: one for each GPU, and at least one.
+
+    This applies only to a script whose configuration sets neither the workers nor the topology.
+    """
     if options.workers is not None or not script.is_set:
         return options
     config = configs.load(target, options.overrides(), script)
@@ -156,7 +158,7 @@ def _write_report_if_long(result: Result) -> str:
 
 
 class Title:
-    """Shows the first line of a run: above the live view of a terminal, and else as a line.
+    """Shows a run's title: above the live table in a terminal, or else as a line of the log.
 
     The arguments of a script's `Gossip` may change the method. So in a log, the line waits a little
     for the first worker to report, and is repeated if a later report differs from it.
@@ -170,7 +172,7 @@ class Title:
         self._due_s = time.perf_counter() + (TITLE_WAIT_S if plan.config.script.is_set else 0.0)
 
     def update(self, statuses: Sequence[Status], may_wait: bool) -> bool:
-        """Take the method from the workers' `statuses`; return whether the line has been shown."""
+        """Put the averaging method that workers report into the title; return whether it shows."""
         method = next((each["method"] for each in statuses if "method" in each), None)
         if method is not None:
             self._view.title = self._plan.title_with(method)

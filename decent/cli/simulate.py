@@ -55,7 +55,9 @@ def simulate(
         _replay_events(events, given["as_json"])
         return
     if resume is not None and target is not None:
-        raise click.UsageError("--resume uses the configuration of that run: give no other")
+        raise click.UsageError(
+            "--resume uses the configuration saved with the run: do not name another"
+        )
     if resume is not None:
         check_run_folder(resume)
     own = Options(**given)

@@ -59,7 +59,7 @@ def template(
         "workers": workers,
         "processors": plan.config.runtime.threads + 1,
         "folder": str(Path.cwd()).replace("%", "%%"),  # only systemd's unit has these two
-        "python": _in_systemd_unit([sys.executable]),
+        "python": _quote_for_systemd([sys.executable]),
         "source": json.dumps(_clone_path(), ensure_ascii=False),
         "words": shlex.join(words),
         "command": COMMANDS.get(cluster, shlex.join)(command),
@@ -88,8 +88,8 @@ def _fill_placeholders(line: str, values: Mapping[str, object]) -> str:
     return text.replace("\n", f"\n{indentation}")
 
 
-def _in_systemd_unit(words: Sequence[str]) -> str:
-    """Return a command as a unit has it.
+def _quote_for_systemd(words: Sequence[str]) -> str:
+    """Return a command line, quoted and escaped for a systemd unit file.
 
     There % begins a specifier, $ a variable, and a backslash an escape sequence, also in quotes.
     https://www.freedesktop.org/software/systemd/man/latest/systemd.service.html#Command%20lines
@@ -103,20 +103,19 @@ def _in_systemd_unit(words: Sequence[str]) -> str:
     return " ".join(found)
 
 
-def _in_compose_file(words: Sequence[str]) -> str:
-    """Return a command as a list in YAML, in which compose replaces variables."""
+def _quote_for_compose(words: Sequence[str]) -> str:
+    """Return a command as a YAML list, with `$` escaped for Docker Compose."""
     return json.dumps(words, ensure_ascii=False).replace("$", "$$")
 
 
-def _in_kubernetes_job(words: Sequence[str]) -> str:
-    """Return a command for a shell in a container, whose arguments Kubernetes searches for
-    $(VARIABLE)."""
+def _quote_for_kubernetes(words: Sequence[str]) -> str:
+    """Return a shell command, with `$` escaped so that Kubernetes does not expand $(VARIABLE)."""
     return shlex.join(words).replace("$", "$$")
 
 
 COMMANDS: Mapping[str, Callable[[Sequence[str]], str]] = {
-    "compose": _in_compose_file,
-    "kubernetes": _in_kubernetes_job,
-    "systemd": _in_systemd_unit,
+    "compose": _quote_for_compose,
+    "kubernetes": _quote_for_kubernetes,
+    "systemd": _quote_for_systemd,
 }
 """how a command is written in a cluster's file; in all others, as for a shell"""

@@ -167,7 +167,7 @@ def measure(hosts: str, seconds: float, out: Path | None, as_json: bool) -> None
 
 
 def find_topology(which: str, workers: int | None, rate: float | None) -> Topology:
-    """Return the topology that a configuration with these values has."""
+    """Build the topology with the name or file `which`, for these `workers` and exchange `rate`."""
     from decent.config import from_dict
 
     table = {"name": which, "rate": "own" if rate is None else rate}

@@ -67,7 +67,7 @@ MAY_DIFFER = (
 """settings, and tables of settings, that each machine chooses for itself. Scripts are compared by
 their text, and other arguments only cause a warning: they often name the machine's own data"""
 INHERITED = ("batch_size", "work.until")
-"""those of them that a machine which joins takes from the run, unless it sets them"""
+"""settings in `MAY_DIFFER` that a joining machine takes from the run, unless it sets them"""
 OWN_FILES = ("task.options.data", "task.options.model")
 """options of tasks that name files of this machine"""
 
@@ -77,11 +77,11 @@ class Terms(msgspec.Struct, frozen=True):
     four fields (see `other_versions`)."""
 
     decent: str
-    """its version"""
+    """the version of decent"""
     workers: list[int]
-    """those of this machine"""
+    """the workers that this machine runs"""
     protocol: int
-    """of all that machines send (see `transport.versions`)"""
+    """the version of the wire protocol (see `transport.versions`)"""
     format: int
     """the format of the files that decent writes"""
     settings: dict[str, Any] = {}
@@ -93,13 +93,13 @@ class Terms(msgspec.Struct, frozen=True):
     modules: dict[str, str] = {}
     """digests of the user's own modules that this code imports, by name"""
     arguments: list[str] = []
-    """of the script"""
+    """the script's arguments, without secrets"""
     inherited: dict[str, Any] = {}
     """the values of the settings `INHERITED`"""
 
     @classmethod
     def of(cls, config: Config, workers: Sequence[int]) -> Terms:
-        """Return the terms of a machine that runs these workers with `config`."""
+        """Collect the version, settings and code digests of the machine that runs `workers`."""
         tables = script.without_unused_tables(msgspec.to_builtins(config))
         settings = dict(flatten_settings(tables))
         code = {"script": _source_digest(config.script.file or config.script.module or "")}
@@ -126,8 +126,10 @@ class Terms(msgspec.Struct, frozen=True):
         )
 
     def check(self, other: Terms, whose: str, may_be_edited: bool = False) -> None:
-        """Raise ConfigError if these terms, of this machine, do not fit those of another one. The
-        code has to be the same, unless it `may_be_edited`."""
+        """Raise ConfigError if the `other` machine's protocol, settings or code differ from ours.
+
+        `whose` names that machine in the message. With `may_be_edited`, the code may differ.
+        """
         other.check_version(whose)
         same_version = self.decent == other.decent
         for key in sorted({*self.settings, *other.settings}):
@@ -167,8 +169,7 @@ class Terms(msgspec.Struct, frozen=True):
                 )
 
     def check_version(self, whose: str) -> None:
-        """Raise ConfigError if these terms are those of a version that cannot exchange with this
-        one."""
+        """Raise ConfigError if the machine `whose` has another protocol or file format."""
         if (self.protocol, self.format) != (OWN.protocol, FORMAT):
             theirs = Version(self.decent, self.protocol)
             raise ConfigError(
@@ -224,7 +225,7 @@ def _source_digest(name: str) -> str:
 
 
 class Agreement:
-    """Compares this machine, which runs the workers `here` in the folder `out`, with the others.
+    """Checks that this machine, which runs the workers `here`, has the settings of the others.
 
     A run that `is_invited` may be edited while some machines train on. `decent join` has shown
     the differences of versions and arguments already.
@@ -241,13 +242,13 @@ class Agreement:
         self._warned = False
 
     def publish(self) -> None:
-        """Write the terms of this machine, which the rendezvous copies to the others."""
+        """Write this machine's version and settings to a file that the other machines receive."""
         path = self._files.worker(min(self._here)).terms
         path.parent.mkdir(parents=True, exist_ok=True)
         write_json(path, msgspec.to_builtins(self._terms))
 
     def check(self) -> None:
-        """Raise ConfigError if this machine does not fit the first machine of the run.
+        """Raise ConfigError if our settings differ from those of the run's first machine.
 
         That is the one with the lowest worker. If others train already, it is the first of those.
         """
@@ -261,10 +262,10 @@ class Agreement:
         self._terms.check(theirs, whose, may_be_edited=self._is_invited)
         if not self._warned:
             self._warned = True
-            self._warn_of(theirs, whose)
+            self._warn_of_differences(theirs, whose)
 
-    def _warn_of(self, theirs: Terms, whose: str) -> None:
-        """Warn of differences with which a run is possible."""
+    def _warn_of_differences(self, theirs: Terms, whose: str) -> None:
+        """Warn if the other machine differs in ways that do not prevent the run."""
         if self._is_invited:
             self._warn_of_edits(theirs, whose)
             return
@@ -296,7 +297,7 @@ class Agreement:
             )
 
     def _first_machine(self) -> int | None:
-        """Return the lowest worker of another machine that has published its terms, or None."""
+        """Return the lowest worker of the machine to compare our settings with, or None."""
         others = [
             worker
             for worker in range(self._workers)
@@ -312,7 +313,7 @@ class Agreement:
         return path.exists() and bool(read_json(path)["began"])
 
     def _read_terms(self, worker: int) -> Terms | None:
-        """Return the terms of another machine; None if it has not published any valid ones."""
+        """Return the settings that `worker`'s machine published; None if missing or invalid."""
         try:
             return msgspec.convert(read_json(self._files.worker(worker).terms), Terms)
         except (OSError, DamagedFile, msgspec.ValidationError):

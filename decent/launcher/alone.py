@@ -1,4 +1,4 @@
-"""Train each worker of this machine alone, so that a site sees whether joining a run has paid."""
+"""Train each local worker alone, as a baseline that shows what joining the run has gained."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _config_alone(config: Config, run_s: float) -> Config:
 
 
 def _make_folder(run: Path) -> Path:
-    """Create the folder for that training inside the folder of a `run`, and return it."""
+    """Create and return an empty subfolder of `run` for the baseline that trains alone."""
     path = RunFolder(run).alone
     shutil.rmtree(path, ignore_errors=True)
     path.mkdir()

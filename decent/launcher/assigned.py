@@ -1,4 +1,4 @@
-"""Connects a machine that was told its workers, as by `decent worker --place`, to the others.
+"""Connects a machine with fixed worker numbers (`decent worker --place`) to the other machines.
 
 Each machine has a run folder of its own, and supervises its own workers. They find the others at a
 rendezvous server, which also passes on the results. So every machine ends with the merged model, a
@@ -130,7 +130,7 @@ class Share:
 
 
 class _Connection:
-    """The `driver.Connection` through a rendezvous, at which the workers are registered."""
+    """Connects this machine to the others through the rendezvous server (`driver.Connection`)."""
 
     def __init__(self, rendezvous: Rendezvous, agreement: Agreement) -> None:
         self.mirror = rendezvous.mirror
@@ -149,8 +149,10 @@ class _Connection:
 
 
 def with_reachable_host(config: Config, interface: str | None, other: str) -> Config:
-    """Return `config` with the address of this machine at which its workers listen: that of the
-    `interface`, or of the configuration, or the one that leads to the host `other`."""
+    """Return `config` with `runtime.host` set to an address that other machines can reach.
+
+    It is that of `interface`, else the configured one, else the one on the route to host `other`.
+    """
     host = own_address(interface) if interface else config.runtime.host
     if host in (RuntimeTable().host, *WILDCARDS):
         host = route(other)

@@ -1,4 +1,4 @@
-"""How many workers one machine can run: what their processes need, whatever they train."""
+"""Checks that this machine has enough memory, file descriptors and GPUs for its workers."""
 
 from __future__ import annotations
 
@@ -20,19 +20,18 @@ START_EACH_S = 5.0
 
 
 def memory_mb(workers: int, apart: bool = False) -> int:
-    """Return the memory that so many workers need at least. `apart`: they exchange nothing."""
+    """Return the minimum memory for this number of workers. `apart`: they exchange nothing."""
     return workers * (TRAINING_MB + (0 if apart else COMMUNICATOR_MB))
 
 
 def open_files(workers: int, neighbours: int) -> int:
-    """Return the number of files that one process of the run opens at most, if a worker has so many
-    `neighbours`."""
+    """Return the most files that one process opens, given the numbers of workers and neighbours."""
     return FILES + max(FILES_PER_PEER * neighbours, FILES_PER_WORKER * workers)
 
 
 def starting_s(workers: int) -> float:
-    """Return how long after the first of so many workers the last one may be ready. The others have
-    to wait for it in addition to `runtime.start_s`."""
+    """Return the most seconds between the first and the last local worker becoming ready. The
+    others have to wait for it in addition to `runtime.start_s`."""
     return START_EACH_S * (workers - 1) / resources.cores()
 
 
@@ -42,7 +41,7 @@ def workers_for_cards(gpus_per_worker: int = 1) -> int:
 
 
 def warn_of_shared_cards(workers: int, gpus_per_worker: int) -> None:
-    """Warn if this machine has GPUs, but too few for so many workers of a script."""
+    """Warn if this machine has too few GPUs, so that workers have to share them."""
     count = len(cards.visible())
     if 0 < count < workers * gpus_per_worker and workers > 1:
         warnings.warn(
@@ -55,7 +54,7 @@ def warn_of_shared_cards(workers: int, gpus_per_worker: int) -> None:
 
 
 def check_capacity(workers: int, neighbours: int, apart: bool = False) -> None:
-    """Raise ConfigError if this machine cannot run so many workers, of any kind."""
+    """Raise ConfigError if this machine lacks the memory or file descriptors for the workers."""
     needed_mb = memory_mb(workers, apart)
     free_mb = resources.free_mb()
     if 0 < free_mb < needed_mb:  # 0: unknown

@@ -18,7 +18,7 @@ def _worker_states(folder: Path) -> dict[int, str]:
     """Return the state of each worker of this machine. Raises ConfigError if no run trains."""
     files = RunFolder(folder)
     if not (files.config.is_file() and is_locked(folder) and files.status.is_file()):
-        raise ConfigError(f"{folder}: no run trains in this folder", remedy="check the path")
+        raise ConfigError(f"{folder}: no run is active in this folder", remedy="check the path")
     statuses = read_stored(files.status, "status")["workers"]
     return {status["worker"]: status.get("state", "") for status in statuses}
 
@@ -69,7 +69,7 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
     leaving = sorted(workers or here)
     if len(leaving) == config.make_topology().n:
         raise ConfigError(
-            "if all workers leave, none continues the run",
+            "cannot let all workers leave: none would remain to continue the run",
             remedy="give --place with some of them, or stop the run with Ctrl-C",
         )
     for worker in leaving:
@@ -78,7 +78,7 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
 
 
 def withdraw(folder: Path, workers: Sequence[int]) -> None:
-    """Withdraw the request to those of these workers that have not begun to leave."""
+    """Cancel the request to leave the run, for the `workers` that have not yet acted on it."""
     for worker in workers:
         RunFolder(folder).worker(worker).leave.unlink(missing_ok=True)
 

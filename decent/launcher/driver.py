@@ -45,23 +45,23 @@ FIRST_MODEL = "first model"
 
 
 class Connection(Protocol):
-    """How a machine is in touch with the others."""
+    """The interface through which the driver communicates with the other machines."""
 
     @property
     def mirror(self) -> Mirror: ...
 
     def poll(self, is_starting: bool) -> None:
-        """Do what is due at any time. `is_starting`: the workers do not train yet."""
+        """Do the connection's periodic work. `is_starting`: the workers do not train yet."""
 
     def on_place(self) -> Agreement:
-        """Tell the others that this machine has its workers, and return its published terms."""
+        """Publish this machine's settings once it has its worker numbers; return their checker."""
 
     def reachable(self, config: Config) -> Config:
         """Return `config` with the address at which this machine's workers listen."""
 
 
 def own_machine(config: Config, out: Path, prefix: str = "") -> OwnMachine:
-    """Return this machine as it was in the folder `out`, or a new one with this id `prefix`."""
+    """Load this machine's record from the run folder, or create one whose id has `prefix`."""
     before = next((each for each in read_machines(out) if each.here), None)
     if before is None:
         before = Member(
@@ -72,20 +72,22 @@ def own_machine(config: Config, out: Path, prefix: str = "") -> OwnMachine:
 
 
 def read_models(config: Config, out: Path, workers: Sequence[int]) -> Stored:
-    """Return what these workers could resume from, and warn of damaged checkpoints."""
+    """Return the checkpoints that `workers` could resume from, and warn of damaged ones."""
     run = ""
     with suppress(OSError, InputError):
         run = read_run_file(out).name
     damaged: list[str] = []
     stored = stored_models.read_stored(out, run, workers, _group_size(config), damaged)
     for damage in damaged:
-        _tell(f"warning: {damage}. It is not used")
+        _print_notice(f"warning: {damage}. It is not used")
     return stored
 
 
 def remove_published(out: Path, own: Sequence[int], also_own: bool = True) -> None:
-    """Remove what workers have published in an earlier generation. The terms of the `own` workers
-    stay, and the description of the first model."""
+    """Delete the addresses, results and other files that workers published before a restart.
+
+    The terms of the `own` workers stay, and the description of the first model.
+    """
     for worker in RunFolder(out).existing_workers():
         if also_own or worker.me not in own:
             kept = [worker.first_model, *([worker.terms] if worker.me in own else [])]
@@ -94,7 +96,7 @@ def remove_published(out: Path, own: Sequence[int], also_own: bool = True) -> No
 
 
 class Driver(supervisor.Control):
-    """Runs one machine of the run in the folder `out`, which has the `stored` model."""
+    """Runs this machine's part of a run: feeds its state machine, and executes the actions."""
 
     def __init__(
         self,
@@ -121,11 +123,11 @@ class Driver(supervisor.Control):
         """Train until the run ends here, and return the outcome of all machines."""
         machine = self._machine
         while True:
-            run = self._prepare(self._wait_for_start())
+            run = self._prepare_run(self._wait_for_start())
             outcome = supervisor.launch(
                 self._connection.reachable(self._config),
                 self._out,
-                on_status=self._watch,
+                on_status=self._handle_statuses,
                 resume=run,
                 here=self._own.workers,
                 control=self,
@@ -167,7 +169,7 @@ class Driver(supervisor.Control):
                 return start
             time.sleep(POLL_S)
 
-    def _watch(self, statuses: list[Status]) -> None:
+    def _handle_statuses(self, statuses: list[Status]) -> None:
         with suppress(OSError):  # a full disk does not end the training
             self._poll(is_starting=any(each["state"] in STARTING for each in statuses))
             results = [each["result"] for each in statuses if "result" in each]
@@ -192,7 +194,7 @@ class Driver(supervisor.Control):
             self._agreement.check()
 
     def _advance(self) -> Start | None:
-        """Let the machine decide, and carry that out. A start is returned instead."""
+        """Advance the state machine and execute its actions. A `Start` is returned instead."""
         with self._mirror.lock:
             actions = self._machine.advance(time.perf_counter())
         for action in actions:
@@ -206,7 +208,7 @@ class Driver(supervisor.Control):
     def _carry_out(self, action: Action) -> None:
         match action:
             case Say(text):
-                _tell(text)
+                _print_notice(text)
             case Claim(workers):
                 is_granted = self._mirror.servers.claim(workers)
                 with self._mirror.lock:
@@ -222,13 +224,12 @@ class Driver(supervisor.Control):
                     self._out, self._own.workers, self._stored, group_size
                 )
                 if copy is not None:
-                    _tell(f"the model that this machine had is kept in {copy}")
+                    _print_notice(f"the model that this machine had is kept in {copy}")
             case Finish():
                 self._files.worker(self._own.workers[0]).finish.touch()
 
-    def _prepare(self, start: Start) -> Run:
-        """Bring the run folder into the generation of `start`, and return the run for the
-        workers."""
+    def _prepare_run(self, start: Start) -> Run:
+        """Prepare the run folder for starting the workers, and return the `Run` to give them."""
         own = self._own
         run = Run.new(self._config, self._out).named(start.run)
         if start.spans:
@@ -266,7 +267,7 @@ def _group_size(config: Config) -> int:
 
 
 def _times_of_exchanges(statuses: Sequence[Status]) -> dict[int, float]:
-    """Return when these workers have last exchanged with each other one, by `perf_counter`."""
+    """Return the `perf_counter` time of the local workers' latest exchange with each peer."""
     now_s = time.perf_counter()
     unix_s = time.time()
     times: dict[int, float] = {}
@@ -286,5 +287,5 @@ def _epochs_in(endpoints: Sequence[str]) -> list[int]:
     return epochs
 
 
-def _tell(text: str) -> None:
+def _print_notice(text: str) -> None:
     print(f"decent: {text}", file=sys.stderr, flush=True)

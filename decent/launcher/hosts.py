@@ -58,7 +58,7 @@ def parse_hosts(text: str) -> list[Host]:
     path = Path(text).expanduser()
     if path.is_file():
         lines = [line.partition("#")[0].strip() for line in text_files.read(path).split("\n")]
-        text = ",".join(_in_line(line) for line in lines if line and line[0] != "[")
+        text = ",".join(_normalise_host_line(line) for line in lines if line and line[0] != "[")
     elif "/" in text or path.suffix in (".txt", ".csv", ".ini", ".cfg", ".toml"):
         raise ConfigError(f"--hosts {text}: there is no such file", remedy="check the path")
     hosts = []
@@ -73,8 +73,8 @@ def parse_hosts(text: str) -> list[Host]:
     return hosts
 
 
-def _in_line(line: str) -> str:
-    """Return a line of a file in the form HOST:WORKERS."""
+def _normalise_host_line(line: str) -> str:
+    """Convert a line of a host file, such as `b slots=4`, to HOST:WORKERS."""
     line = re.sub(r"\s+max[_-]slots\s*=\s*\d+", "", line)
     return re.sub(r"\s+slots\s*=\s*|\s*[,;\t]\s*(?=\d+$)", ":", line)
 
@@ -128,8 +128,8 @@ def launch(
 def _copy_results(
     host: str, source: int, results: IO[str] | None, print_line: Callable[[str], None]
 ) -> None:
-    """Copy what `decent worker` prints on a host, from the descriptor `source` to the file
-    `results` if there is one. What the host's login shell prints before is a message."""
+    """Copy a remote worker's stdout from the descriptor `source` to `results`, if that is given.
+    Earlier output, from the login shell, goes to `print_line`."""
     with open(source, encoding="utf-8", errors="replace") as lines:
         for line in lines:
             if line.strip() == BEGINNING:

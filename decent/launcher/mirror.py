@@ -1,4 +1,4 @@
-"""Keeps the run folders of several machines equal, as far as workers and users need it.
+"""Syncs small files, such as workers' addresses and results, between the machines' run folders.
 
 A worker publishes small files in its own folder: its address and key (`endpoints`), the shape
 of its model (`common_start`), and its result (`learning.result`). A `Mirror` sends these files to
@@ -29,11 +29,11 @@ from decent.system.resources import machine_tag
 from decent.transport.rendezvous_server import Leaving
 
 CANDIDATES = 16
-"""machines whose servers are tried"""
+"""the most machines whose servers are tried"""
 
 
 def location_of(folder: Path) -> str:
-    """Return how this machine and a run folder are called at a rendezvous server.
+    """Return the string that identifies this machine and run folder at a rendezvous server.
 
     Host names need not be unique, so there is more of the machine after a `#`.
     """
@@ -41,7 +41,7 @@ def location_of(folder: Path) -> str:
 
 
 class Mirror:
-    """Mirrors the run `name` in `folder`, for the machine `own`, from `start` until `close`.
+    """Syncs workers' published files and machines' statuses, in a thread, from `start` to `close`.
 
     The files of machines in another generation are not written. With `only_present`, neither are
     those of a machine that has not been heard in this one, because servers also have those of
@@ -77,11 +77,11 @@ class Mirror:
         self.lock = threading.RLock()
         """held by any thread that changes `own` or `roster`"""
         self._closing = threading.Event()
-        self._thread = threading.Thread(target=self._repeat, name="mirror", daemon=True)
+        self._thread = threading.Thread(target=self._sync_loop, name="mirror", daemon=True)
 
     @property
     def machines(self) -> list[Member]:
-        """All machines that have had a place, by their workers."""
+        """All machines that have ever had a worker in this run, sorted by worker number."""
         found = [each for each in (self.own.member, *self.roster.others) if each.workers]
         return sorted(
             found, key=lambda each: (each.workers, each.visits[0].first if each.visits else 0)
@@ -92,7 +92,7 @@ class Mirror:
         self._thread.start()
 
     def stop(self) -> None:
-        """Prepare the last messages of this machine, and write no more files."""
+        """Stop the sync thread and all writing of files, and queue this machine's final status."""
         if self._closing.is_set():
             return
         self._closing.set()
@@ -107,13 +107,13 @@ class Mirror:
             self.publish(now=True)
 
     def close(self, leaving: Leaving = "") -> None:
-        """Stop. With `leaving` (see `Request`), the other machines get the last messages first."""
+        """Stop syncing and disconnect. With `leaving` (see `Request`), send our status first."""
         self.stop()
         self.servers.close(leaving)
 
     @contextmanager
     def changing_run(self) -> Iterator[None]:
-        """Pause, while the block removes the files of one run and names the next."""
+        """Pause syncing while the `with` block deletes outdated files and renames the run."""
         with self.lock:
             yield
             self._heard_in_run.clear()
@@ -122,7 +122,7 @@ class Mirror:
             self.publish(now=True)
 
     def versions_of(self, path: Path) -> list[str]:
-        """Return what other machines have published as this file of a worker, whenever that was."""
+        """Return each other machine's copy of the worker file `path`, including outdated ones."""
         worker = int(path.parent.name)
         messages = self._messages.copy().values()
         found = [(each.files or {}).get(worker, {}).get(path.name) for each in messages]
@@ -130,7 +130,7 @@ class Mirror:
 
     # what this machine sends
 
-    def _repeat(self) -> None:
+    def _sync_loop(self) -> None:
         while not self._closing.wait(SYNC_S):
             with suppress(OSError):  # a full disk
                 self.publish()
@@ -148,7 +148,7 @@ class Mirror:
                 self.servers.keep_in_touch(place, rank=member.workers[0])
 
     def publish(self, now: bool = False) -> None:
-        """Prepare the messages of this machine, if something has changed or a status is due."""
+        """Queue this machine's files and status for sending, if they changed or a status is due."""
         with self.lock:
             self.roster.advance(time.perf_counter())
             member = self.own.member
@@ -159,7 +159,9 @@ class Mirror:
                 self._sent = content
                 self.servers.files = Message(self.own.describe(), files, gone)
             sent = self.servers.status
-            is_news = sent is None or _urgent_part(sent.sender) != _urgent_part(member)
+            is_news = sent is None or _urgent_status_fields(sent.sender) != _urgent_status_fields(
+                member
+            )
             if now or is_news or time.perf_counter() >= self._status_s + self.roster.status_s:
                 self._status_s = time.perf_counter()
                 self.servers.status = Message(self.own.describe())
@@ -208,7 +210,7 @@ class Mirror:
                 self._write_files_of(sender)
 
     def _write_files_of(self, sender: Member) -> None:
-        """Write the latest files of a machine, except those of workers that another one has now."""
+        """Write the files received from `sender`, except for workers that another machine runs."""
         message = self._messages.get(sender.id)
         if message is None or message.files is None or sender.id in self.roster.removed:
             return
@@ -230,8 +232,11 @@ class Mirror:
                 self._write_files(worker, files)
 
     def _write_files(self, worker: int, files: dict[str, str]) -> None:
-        """Write the files of a worker. Those of our own come from a machine that ran it before:
-        they are written only before this one has started, and replace nothing."""
+        """Write the received files of a worker into the run folder.
+
+        Files of our own workers come from a machine that ran them before. They are written only
+        before this one has started, and replace nothing.
+        """
         is_own = worker in self.servers.workers
         if self._closing.is_set() or (is_own and (self._only_present or self._thread.is_alive())):
             return
@@ -241,6 +246,6 @@ class Mirror:
                 write_atomic(path, data)
 
 
-def _urgent_part(member: Member) -> object:
-    """Return the part of a description whose changes others wait for."""
+def _urgent_status_fields(member: Member) -> object:
+    """Return the fields of a machine's status whose changes have to be sent at once."""
     return member.state, member.first_cut, member.results

@@ -1,4 +1,4 @@
-"""Reads the messages of machines with another protocol, as far as all versions agree on them.
+"""Reads the version-independent fields in messages of machines with another protocol version.
 
 That is the sender's name and id, and its published terms. `Terms.check_version` then refuses these.
 """
@@ -31,7 +31,7 @@ class Heading(msgspec.Struct):
 
 
 class TermsHeading(msgspec.Struct):
-    """The fields that terms have in every version."""
+    """The fields of a machine's published settings (`Terms`) that all versions of decent have."""
 
     decent: str
     workers: list[int]
@@ -44,7 +44,7 @@ class TermsHeading(msgspec.Struct):
 
 
 def read_heading(text: str) -> Heading | None:
-    """Return the heading of a message of any version; None if the text is no message."""
+    """Decode the version-independent fields of a message; None if `text` is not a message."""
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode(text, type=Heading)
     with suppress(msgspec.DecodeError):  # the release 2bbe3a4 sends only its files
@@ -55,7 +55,7 @@ def read_heading(text: str) -> Heading | None:
 
 
 def terms_in(heading: Heading) -> dict[int, TermsHeading]:
-    """Return the terms among the files of a message, by worker."""
+    """Return the version information in the files of a message, by worker."""
     found = {}
     for worker, files in (heading.files or {}).items():
         with suppress(KeyError, msgspec.DecodeError):

@@ -1,5 +1,4 @@
-"""The outcome of a run on several machines: that of this machine's workers, with the results of the
-others, and with what has become of machines that were not merged."""
+"""Combines the results of all machines, also those that left or failed, into the run's outcome."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ def of_all_machines(
     """Return the outcome of the whole run in `out`, given that of this machine. After that, the
     folder does not change any more.
 
-    The run has so many `workers`, of which at `least` so many have to be merged.
+    `workers` is the size of the run, and `least` the minimum number that have to be merged.
     """
     own = {result["id"]: result for result in outcome["results"]}
     mirror.stop()
@@ -40,13 +39,13 @@ def of_all_machines(
     ordered = [result for _, result in sorted((own | results).items())]
     merged = combine_results(ordered, out)["merged_among"]
 
-    machines = [_at_the_end(each, merged) for each in mirror.machines]
+    machines = [_with_final_state(each, merged) for each in mirror.machines]
     with suppress(OSError):
         write_machines(out, machines)
     gone = [each for each in machines if each.state in ENDS and not each.here]
     ended_early = {worker for each in gone for worker in each.workers} - {*merged, *own}
     ordered = [each for each in ordered if each["id"] not in ended_early or _has_left(each)]
-    notices = [_describe_end(each) for each in gone if not _is_in(each, ordered)]
+    notices = [_describe_end(each) for each in gone if not _has_reported_leaving(each, ordered)]
 
     faults = [*outcome["faults"]]
     if 0 < len(outcome["merged_among"]) < least:
@@ -55,7 +54,7 @@ def of_all_machines(
             faults.append({"worker": worker, "at_s": None, "what": what})
     has_failed = not (outcome["interrupted"] or all(map(_has_left, own.values())))
     if merged and own.keys().isdisjoint(merged) and has_failed:
-        faults.append(_missed_the_merge(machines))
+        faults.append(_missed_merge_fault(machines))
     return outcome | {
         **combine_results(ordered, out),
         "faults": faults,
@@ -65,14 +64,13 @@ def of_all_machines(
 
 
 def complete_results(own: Sequence[WorkerResult], out: Path) -> list[int]:
-    """Return the workers that were merged with those of the `own` results, and whose final result
-    is in `out`."""
+    """Return the workers that were merged with ours, and whose final result is in `out`."""
     phase = max((each.get("phase", 1) for each in own), default=1)
     merged = {worker for each in own for worker in each.get("merged_among") or []}
-    return [me for me in merged if _is_complete(RunFolder(out).worker(me).result, phase)]
+    return [me for me in merged if _is_final_result(RunFolder(out).worker(me).result, phase)]
 
 
-def _is_complete(file: Path, phase: int) -> bool:
+def _is_final_result(file: Path, phase: int) -> bool:
     """Return whether a worker has published its final result of this phase, which includes its
     statistics."""
     if not file.exists():
@@ -94,8 +92,8 @@ def _published_results(out: Path, workers: int, merged: Sequence[int]) -> dict[i
     }
 
 
-def _at_the_end(machine: Member, merged: Sequence[int]) -> Member:
-    """Return a machine in its final state, which it may not have told yet."""
+def _with_final_state(machine: Member, merged: Sequence[int]) -> Member:
+    """Return the machine with its final state inferred, as it may not have reported that yet."""
     state = machine.state
     if state in ("training", "merging", "silent") and {*machine.workers} & {*merged}:
         state = "done"
@@ -108,7 +106,7 @@ def _has_left(result: WorkerResult) -> bool:
     return result.get("ended") == "left"
 
 
-def _is_in(machine: Member, results: Sequence[WorkerResult]) -> bool:
+def _has_reported_leaving(machine: Member, results: Sequence[WorkerResult]) -> bool:
     """Return whether the results say already that this machine has left."""
     left = [each["id"] for each in results if _has_left(each)]
     return machine.state == "left" and machine.workers[0] in left
@@ -121,7 +119,7 @@ def _describe_end(machine: Member) -> str:
     return f"{text}: {machine.why}" if machine.why else text
 
 
-def _missed_the_merge(machines: Sequence[Member]) -> Fault:
+def _missed_merge_fault(machines: Sequence[Member]) -> Fault:
     names = " or ".join(each.name for each in machines if each.state == "done") or "their machines"
     what = f"the others were merged without this machine, so it has no model. Ask {names} for it"
     return {"worker": None, "at_s": None, "what": what}

@@ -57,8 +57,7 @@ class RendezvousAddress(NamedTuple):
 
 
 class Rendezvous:
-    """Registers this machine's `workers` at `address`, and mirrors the run in `folder` for as long
-    as its context.
+    """A context manager that registers `workers` at a rendezvous server, and syncs the run folder.
 
     `run` is the run's unique id; if it is empty, the server chooses one. `own` describes this
     machine, and another one is lost after a silence of `lost_s`.
@@ -134,13 +133,13 @@ class Rendezvous:
             now_s = time.perf_counter()
             if response is None:
                 if now_s > start_s + patience_s:
-                    raise self._no_answer(patience_s)
+                    raise self._no_answer_error(patience_s)
             elif response.occupied_by and now_s < occupied_until_s:
                 time.sleep(SYNC_S)
             else:
                 break
         if response.refused:
-            raise self._other_token()
+            raise self._wrong_token_error()
         if response.occupied_by:
             workers = " or ".join(map(str, self._workers))
             place = printable(response.occupied_by.partition("#")[0])
@@ -155,7 +154,7 @@ class Rendezvous:
         self.sync()
 
     def _serve(self) -> None:
-        """Serve the run at a free port of this machine, unless it has the first server."""
+        """Start a backup rendezvous server, unless this machine runs the main one."""
         member = self.mirror.own.member
         if self._server is None:
             host = route(self.address.host)
@@ -177,15 +176,15 @@ class Rendezvous:
             )
         is_alone = mirror.heard_others and not mirror.heard_ours and 0 not in self._workers
         if is_alone or self._first.refused:
-            raise self._other_token()
+            raise self._wrong_token_error()
 
-    def _other_token(self) -> ConfigError:
+    def _wrong_token_error(self) -> ConfigError:
         return ConfigError(
             f"the machines at {self.address} have another token than this one",
             remedy="set DECENT_TOKEN to the same text on all machines of the run",
         )
 
-    def _no_answer(self, patience_s: float) -> RuntimeFault:
+    def _no_answer_error(self, patience_s: float) -> RuntimeFault:
         if 0 in self._workers:
             remedy = (
                 "If it is a relay, check that it runs and can be reached. Otherwise check that "

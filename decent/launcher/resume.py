@@ -70,7 +70,7 @@ class Run(Strict, frozen=True):
     config: dict[str, Any] | None = None
     """the configuration that the run began with"""
     graph: str = ""
-    """digest of its topology, rates included"""
+    """digest of the topology, rates included"""
     location: tuple[str, int] | None = None
     """path and inode of the folder when the run began; a copy has others"""
     script: Script = NONE
@@ -107,7 +107,7 @@ class Run(Strict, frozen=True):
         return f"{self.id}+{self.resumed}" if self.resumed else self.id
 
     def named(self, name: str) -> Run:
-        """Return this run with the `name` in messages that several machines have agreed on."""
+        """Return a copy of this run with the `name`, "id" or "id+N", that machines agreed on."""
         id, _, resumed = name.partition("+")
         count = int(resumed) if resumed.isdecimal() else 0
         return msgspec.structs.replace(self, id=id, resumed=count, shared_name=name)
@@ -232,7 +232,7 @@ def with_local_script(out: Path, config: Config) -> Config:
     """If the run in `out` was copied from a machine that has its script in another place, return
     `config` with the file of that name in the current folder."""
     stored = config.script.file
-    if stored is None or Path(stored).is_file() or _began_in(out):
+    if stored is None or Path(stored).is_file() or _is_original_folder(out):
         return config
     local = Path(PureWindowsPath(stored).name)  # which knows both separators
     if not local.is_file():
@@ -292,7 +292,7 @@ def prepare_resume(out: Path, restarts: int = 0) -> Run:
             remedy="add --restarts 1 to let them rejoin with a neighbour's model",
         )
     if run.group_size > 1:
-        spans = _without_setback(out, run, spans)
+        spans = _prefer_recent_checkpoints(out, run, spans)
     run = msgspec.structs.replace(
         run,
         resumed=run.resumed + 1,
@@ -303,9 +303,11 @@ def prepare_resume(out: Path, restarts: int = 0) -> Run:
     return run if run.config is not None else _with_missing_fields(run, out, config)
 
 
-def _without_setback(out: Path, run: Run, spans: dict[int, Span]) -> dict[int, Span]:
-    """Return the consistent checkpoints `spans`, unless some workers have trained on for long after
-    them, because another one had left. Then return the newest of those."""
+def _prefer_recent_checkpoints(out: Path, run: Run, spans: dict[int, Span]) -> dict[int, Span]:
+    """Return the checkpoints `spans`, or newer ones if resuming at `spans` loses much training.
+
+    That happens if some workers trained on for long after another one had left.
+    """
     if all(span == run.checkpoints(out, me).spans()[-1] for me, span in spans.items()):
         return spans
     recent = read_stored(out, run.name, range(run.workers), run.group_size, []).spans
@@ -313,7 +315,7 @@ def _without_setback(out: Path, run: Run, spans: dict[int, Span]) -> dict[int, S
 
 
 def with_checkpoints(run: Run, out: Path, config: Config, spans: dict[int, Span]) -> Run:
-    """Return a generation of the run in `out` whose workers begin at the checkpoints `spans`."""
+    """Return `run`, set up so that its workers resume from the checkpoints `spans` in `out`."""
     before = read_run_file(out)
     run = msgspec.structs.replace(run, spans=spans)
     if run.apart:  # no machine leads, so each keeps the id that its checkpoints have
@@ -375,7 +377,7 @@ def was_begun_here(out: Path, worker: int) -> bool:
 
 
 def with_stored_method(out: Path, config: Config) -> Config:
-    """Return `config` with the way to average of the run in `out`, unless the user has chosen one.
+    """Return `config` with the averaging method of the run in `out`, unless the user chose one.
 
     An earlier release had other defaults, and its command has to continue its run.
     """
@@ -439,20 +441,19 @@ def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def folder_identity(out: Path) -> tuple[str, int]:
-    """Return the path and inode of a folder; a copy has others."""
+    """Return the path and inode of a folder, which distinguish it from a copy."""
     return str(out.resolve()), out.stat().st_ino
 
 
-def _began_in(out: Path) -> bool:
+def _is_original_folder(out: Path) -> bool:
     """Return whether the run began in this folder, which is not a copy."""
     began_at = read_run_file(out).location if RunFolder(out).identity.is_file() else None
     return began_at == folder_identity(out)
 
 
 def check_trusted(out: Path, config: Config) -> None:
-    """Raise UntrustedCode if `config` names code that the user has not named, unless this user owns
-    the folder `out` and the run began there."""
-    if belongs_to_user(out) and _began_in(out):
+    """Raise UntrustedCode if a copied run folder, or another user's, would run unapproved code."""
+    if belongs_to_user(out) and _is_original_folder(out):
         return
     script = config.script.program
     if script and not trust.is_trusted(script):

@@ -23,7 +23,7 @@ from decent.inputs.script import Script
 FOLDER = ".decent/secrets"
 """in the user's home"""
 _true_arguments: dict[Script, tuple[str, ...]] = {}
-"""of the scripts that this process has planned, because the home may be read-only"""
+"""each script's arguments with their secrets; in memory, because the home may be read-only"""
 
 
 def hide(config: Config) -> Config:
@@ -46,9 +46,9 @@ def reveal(config: Config) -> Config:
     arguments = _true_arguments.get(script)
     with suppress(OSError, RuntimeError, DamagedFile):  # RuntimeError: there is no home
         if arguments is None:
-            arguments = read_json(_file_of(script), tuple[str, ...])
+            arguments = read_json(_secrets_file(script), tuple[str, ...])
         else:
-            write_secret(_file_of(script), json.dumps(arguments).encode())
+            write_secret(_secrets_file(script), json.dumps(arguments).encode())
     if arguments is None:
         words = " ".join(credentials.leave_out_hidden(script.arguments)[1])
         raise ConfigError(
@@ -58,6 +58,6 @@ def reveal(config: Config) -> Config:
     return replace(config, script=replace(script, arguments=arguments))
 
 
-def _file_of(script: Script) -> Path:
+def _secrets_file(script: Script) -> Path:
     digest = hashlib.sha256(json.dumps(script.words).encode()).hexdigest()
     return Path.home() / FOLDER / f"{digest[:32]}.json"

@@ -40,25 +40,25 @@ from decent.transport.versions import EARLIER, OWN, RecentVersions, Version
 Place = tuple[str, int]
 """a host and a port"""
 SYNC_S = 0.25
-"""between two requests to the first server that answers"""
+"""the time between two requests to the first server that answers"""
 BACKUP_S = 1.0
-"""the same for the others"""
+"""the time between two requests to each other server"""
 MOST_SERVERS = 5
-"""that are used at the same time, with this machine's own"""
+"""the most servers in use at the same time, including this machine's own"""
 SEARCH_S, LONG_SEARCH_S = 1.0, 15.0
-"""between two attempts to reach an address: at first or if it has ever answered, and later"""
+"""the retry interval for an address, and the longer one for an address that has never answered"""
 ATTEMPTS = 30
-"""after which the search is slower"""
+"""the number of failed attempts after which LONG_SEARCH_S applies"""
 NEW_S = 10.0
 """after a longer pause, as when this process was suspended, a server's texts may be old"""
 ALL_KNOWN = 1 << 62
 """the count of a client that wants no texts"""
 TOLD_S = 10.0
-"""a machine with another protocol is mentioned again if it returns after so long"""
+"""the absence after which a machine with another protocol is reported again"""
 
 
 class Message(msgspec.Struct, omit_defaults=True):
-    """What the `sender` tells the other machines. Its status has no `files`."""
+    """A message from one machine to all others: its status, and optionally its workers' files."""
 
     sender: Member
     files: dict[int, dict[str, str]] | None = None
@@ -69,7 +69,7 @@ class Message(msgspec.Struct, omit_defaults=True):
 
 @dataclass(eq=False)
 class Link:
-    """The connection to the server at `place`, and what it has exchanged."""
+    """The connection to one rendezvous server, and what has been sent to it and read from it."""
 
     place: Place
     rank: int = -1
@@ -95,7 +95,7 @@ class Link:
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def forget(self) -> None:
-        """Note that the server has lost all texts."""
+        """Reset the sync state after the server has lost its data, so that all is sent again."""
         self.count = 0
         self.files = None
         self.status = None
@@ -103,7 +103,7 @@ class Link:
 
 
 class Servers:
-    """The servers of the run `name`, for the machine and folder at `location`.
+    """Sends and receives this machine's messages through all rendezvous servers of a run.
 
     `on_message(message, is_new)` is called for each message of another machine, in any thread. The
     message is None if it has another token. It `is_new` if it was sent a moment ago. The owner sets
@@ -118,13 +118,13 @@ class Servers:
         on_message: Callable[[Message | None, bool], None],
     ) -> None:
         self.workers: tuple[int, ...] = ()
-        """those that this machine claims"""
+        """the worker numbers that this machine claims"""
         self.run = ""
         """see `Request`"""
         self.files: Message | None = None
         self.status: Message | None = None
         self.documents: dict[str, str] = {}
-        """by digest"""
+        """the documents to upload, by digest"""
         self._name = name
         self._token = token
         self._location = location
@@ -141,7 +141,7 @@ class Servers:
         return [link for link in self._links.copy().values() if link.is_used]
 
     def link_to(self, place: Place) -> Link:
-        """Return the link to the server at `place`."""
+        """Return the connection to the server at this host and port; create it if necessary."""
         return self._links.setdefault(place, Link(place))
 
     def keep_in_touch(self, place: Place, rank: int = -1) -> None:
@@ -151,12 +151,12 @@ class Servers:
             if place not in self._threads and not self._closing.is_set():
                 link = self.link_to(place)
                 link.rank = rank
-                thread = threading.Thread(target=self._serve, args=[link], daemon=True)
+                thread = threading.Thread(target=self._sync_loop, args=[link], daemon=True)
                 self._threads[place] = thread
                 thread.start()
 
     def close(self, leaving: Leaving = "") -> None:
-        """Stop. If `leaving` is given (see `Request`), send it with the latest messages."""
+        """Disconnect from all servers. With `leaving` (see `Request`), sync once more first."""
         self._closing.set()
         for link in self.in_use if leaving else []:
             self.exchange(link, leaving)
@@ -166,12 +166,12 @@ class Servers:
                     link.client.close()
                     link.client = None
 
-    def _serve(self, link: Link) -> None:
+    def _sync_loop(self, link: Link) -> None:
         failures = 0
         wait_s = 0.0
         while not self._closing.wait(wait_s):
             wait_s = BACKUP_S
-            if not (link.is_used or self._is_wanted(link)):
+            if not (link.is_used or self._should_use_link(link)):
                 continue
             if (link.answers or accepts_connections(link.place)) and self.exchange(link):
                 failures = 0
@@ -180,8 +180,8 @@ class Servers:
                 failures += 1
                 wait_s = SEARCH_S if link.server or failures < ATTEMPTS else LONG_SEARCH_S
 
-    def _is_wanted(self, link: Link) -> bool:
-        """Return whether a link leads to a further server, and there is room for it."""
+    def _should_use_link(self, link: Link) -> bool:
+        """Return whether to use a connection: its server is no duplicate, and within the limit."""
         others = [each for each in self.in_use if each is not link]
         if link.server and any(each.server == link.server for each in others):
             return False
@@ -198,17 +198,17 @@ class Servers:
             response = self._exchange_texts(link, leaving)
             link.answers = response is not None
             with self._lock:
-                link.is_used = link.answers and not link.refused and self._is_wanted(link)
+                link.is_used = link.answers and not link.refused and self._should_use_link(link)
             return response
 
     def _exchange_texts(self, link: Link, leaving: Leaving) -> Response | None:
         if not link.server:
             first = self._ask(link, Request(self._name, (), self._location, self.run))
-            if first is None or self._leave_earliest_run_alone(link, first):
+            if first is None or self._avoid_legacy_run(link, first):
                 return first
         files = self.files
         status = self.status
-        text = "" if files is link.files else self._seal_message(files)
+        text = "" if files is link.files else self._encrypt_message(files)
         request = Request(
             self._name, self.workers, self._location, self.run, text, link.count, leaving
         )
@@ -228,28 +228,27 @@ class Servers:
         for each in response.texts:
             self._receive(each, are_new)
         for version in response.versions:
-            self._tell_of(version)
+            self._warn_of_version(version)
         link.server = response.server
         link.count = response.count
         link.files = files
         self._store_documents(link)
         if status is not link.status:
-            text = self._seal_message(status)
+            text = self._encrypt_message(status)
             location = self._location + STATUS
             if self._ask(link, Request(self._name, (), location, self.run, text, ALL_KNOWN)):
                 link.status = status
         return response
 
-    def _leave_earliest_run_alone(self, link: Link, response: Response) -> bool:
-        """Return whether the server and a machine there are of the release 2bbe3a4, whose run would
-        end at a message of ours.
+    def _avoid_legacy_run(self, link: Link, response: Response) -> bool:
+        """Return whether the server has a run of release 2bbe3a4, which our messages would crash.
 
         If so, read their messages, and send a text that they cannot decrypt. They then print that
         token or version differ.
         """
         if response.server:
             return False
-        headings = [read_heading(self._open(each) or "") for each in response.texts]
+        headings = [read_heading(self._decrypt(each) or "") for each in response.texts]
         if all(each is None or each.protocol for each in headings):
             return False
         for each in response.texts:
@@ -265,7 +264,7 @@ class Servers:
         return link.client.ask(request)
 
     def claim(self, workers: Sequence[int]) -> bool:
-        """Claim these workers at all servers, unless another machine has one of them."""
+        """Reserve worker numbers at all servers; return False if one of them is taken."""
         self.workers = tuple(workers)
         links = sorted(self.in_use, key=lambda link: link.server)  # the same order at all machines
         for position, link in enumerate(links):
@@ -292,7 +291,7 @@ class Servers:
             with link.lock:
                 response = self._ask(link, Request(f"{self._name}/{digest}", (), ""))
             for sealed in response.texts if response else []:
-                text = self._open(sealed)
+                text = self._decrypt(sealed)
                 if text is not None and self._digest(text) == digest:
                     return text
         return None
@@ -305,7 +304,7 @@ class Servers:
             request = Request(f"{self._name}/{digest}", (), "document", since=ALL_KNOWN)
             response = self._ask(link, request)
             if response is not None and not response.count:
-                request.text = self._seal(text)
+                request.text = self._encrypt(text)
                 response = self._ask(link, request)
             if response is not None:
                 link.documents.add(digest)
@@ -315,40 +314,40 @@ class Servers:
 
     # encryption and versions
 
-    def _seal_message(self, message: Message | None) -> str:
+    def _encrypt_message(self, message: Message | None) -> str:
         if message is None:
             return ""
         fields = {**msgspec.to_builtins(message), "protocol": OWN.protocol}
-        return self._seal(msgspec.json.encode(fields).decode())
+        return self._encrypt(msgspec.json.encode(fields).decode())
 
     def _receive(self, sealed: str, is_new: bool) -> None:
-        """Hand a message of another machine to the owner."""
-        text = self._open(sealed) or ""
+        """Decrypt and decode another machine's message, and pass it to `on_message`."""
+        text = self._decrypt(sealed) or ""
         heading = read_heading(text)
         message = None
         if heading is not None and heading.protocol != OWN.protocol:
-            message = self._reduce_to_terms(heading, is_new)
+            message = self._version_only_message(heading, is_new)
         elif heading is not None:
             with suppress(msgspec.DecodeError):
                 message = msgspec.json.decode(text, type=Message)
         self._on_message(message, is_new)
 
-    def _reduce_to_terms(self, heading: Heading, is_new: bool) -> Message:
-        """Return the message of a machine with another protocol: it has failed, has no workers in
-        this run, and publishes only its terms."""
+    def _version_only_message(self, heading: Heading, is_new: bool) -> Message:
+        """Convert a message of another protocol version into one that has only the sender's version
+        information, and marks the sender as failed."""
         terms = terms_in(heading)
         sender = Member(name=heading.sender.name, id=heading.sender.id, state="failed")
         if is_new:
             for each in terms.values():
-                self._tell_of(each.version)
+                self._warn_of_version(each.version)
         files = {
             worker: {TERMS: msgspec.json.encode(each).decode()} for worker, each in terms.items()
         }
         return Message(sender, files or None)
 
-    def _tell_of(self, version: Version) -> None:
-        """Print a line if a machine with another protocol has come. If this machine is the one
-        that comes, it gets an error instead."""
+    def _warn_of_version(self, version: Version) -> None:
+        """Warn that a machine with another protocol version tries to join. If we are the joining
+        machine, we get an error elsewhere instead."""
         status = self.status
         if status is None or status.sender.state == "failed":
             return
@@ -362,10 +361,10 @@ class Servers:
             remedy = "Install the same version on all machines"
             print(f"decent: warning: {text}. {remedy}", file=sys.stderr, flush=True)
 
-    def _seal(self, text: str) -> str:
+    def _encrypt(self, text: str) -> str:
         return seal(text, self._name, self._token)
 
-    def _open(self, sealed: str) -> str | None:
+    def _decrypt(self, sealed: str) -> str | None:
         return unseal(sealed, self._name, self._token)
 
 

@@ -1,5 +1,4 @@
-"""The models that a machine has in its run folder: which it can resume from, and the copies that it
-keeps of those that are replaced."""
+"""Finds the checkpoints that a machine can resume from, and backs up those that get replaced."""
 
 from __future__ import annotations
 
@@ -84,8 +83,7 @@ def keep_copy(out: Path, workers: Iterable[int], stored: Stored, group_size: int
 
 
 def _link_or_copy(source: Path, target: Path) -> None:
-    """A link takes no time and no space. It is safe because these files are replaced, and never
-    changed."""
+    """Hard-link a file, or else copy it. Linking is safe: these files never change in place."""
     target.parent.mkdir(parents=True, exist_ok=True)
     try:
         os.link(source, target)
@@ -94,7 +92,7 @@ def _link_or_copy(source: Path, target: Path) -> None:
 
 
 def set_aside(out: Path, worker: int) -> None:
-    """Move the folder of a worker that is another machine's from now on."""
+    """Archive the folder of a worker that another machine runs from now on."""
     files = RunFolder(out)
     if files.worker(worker).path.is_dir():
         files.earlier.mkdir(exist_ok=True)

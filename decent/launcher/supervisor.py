@@ -45,11 +45,11 @@ REFRESH_S = 0.2
 FROZEN_S = 10.0
 """added to `dead_s`: time without a report after which a worker that missed the merge is ended"""
 GRACE_S = 15.0
-"""between asking workers to leave and killing them"""
+"""the time between asking workers to exit and killing them"""
 KEEP_S = 5.0
-"""for a worker to finish its step after it was asked to stop"""
+"""the time that a worker gets to finish its step after it was asked to stop"""
 WRITE_S = 60.0
-"""for a worker to write its checkpoint or model after it was asked to stop"""
+"""the time that a worker gets to write its checkpoint or model after it was asked to stop"""
 
 NOT_RESTARTED = (
     "It was not restarted, because that is only possible in the first training of a script"
@@ -294,12 +294,12 @@ class Supervisor:
                 process.end(f"reported nothing for {patience_s:.0f} s after {event}")
 
     def _is_behind(self, process: WorkerProcess) -> bool:
-        """Return whether another worker is done, or in a later training of the script."""
+        """Return whether another worker is done, or has reached a later training phase."""
         return any(each.state == "done" or each.phase > process.phase for each in self.processes)
 
     def _record_early_ends(self) -> None:
-        """Record a fault for each worker whose script has ended while others train again, and tell
-        these not to wait for it."""
+        """Record a fault for each worker whose script exited while others began another training
+        phase, and tell the others not to wait for it."""
         if self._run.apart:
             return
         latest = max(process.phase for process in self.processes)
@@ -312,7 +312,7 @@ class Supervisor:
                 Endpoints(self.out).publish(process.worker, Endpoint(gone=what))
 
     def _release_stopped_workers(self) -> None:
-        """Let a worker leave that has saved its state because of a signal to it alone.
+        """Let a worker exit that has saved its state after a signal that only it received.
 
         It waits until all workers have saved theirs. If the signal was meant for the whole run, the
         supervisor receives it too, within KEEP_S.
@@ -367,7 +367,7 @@ class Supervisor:
             process.child.join()
 
     def _handle_exit(self, process: WorkerProcess, code: int) -> None:
-        """Note that a worker is done; or restart it, or record a fault."""
+        """Handle the exit of a worker's process: mark it done, restart it, or record a fault."""
         process.receive()
         started = process.state not in STARTING or process.phase > 1
         result = process.status.get("result")
@@ -399,7 +399,7 @@ class Supervisor:
             Endpoints(self.out).publish(process.worker, Endpoint(gone=reason.text))
 
     def _start_with_whole_batches(self, process: WorkerProcess) -> None:
-        """Start a worker as before, whose script has failed at its first smaller batches."""
+        """Restart a worker with full batches, after its script has failed on split batches."""
         worker = process.worker
         process.whole_because = process.status["whole_because"]
         for key in ("error", "own_steps", "steps_before"):
@@ -443,8 +443,8 @@ class Supervisor:
         }
 
     def _worker_result(self, process: WorkerProcess) -> WorkerResult:
-        """Return the result that a worker has reported. If there is none of the last training,
-        return its last step, and whether it has created a `Gossip` at all."""
+        """Return the result that a worker reported for the last training phase, or else a minimal
+        one with its last step and whether it created a `Gossip`."""
         ended = "unsaid" if process.status.get("gossip") else "none"
         unreported: WorkerResult = {
             "id": process.worker,

@@ -62,7 +62,7 @@ class WorkerProcess:
 
     @property
     def phase(self) -> int:
-        """Which training of its script the worker has reached, counted from 1."""
+        """The training phase that the worker is in, from 1; a script may train several times."""
         return self.status.get("phase", 1)
 
     def receive(self) -> None:

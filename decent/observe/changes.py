@@ -1,4 +1,4 @@
-"""Tell the user about workers whose changes of the model did not reach the others as usual.
+"""Warn about workers whose model updates were outliers, stale or empty.
 
 Every worker knows the verdicts on all means in which it took part (see `worker.merge.screening`).
 So the summary of each machine names the workers of other machines too.
@@ -13,11 +13,11 @@ from decent.observe.formatting import format_workers
 
 CHECK = "Check its learning rate and its data"
 OFTEN = 3
-"""a worker is named if it was suspect so often. Once, a peer may just have reported too little"""
+"""the number of suspect updates at which a worker is named; a single one may be a false alarm"""
 
 
 def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
-    """Return warnings about workers that were left out of means, or sent old parameters."""
+    """Return warnings about workers whose updates were outliers, stale or empty."""
     left_out = _workers_in_counter(results, "left_out")
     found = [
         f"worker {worker} changed the model far more than the other workers, so these changes "
@@ -27,7 +27,7 @@ def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
     found += [
         f"worker {worker} changed the model far more than the other workers. Its changes were "
         "used, because no majority showed which size is right. Compare the learning rates"
-        for worker in _often_suspect(results)
+        for worker in _frequent_outliers(results)
         if worker not in left_out
     ]
     outdated = _workers_in_counter(results, "outdated")
@@ -58,7 +58,7 @@ def left_out_of_merge(results: Sequence[WorkerResult]) -> list[int]:
 
 
 def sent_nothing(result: WorkerResult) -> str:
-    """Return a message if a worker's exchanges had nothing of what it learned, or an empty one."""
+    """Return an error message if a worker only ever sent its initial parameters; else ""."""
     if result.get("stale_since") != 0:
         return ""
     return (
@@ -67,12 +67,12 @@ def sent_nothing(result: WorkerResult) -> str:
     )
 
 
-def _often_suspect(results: Sequence[WorkerResult]) -> list[int]:
+def _frequent_outliers(results: Sequence[WorkerResult]) -> list[int]:
     counts = [(each.get("stats") or {}).get("suspect") or {} for each in results]
     return sorted({int(worker) for each in counts for worker in each if each[worker] >= OFTEN})
 
 
 def _workers_in_counter(results: Sequence[WorkerResult], counter: str) -> list[int]:
-    """Return the workers that this counter names at any worker."""
+    """Return the worker ids that appear under `stats[counter]` in any of the results."""
     stats = [each.get("stats") or {} for each in results]
     return sorted({int(worker) for each in stats for worker in each.get(counter) or ()})

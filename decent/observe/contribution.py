@@ -30,8 +30,8 @@ REMEDIES = {
 def contribution(
     steps: float | None, counters: Mapping[str, Any], merged_among: list[int] | None = None
 ) -> float | None:
-    """Return the contribution of a worker after so many local steps; None if it is not known, or
-    if the worker has no others to exchange with."""
+    """Return the fraction of a worker's `steps` whose effect has reached other workers; None if it
+    is unknown, or if the worker has no peers."""
     if merged_among and len(merged_among) > 1:
         return 1.0
     shared = counters.get("shared_steps")
@@ -41,14 +41,14 @@ def contribution(
 
 
 def _local_steps(record: Status | WorkerResult, otherwise: int | None) -> int | None:
-    """Return a worker's steps as `shared_steps` counts them."""
+    """Return a worker's own steps plus the step at which it joined; `otherwise` if unknown."""
     if "own_steps" not in record:
         return otherwise
     return record["own_steps"] + record.get("joined_after", 0)
 
 
 def of_status(status: Status) -> float | None:
-    """Return the contribution of a worker that runs."""
+    """Return the fraction of a running worker's steps that has reached other workers."""
     result = status.get("result") or {}
     return contribution(
         _local_steps(status, status.get("step")), status, result.get("merged_among")
@@ -56,7 +56,7 @@ def of_status(status: Status) -> float | None:
 
 
 def of_result(result: WorkerResult) -> float | None:
-    """Return the contribution of a worker that has ended, or has failed."""
+    """Return the fraction of a finished or failed worker's steps that reached other workers."""
     counters = result.get("stats") or result
     merged_among = None if _was_left_out(result) else result.get("merged_among")
     return contribution(_local_steps(result, result.get("steps")), counters, merged_among)
@@ -67,7 +67,7 @@ def _was_left_out(result: WorkerResult) -> bool:
 
 
 def describe_slow(counters: Mapping[str, Any], worker: int | None = None) -> str:
-    """Return a sentence if the worker with this status, or these `stats`, is too slow to matter."""
+    """Return a warning if a worker is too slow to matter; `counters` is its status or stats."""
     speed = counters.get("speed") or 1.0
     if speed >= SLOW:
         return ""
@@ -76,8 +76,7 @@ def describe_slow(counters: Mapping[str, Any], worker: int | None = None) -> str
 
 
 def warn_of_low(results: list[WorkerResult]) -> list[str]:
-    """Return a warning if the contribution of some workers is low, with the cause for the lowest
-    one and what to do."""
+    """Return a warning, with cause and remedy, if few of a worker's steps reached the others."""
     shares = {each["id"]: of_result(each) for each in results if not _was_left_out(each)}
     low = {me: share for me, share in shares.items() if share is not None and share < LOW}
     if not low:
@@ -111,7 +110,7 @@ def _explain_low_contribution(result: WorkerResult) -> str:
 
 
 def _remedy_for_method(result: WorkerResult) -> str:
-    """Return how a worker with this method shares more of its steps."""
+    """Return advice, for the run's averaging method, on getting more updates to other workers."""
     method = result.get("method")
     if method is not None and method["schedule"] == "continuous":
         return "check the connection to its peers"

@@ -27,7 +27,7 @@ COLUMNS = ("run", "worker", "step", "measure", "value")
 
 @dataclass
 class Curve:
-    """One measure of one worker; with `worker` None, of all workers."""
+    """The values of one metric over the steps, for one worker or (`worker` None) for all."""
 
     worker: int | None
     measure: str
@@ -48,7 +48,7 @@ def read_curves(run: Path) -> list[Curve]:
 
 
 def _read_points(run: Path) -> Iterator[tuple[int | None, float, dict[str, Any]]]:
-    """Yield (worker, step, measures) for each line of the journals."""
+    """Yield (worker, step, metrics) for each line of the run's metric logs."""
     files = RunFolder(run)
     for point in journal.read(files.curve, "curve", dict[str, Any]):
         yield None, point.pop("time", 0.0), point

@@ -16,13 +16,13 @@ from decent.files.machines import Member
 
 LEAST_POINTS = 8
 LEAST_STEPS = 100
-"""A machine is judged once its curve has so many points, and spans so many steps."""
+"""the minimum points and steps of a loss curve before its machine is judged"""
 STAYS = 0.9
 """A loss has not fallen if it keeps this share of its first value, and of the others' first."""
 FALLEN = 0.8
 """The others' loss has fallen if it is below this share of its first value."""
 APART = 1.5
-"""The loss of a harmful machine is so many times that of any other."""
+"""the minimum ratio of a harmful machine's loss to that of any other"""
 
 
 class Harm(NamedTuple):
@@ -33,7 +33,7 @@ class Harm(NamedTuple):
     others: float
 
     def describe(self) -> str:
-        """Return what was seen, and what to check."""
+        """Return a warning that the machine's loss stays high, with advice to check its data."""
         return (
             f"{self.machine.label} probably harms the model. Its training loss stays at "
             f"{self.loss:.3g}, while the others' has fallen to {self.others:.3g}. Check its data "
@@ -53,13 +53,13 @@ def find(members: Sequence[Member]) -> Harm | None:
     judged = [each for each in members if len(each.losses) >= LEAST_POINTS]
     for machine in judged:
         others = [each for each in judged if each is not machine]
-        if harm := _compare(machine, others):
+        if harm := _compare_losses(machine, others):
             return harm
     return None
 
 
-def _compare(machine: Member, others: Sequence[Member]) -> Harm | None:
-    """Compare a machine with the others, during the later half of its steps."""
+def _compare_losses(machine: Member, others: Sequence[Member]) -> Harm | None:
+    """Return a `Harm` if, in the later half of its steps, only this machine's loss stays high."""
     first_step, first_loss = machine.losses[0]
     last_step = machine.losses[-1][0]
     later = range((first_step + last_step) // 2, last_step + 1)

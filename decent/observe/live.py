@@ -50,9 +50,9 @@ STATES = (
 FAILED = ("dead", "failed")
 STYLES = {"starting": "dim", "waiting": "dim", "merging": "yellow", "done": "green", "left": "dim"}
 SPEED_OVER_S = 10.0
-"""Speed is measured over this time …"""
+"""the window over which speed is measured"""
 SPEED_AFTER_S = 1.0
-"""… and shown after this one."""
+"""the shortest measurement after which speed is shown"""
 SPARE_LINES = 10
 """lines of the terminal that are not rows of the table"""
 WIDE = 90
@@ -158,7 +158,7 @@ class View:
                 self._print(line)
 
     def _read_machines(self) -> None:
-        """Read who takes part, and print what has changed."""
+        """Reload the list of machines, and print which have joined, left or seem harmful."""
         if self._folder is None or self._clock() < self._machines_s + MACHINES_EVERY_S:
             return
         self._machines_s = self._clock()
@@ -178,15 +178,15 @@ class View:
         return self._shown
 
     def _line(self) -> str:
-        together = "" if self._console.is_terminal else self._work_of_all()
+        together = "" if self._console.is_terminal else self._describe_speedup()
         return ", ".join(filter(None, [self._describe(), self._speed_text, together, self.note]))
 
-    def _work_of_all(self) -> str:
+    def _describe_speedup(self) -> str:
         times = sooner.describe(sooner.first_of(self._statuses), len(self._statuses))
         return times or machines.describe_present_work(self._machines)
 
     def _describe(self) -> str:
-        """Return what the line says about the statuses."""
+        """Summarise the workers' statuses for the progress line."""
         return describe_statuses(self._statuses, len(self._names))
 
     def _headings(self) -> Sequence[str]:
@@ -220,8 +220,8 @@ class View:
             shown = sorted(self._machines, key=lambda each: each.state not in ACTIVE)
             room = max(rows - len(statuses) - 5, 2)
             more += ["", machines.machines_table(shown, self._console.width, room)]
-        if self._work_of_all():
-            more += ["", Text(self._work_of_all(), style="bold green")]
+        if self._describe_speedup():
+            more += ["", Text(self._describe_speedup(), style="bold green")]
         elapsed = time.strftime("%H:%M:%S", time.gmtime(self._clock() - self._start_s))
         title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
         return Group(title, "", table, *more, "", Text(self._line(), style="dim"))
@@ -311,7 +311,7 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0) -> str:
 
 
 def _describe_wait(statuses: Sequence[Status]) -> str:
-    """Return for whom the workers that have ended their training wait, if that takes a while."""
+    """Describe which peers the finished workers are waiting for; empty if the wait is short."""
     left_s = {
         peer: seconds
         for status in statuses
@@ -372,15 +372,14 @@ class Speed:
         if max(rates, default=0) <= 0:
             return ""
         text = f"{fmean(rates):.3g} steps/s per worker"
-        left_s = max(map(_left_s, training.values(), rates))
+        left_s = max(map(_remaining_s, training.values(), rates))
         if math.isfinite(left_s):
             text += f", {format_duration(left_s)} left"
         return text
 
 
 def _steps_per_second(seen: deque[tuple[float, int]], step: int, now_s: float) -> float:
-    """Add `step` to the steps that were seen, and return their number per second; 0 if it is not
-    known yet.
+    """Add `step` to the history `seen`, and return the recent steps per second; 0 if unknown.
 
     Of slow steps, only whole ones count.
     """
@@ -400,7 +399,7 @@ def _steps_per_second(seen: deque[tuple[float, int]], step: int, now_s: float) -
     return (last - first) / max(last_s - first_s, now_s - first_s - 1 / rate)
 
 
-def _left_s(status: Status, rate: float) -> float:
+def _remaining_s(status: Status, rate: float) -> float:
     """Return the seconds that a worker still needs; infinity if that is unknown."""
     steps = status.get("steps", status.get("end"))
     if not steps or rate <= 0:

@@ -1,5 +1,4 @@
-"""Show the machines of a run: a table of all, how much more they do than this one, and who comes
-and goes."""
+"""Show the machines of a run: a table, their combined throughput, and who joins or leaves."""
 
 from __future__ import annotations
 
@@ -31,8 +30,8 @@ def machines_of(summary: Summary) -> list[Machine]:
 
 
 def machines_table(machines: Sequence[Machine], width: int = 1000, rows: int = 1000) -> Table:
-    """Return a table of the machines, for a screen with room for this width and so many rows."""
-    work = _with_batch_sizes(machines, [each.own_steps for each in machines])
+    """Return a table of the machines that fits in `width` columns, with at most `rows` machines."""
+    work = _steps_to_samples(machines, [each.own_steps for each in machines])
     columns: dict[str, list[str]] = {
         "machine": [each.name + (" (this)" if each.here else "") for each in machines],
         "worker": [", ".join(map(str, each.workers)) for each in machines],
@@ -46,7 +45,7 @@ def machines_table(machines: Sequence[Machine], width: int = 1000, rows: int = 1
     used = sum(widths) + 3 * len(widths)
     if any(each.arguments for each in machines) and width - used > len("arguments"):
         columns["arguments"] = [
-            _end_of(shlex.join(each.arguments), width - used) for each in machines
+            _truncate_left(shlex.join(each.arguments), width - used) for each in machines
         ]
     table = make_table(*columns)
     for column in table.columns:
@@ -59,13 +58,13 @@ def machines_table(machines: Sequence[Machine], width: int = 1000, rows: int = 1
     return table
 
 
-def _end_of(text: str, length: int) -> str:
-    """Shorten arguments at their beginning, which all machines have in common."""
+def _truncate_left(text: str, length: int) -> str:
+    """Shorten `text` to `length` by cutting its start, where machines' arguments are equal."""
     return text if len(text) <= length else f"…{text[1 - length :]}"
 
 
-def _with_batch_sizes(machines: Sequence[Machine], steps: Sequence[float]) -> list[float]:
-    """Return steps as samples, if the batch size of every machine that has made some is known."""
+def _steps_to_samples(machines: Sequence[Machine], steps: Sequence[float]) -> list[float]:
+    """Convert each machine's steps to samples; keep the steps if a batch size is unknown."""
     pairs = [*zip(machines, steps, strict=True)]
     if all(machine.batch_size for machine, count in pairs if count):
         return [count * machine.batch_size for machine, count in pairs]
@@ -74,20 +73,20 @@ def _with_batch_sizes(machines: Sequence[Machine], steps: Sequence[float]) -> li
 
 def describe_total_work(machines: Sequence[Machine]) -> str:
     """Return how much more work all machines have done than this one; empty if none has helped."""
-    ratio = _ratio(machines, [each.own_steps for each in machines])
+    ratio = _format_work_ratio(machines, [each.own_steps for each in machines])
     count = sum(bool(each.own_steps) for each in machines)
     return f"{count} machines have done {ratio} times the work of this one" if ratio else ""
 
 
 def describe_present_work(machines: Sequence[Machine]) -> str:
-    """Return the same for the present speed of those that train."""
+    """Describe the current throughput of all machines relative to this one; empty if none helps."""
     training = [each for each in machines if each.state == "training" and each.steps_per_s]
-    ratio = _ratio(training, [each.steps_per_s or 0.0 for each in training])
+    ratio = _format_work_ratio(training, [each.steps_per_s or 0.0 for each in training])
     return f"{len(training)} machines do {ratio} times the work of this one" if ratio else ""
 
 
-def _ratio(machines: Sequence[Machine], steps: Sequence[float]) -> str:
-    work = _with_batch_sizes(machines, steps)
+def _format_work_ratio(machines: Sequence[Machine], steps: Sequence[float]) -> str:
+    work = _steps_to_samples(machines, steps)
     own = sum(amount for each, amount in zip(machines, work, strict=True) if each.here)
     return f"{sum(work) / own:.1f}" if 0 < own < sum(work) else ""
 
@@ -99,7 +98,7 @@ class News:
         self._is_there: dict[str, bool] = {}  # by id
 
     def __call__(self, members: Sequence[Member]) -> Iterator[str]:
-        """Yield a sentence for each."""
+        """Yield a message for each machine that has come or gone since the last call."""
         for member in members:
             before = self._is_there.get(member.id)
             if member.here:

@@ -49,7 +49,7 @@ def _state_samples(status: Status) -> Mapping[str, float | None]:
     return {f'state="{state}"': int(state == present) for state in (*STATES, "ready", *FAILED)}
 
 
-def _since_exchange(status: Status) -> Mapping[str, float | None]:
+def _seconds_since_exchange(status: Status) -> Mapping[str, float | None]:
     if status.get("state") != RUNNING:
         return {}
     now = time.time()
@@ -83,7 +83,7 @@ METRICS = (
     Metric(
         "decent_since_exchange_seconds",
         "Time since the last exchange with a neighbour, or since training began.",
-        _since_exchange,
+        _seconds_since_exchange,
     ),
     Metric(
         "decent_silent_neighbours",

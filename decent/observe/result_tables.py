@@ -103,15 +103,14 @@ def _with_printable_texts(value: Any) -> Any:
 
 
 def known_workers(summary: Summary) -> list[WorkerSummary]:
-    """Return the workers of a summary, without empty places, and without those of other machines
-    that have sent no result."""
+    """Return the summary's workers, except unused slots and remote workers without a result."""
     if "machines" not in summary:
         return summary["workers"]
     return [each for each in summary["workers"] if each["ended"] is not None]
 
 
 def describe_work(summary: Summary) -> str:
-    """Return the workers' own steps, if they differ, and the share of the data that was seen."""
+    """Describe how many steps each worker computed itself, and how much of the data was seen."""
     shown = _shown_workers(known_workers(summary))
     made = [each.get("own_steps", each["steps"]) for each in shown]
     parts = []
@@ -233,8 +232,8 @@ def _describe_fault(summary: Summary, fault: Fault) -> str:
 
 
 def has_metrics(summary: Summary) -> bool:
-    """Return whether the metrics of the models are worth a table. If the models were compared on
-    the data of all workers, only other methods are."""
+    """Return whether to show the table of metrics. If the run has a table of held-out losses, it is
+    shown only for a comparison with all-reduce."""
     has_other_methods = "all-reduce" in (summary["compare"] or {})
     if summary.get("held_out"):
         return has_other_methods
@@ -242,7 +241,7 @@ def has_metrics(summary: Summary) -> bool:
 
 
 def metrics_table(summary: Summary) -> Table:
-    """Return the task's metrics of the models that the run made, and of other methods."""
+    """Return a table of the metrics of the workers' models, the merged model and the baselines."""
     among = summary["merged_among"]
     compare = summary["compare"] or {}
     merged = "merged model"

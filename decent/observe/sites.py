@@ -1,4 +1,4 @@
-"""What a run has brought each worker, measured on its own held-out data."""
+"""Compares each worker's own held-out metrics: at the start, trained alone, and after the merge."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Say how much sooner a script without a Gossip ends than it would alone."""
+"""Describe the speed-up of an unmodified script over training alone."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from decent.files.records import Sooner, Status, WorkerResult
 from decent.runtime.shared.waiting import format_duration
 
 WORTH = 1.05
-"""A lower speed, divided by that alone, is no gain."""
+"""the lowest speed-up that counts as a gain"""
 
 
 def first_of(records: Iterable[Status | WorkerResult]) -> Sooner | None:
-    """Return the times of the first of these workers that has measured them."""
+    """Return the speed-up measurement of the first worker that has one, or None."""
     return next((each["sooner"] for each in records if each.get("sooner")), None)
 
 
 def describe(sooner: Sooner | None, workers_here: int) -> str:
-    """Return a sentence about the times of a machine that has so many workers; empty for None."""
+    """Describe the speed-up over training alone in a sentence; empty if it was not measured."""
     if sooner is None or not sooner["took_s"]:
         return ""
     alone = "this machine alone" if workers_here == 1 else "one worker alone"

@@ -80,7 +80,7 @@ def line(axes: Any, x: Sequence[float], y: Sequence[float], label: str, **option
 
 
 def bars(axes: Any, rows: Sequence[dict[str, Any]], names: str, key: str, marked: str) -> None:
-    """Draw a bar for the figure `key` of each row that has it: a mean with its spread.
+    """Draw a bar chart of the column `key` of `rows`: means, with error bars.
 
     The column `names` labels the bars; the one named `marked` has another colour.
     """

@@ -57,7 +57,7 @@ from decent.topology.summary import summarise_topology
 from decent.version import VERSION
 
 ENOUGH_DUE = 10
-"""If so many exchanges were due and none was made, that is not a coincidence."""
+"""the number of scheduled exchanges from which completing none is a fault"""
 MOST_DATA = 0.9
 """A run that has seen less of the data that it was planned for is worth a warning."""
 
@@ -176,8 +176,8 @@ def without_non_finite(value: Any) -> Any:
 def _method_and_graph(
     config: Config, topology: Topology, outcome: Outcome
 ) -> tuple[MethodNames, TopologySummary]:
-    """Return the method and the graph that have run. A script or a round-based method may have
-    replaced those of the configuration."""
+    """Return the averaging method and topology that the run really used. A script or a round-based
+    method may have replaced those of the configuration."""
     reports: list[Outcome | WorkerResult] = [outcome, *_reported_results(outcome)]
     method = next((each["method"] for each in _reported_results(outcome) if "method" in each), None)
     method = method or planned_method(config)
@@ -242,7 +242,7 @@ def _mean_metrics(metrics: Sequence[Mapping[str, float]]) -> Figures:
 
 
 def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
-    """Return the faults that the outcome does not list itself, in the format of summary.json.
+    """Return the faults that follow from the results, such as a worker that never merged.
 
     `apart` is true if workers neither exchange nor merge. An interrupted run has no faults because
     its workers stopped early.
@@ -253,11 +253,13 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
     found = []
     if not interrupted:
         for result in ended:
-            what = _wrong_end(result, apart) or _no_exchange(result, len(ended))
+            what = _describe_bad_exit(result, apart) or _describe_missing_exchanges(
+                result, len(ended)
+            )
             what = what or changes.sent_nothing(result)
             if what:
                 found.append(_make_fault(result["id"], what))
-    found += _wrong_files(outcome)
+    found += _model_file_faults(outcome)
     here = _reported_results(outcome)
     all_left = bool(here) and all(result.get("ended") == "left" for result in here)
     merges = not (apart or interrupted or all_left)
@@ -275,8 +277,8 @@ def _make_fault(worker: int | None, what: str) -> Fault:
     return {"worker": worker, "at_s": None, "what": what}
 
 
-def _wrong_end(result: WorkerResult, apart: bool) -> str:
-    """Return why the end of a worker is a fault, or an empty string."""
+def _describe_bad_exit(result: WorkerResult, apart: bool) -> str:
+    """Return an error message if a worker ended wrongly, such as without merging; else ""."""
     steps = result.get("steps") or 0
     planned = result.get("planned")
     after = (
@@ -301,7 +303,7 @@ def _wrong_end(result: WorkerResult, apart: bool) -> str:
     return ends.get(str(result.get("ended")), "")
 
 
-def _no_exchange(result: WorkerResult, workers: int) -> str:
+def _describe_missing_exchanges(result: WorkerResult, workers: int) -> str:
     """Return a message if a worker has not exchanged models, although many exchanges were due."""
     stats = result.get("stats") or {}
     due = _planned_exchanges(stats)
@@ -325,7 +327,7 @@ def _planned_exchanges(stats: dict[str, Any]) -> int:
     return int((stats.get("started") or 0) + sum((stats.get("skipped") or {}).values()))
 
 
-def _wrong_files(outcome: Outcome) -> Iterator[Fault]:
+def _model_file_faults(outcome: Outcome) -> Iterator[Fault]:
     """Yield a fault if there are several merged models, and for each that was not written."""
     results = _reported_results(outcome)
     files = sets.result_files(each.get("merged_among") or [] for each in results)
@@ -403,7 +405,7 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     elif not (apart or outcome.get("interrupted") or others_left):
         results = _reported_results(outcome)
         if len(results) > 1 or len(outcome.get("machines", [])) < 2:  # else they say who has gone
-            found += _trained_alone(results) or contribution.warn_of_low(results)
+            found += _warn_if_trained_alone(results) or contribution.warn_of_low(results)
     return found
 
 
@@ -431,7 +433,7 @@ def _warn_of_unseen_data(results: list[WorkerResult]) -> list[str]:
 
 
 def _warn_of_other_split(results: list[WorkerResult]) -> list[str]:
-    """Return a warning if workers have divided equally many samples, but not the same ones."""
+    """Return a warning if workers' data sets have the same size but different samples."""
     known = [(each["id"], *each["data"]) for each in results if "data" in each]
     for (one, samples, ours), (other, as_many, theirs) in combinations(known, 2):
         if samples == as_many and ours != theirs:
@@ -453,8 +455,8 @@ def _others_have_left(outcome: Outcome) -> bool:
     return len(remaining) == 1 and (len(results) > 1 or have_ended)
 
 
-def _trained_alone(results: list[WorkerResult]) -> list[str]:
-    """Return a warning if only one worker took part, although the run has places for others."""
+def _warn_if_trained_alone(results: list[WorkerResult]) -> list[str]:
+    """Return a warning if only one worker took part, although the run had slots for others."""
     if len(results) != 1:
         return []
     stats = results[0].get("stats") or {}

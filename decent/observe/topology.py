@@ -77,8 +77,7 @@ def render_topology(
 def exchange_times(
     topology: Topology, parameters: float, step_s: float
 ) -> tuple[list[float], float]:
-    """Return the seconds that an exchange takes on each edge at the rate that the links allow, and
-    this rate."""
+    """Return each edge's seconds per exchange at the recommended exchange rate, and that rate."""
     rate = recommended_rate(topology, parameters, step_s)
     rates = topology.with_models_per_worker(rate).rates
     taken_s = capacity.exchange_times(topology, parameters, [each / step_s for each in rates])
@@ -161,7 +160,7 @@ def draw_rate_matrix(topology: Topology) -> str:
 def as_dict(
     topology: Topology, parameters: float | None = None, step_s: float = 1.0
 ) -> dict[str, Any]:
-    """Return figures, names and edges; rates are exchanges per local step."""
+    """Return a topology's statistics, workers and edges for JSON; rates are per local step."""
     computable = topology.n <= LARGEST_SPECTRUM  # of a larger one it may take hours
     found = {
         "family": topology.family,
@@ -202,11 +201,11 @@ def render_comparison(optimum: Optimum) -> RenderableType:
         ratio = equal[key] / best[key]
         table.add_row(label, f"{equal[key]:.4g}", f"{best[key]:.4g}", f"{ratio:.3g}")
     table.add_row("unused edges", "0", f"{len(optimum.dropped)} of {len(optimum.uniform.edges)}")
-    return Group(table, Padding(_by_rate(optimum.optimised), (1, 0, 0, 0)))
+    return Group(table, Padding(_edges_by_rate_table(optimum.optimised), (1, 0, 0, 0)))
 
 
-def _by_rate(topology: Topology) -> Table:
-    """Return the edges of each rate (to three digits), the highest first."""
+def _edges_by_rate_table(topology: Topology) -> Table:
+    """Return a table of the edges grouped by exchange rate, the highest first."""
     groups: dict[str, list[Edge]] = {}
     for edge, rate in zip(topology.edges, topology.rates, strict=True):
         groups.setdefault(f"{rate:.3g}", []).append(edge)
@@ -228,7 +227,7 @@ def _borderless_table(*headings: str) -> Table:
 
 
 def comparison_as_dict(optimum: Optimum) -> Mapping[str, Any]:
-    """Return the same comparison for programs, and the optimised topology with all its edges."""
+    """Return the comparison of uniform and optimised rates, and the new topology, for JSON."""
     return {
         "uniform": mixing_figures(optimum.uniform),
         "optimised": mixing_figures(optimum.optimised),

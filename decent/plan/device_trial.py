@@ -28,7 +28,7 @@ from decent.runtime.world import here
 
 STEPS = 100
 STEP_S = 0.05
-"""A step takes at least so long, as in a real training."""
+"""the minimum duration of a step, to resemble real training"""
 RATE = 0.1
 FEATURES = 32
 PROBE = 1 << 20
@@ -36,15 +36,15 @@ PROBE = 1 << 20
 MOST_LAG = 0.25
 """the error of the probe before the merge, as a share of its mean. Without exchanges it is half"""
 MOST_ERROR = 1e-3
-"""the same after the merge"""
+"""the largest relative error of the probe after the merge"""
 MOST_LOSS = 1.25
-"""times that of the CPU"""
+"""the largest ratio of the loss to that on the CPU"""
 SETTINGS = {"schedule.scale_lr": False, "work.shared": False}
 
 
 class Trial(NamedTuple):
-    """The measurements of one worker. `lag` and `error` are the relative errors of the probe before
-    and after the merge."""
+    """One worker's result of the device test. `lag` and `error` are the relative errors of a test
+    parameter with a known average, before and after the merge."""
 
     device: str
     loss: float
@@ -56,13 +56,14 @@ class Trial(NamedTuple):
 
     @property
     def is_right(self) -> bool:
-        """True if the probe and the loss are as they should be."""
+        """True if the loss and the averaging errors are within their tolerances."""
         has_learned = self.loss <= MOST_LOSS * self.cpu_loss
         return has_learned and self.lag <= MOST_LAG and self.error <= MOST_ERROR
 
 
 def try_devices(devices: Sequence[str]) -> list[Trial]:
-    """Return what each worker has found. Raises RuntimeFault with the error of one that fails."""
+    """Train a test model with two workers on each device, and return each worker's result. Raises
+    RuntimeFault if one fails."""
     workers = 2 * len(devices)
     with TemporaryDirectory() as folder:
         arguments = [folder, *devices]
@@ -76,7 +77,7 @@ def try_devices(devices: Sequence[str]) -> list[Trial]:
 
 
 class Model(nn.Module):
-    """A regression, and the probe."""
+    """A small regression network, plus a test parameter, `probe`, whose true average is known."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -92,7 +93,7 @@ class Model(nn.Module):
         return nn.functional.mse_loss(self.net(x)[:, 0], x[:, 0].sin() + x[:, 1] * x[:, 2] / 4)
 
     def probe_error(self, workers: int) -> float:
-        """Return how far the probe is from the mean of all steps, as a share of that mean."""
+        """Return the relative error of the test parameter's change against exact averaging."""
         wrong = self.probe.detach() - (10 + workers) * self.pattern
         return float(wrong.cpu().nan_to_num(torch.inf).norm() / self.pattern.cpu().norm()) / workers
 

@@ -58,7 +58,7 @@ def forecast(
     step_s: float | None = None,
     measured: Measured | None = None,
 ) -> dict[str, Any]:
-    """Return the estimate: sizes in bytes, times in seconds, and rates per local step.
+    """Estimate a run's needs: sizes in bytes, times in seconds, and rates per local step.
 
     `topology` must have links. `step_s` is the time of a local step, if the run will be on machines
     of another speed. For a script, give what was `measured`.
@@ -147,9 +147,11 @@ def forecast(
 def _forecast_continuous(
     topology: Topology, parameters: int, step_s: float, uplink_bps: float | None
 ) -> dict[str, Any]:
-    """Return how many `bits` per parameter and step a worker's links carry to all others together
-    (None: no limit), how many it sends, the `steps` of a round, and which `share` of the values
-    a round sends."""
+    """Estimate one worker's traffic under continuous averaging.
+
+    `bits` is what its links carry per parameter and step to all peers together (None: no limit),
+    and `sent_bits` what it sends. A round takes `steps`, and sends a `share` of the values.
+    """
     peers = topology.n - 1
     everywhere = dict.fromkeys(topology.edges, 1.0)
     one_bit = parameters / VALUE_BITS  # for each parameter, as values in single precision
@@ -180,7 +182,7 @@ def _forecast_edge(rate: float, link: Link, seconds: float, step_s: float) -> di
 
 
 def _measure_steps(config: Config, topology: Topology) -> Measured:
-    """Make a few steps of a task."""
+    """Train the task for a few steps, and return its model size, step time and memory use."""
     before_mb = peak_mb()
     trainer = Trainer.of(config, 0, topology.n)
     layout = Layout.of(trainer.model)

@@ -50,7 +50,7 @@ def measure(
     """
     names = [host.name.rpartition("@")[2] for host in machines]
     if len(names) < 2:
-        message = "one host has no links to others"
+        message = "cannot measure links with only one host"
         raise ConfigError(message, remedy="give two or more hosts, such as berlin,oslo")
     if len({*names}) < sum(host.workers for host in machines):
         raise ConfigError("a host is given more than once", remedy="give each host once")
@@ -149,7 +149,7 @@ def read_bandwidths(trace: Iterable[Event]) -> dict[int, float]:
 
 
 def read_throughputs(trace: Iterable[Event], start: float, end: float) -> dict[int, float]:
-    """Return how much each peer has sent in Mbit/s, from one local time to another."""
+    """Return the Mbit/s received from each peer between the local steps `start` and `end`."""
     chunks = Counter(
         event.peer for event in trace if event.event == "apply" and start <= event.t < end
     )

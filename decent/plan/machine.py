@@ -54,7 +54,7 @@ class MachineFinding(NamedTuple):
 def check_machine(
     config: Config, topology: Topology, workers: Sequence[int] = (), host: str | None = None
 ) -> Iterator[MachineFinding]:
-    """Yield a finding for each subject.
+    """Check this machine's software, hardware, limits and network; yield each check's result.
 
     `workers` are those that will run on this machine; by default all. `topology` must have links.
     `host` is an address or a network interface of this machine.
@@ -142,7 +142,7 @@ def _check_averaging(config: Config) -> MachineFinding:
     devices = find_devices(AUTO if config.runtime.device == "cpu" else config.runtime.device)
     remedy = "please report this, with all that this command has printed"
     try:
-        with warnings.catch_warnings(action="ignore", category=InputWarning):  # they share cards
+        with warnings.catch_warnings(action="ignore", category=InputWarning):  # they share GPUs
             trials = try_devices(devices)
     except RuntimeFault as error:
         return MachineFinding("averaging", f"fails on {', '.join(devices)}: {error}", remedy, True)

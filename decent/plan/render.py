@@ -21,8 +21,7 @@ LEAST_BITS = 0.1
 
 
 def render_forecast(forecast: dict[str, Any]) -> RenderableType:
-    """Return the figures of `bench.forecast`, the busiest edges, and what to change if one of them
-    is too slow."""
+    """Render a run's estimated needs, its busiest edges, and advice if the links are too slow."""
     rows = make_label_table(dict(_figure_rows(forecast)))
     edges = sorted(forecast["edges"], key=lambda edge: edge["made"])
     if forecast["continuous"]:
@@ -45,7 +44,7 @@ def render_forecast(forecast: dict[str, Any]) -> RenderableType:
 
 
 def _judge_link_speed(bits: float | None) -> str:
-    """Return what to expect of links that carry so many bits per parameter and step."""
+    """Say whether links that carry `bits` per parameter and step are fast enough."""
     if bits is None or bits >= GOOD_BITS:
         return "The links are fast enough for this model."
     remedy = "Make steps longer by gradient accumulation, or train an adapter"

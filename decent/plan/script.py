@@ -21,12 +21,12 @@ STEPS = 3
 """the least number of steps that are measured"""
 
 
-class _Enough(Exception):
-    """Ends the run."""
+class _MeasurementDone(Exception):
+    """Stops the trial run once enough steps have been timed."""
 
 
 def measure_script(config: Config) -> tuple[Measured, int | None]:
-    """Return what the first steps of the script in `config` show, and its planned number of steps.
+    """Run the script briefly; return its step time and model size, and its planned steps.
 
     Raises ConfigError if it ends before, or does not use decent.Gossip.
     """
@@ -40,10 +40,10 @@ def measure_script(config: Config) -> tuple[Measured, int | None]:
             if step and (not seen or step > seen[-1][1]):
                 seen.append((time.perf_counter(), step))
         if seen and seen[-1][1] >= seen[0][1] + STEPS and seen[-1][0] > seen[0][0] + MEASURING_S:
-            raise _Enough
+            raise _MeasurementDone
 
     alone = replace(config, workers=1, topology=replace(config.topology, name="line"))
-    with TemporaryDirectory() as folder, suppress(_Enough):
+    with TemporaryDirectory() as folder, suppress(_MeasurementDone):
         launch(alone, Path(folder), on_status=watch)
     if len(seen) < 2 or "parameters" not in model:
         raise ConfigError(

@@ -17,6 +17,6 @@ FAST_PATHS = LINUX and os.environ.get("DECENT_PORTABLE") != "1"
 
 
 def require_linux(what: str) -> None:
-    """Raise ConfigError on another system. `what` is a command or an option."""
+    """Raise ConfigError unless this is Linux. `what` is the command or option that needs it."""
     if not LINUX:
         raise ConfigError(f"{what} needs Linux")

@@ -16,40 +16,40 @@ from pathlib import Path
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 VISIBLE_FOR_AMD = "HIP_VISIBLE_DEVICES"
-"""has priority if it is set"""
+"""overrides CUDA_VISIBLE_DEVICES if it is set"""
 AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
 ANSWER_S = 20.0
-"""A driver that has to wake several cards takes some seconds."""
+"""A driver that has to wake several GPUs takes some seconds."""
 
 
-def _variable() -> str:
+def _visible_devices_variable() -> str:
     return VISIBLE_FOR_AMD if VISIBLE_FOR_AMD in os.environ else VISIBLE
 
 
 def are_chosen() -> bool:
-    """Return whether the user or a job scheduler has said which cards to use."""
-    return _variable() in os.environ
+    """Return whether the user or a job scheduler has set which GPUs are visible."""
+    return _visible_devices_variable() in os.environ
 
 
 def visible() -> list[str]:
-    """Return the cards that this process may use, by their names in `VISIBLE`."""
+    """Return the GPUs that this process may use, as CUDA_VISIBLE_DEVICES names them."""
     if not are_chosen():
         return [str(number) for number in range(_count_nvidia() or _count_amd())]
-    names = (each.strip() for each in os.environ[_variable()].split(","))
+    names = (each.strip() for each in os.environ[_visible_devices_variable()].split(","))
     return [*takewhile(re.compile(r"\d+|(GPU|MIG)-.+").fullmatch, names)]  # as CUDA reads it
 
 
 def show_only(worker: int, count: int = 1) -> bool:
-    """Hide all cards from this process except the `count` that belong to `worker`.
+    """Hide all GPUs from this process except the `count` that belong to `worker`.
 
-    `worker` counts the workers of this machine from 0. Workers share cards if the machine has too
+    `worker` counts the workers of this machine from 0. Workers share GPUs if the machine has too
     few for all. If it has fewer than `count`, nothing is hidden, and the result is false.
     """
     names = visible()
     groups = len(names) // count
     if groups:
         first = worker % groups * count
-        os.environ[_variable()] = ",".join(names[first : first + count])
+        os.environ[_visible_devices_variable()] = ",".join(names[first : first + count])
     return bool(groups)
 
 
@@ -66,6 +66,6 @@ def _count_nvidia() -> int:
 def _count_amd() -> int:
     count = 0
     for node in AMD_NODES.glob("*/properties"):
-        with suppress(OSError):  # a container may not read those of other cards
+        with suppress(OSError):  # a container may not read those of other GPUs
             count += bool(re.search(rb"^simd_count [1-9]", node.read_bytes(), re.MULTILINE))
     return count

@@ -16,7 +16,7 @@ from decent.system.spawn import Spawned
 
 
 class SpawnedChild:
-    """A new interpreter, with the attributes of a `ForkedChild`."""
+    """A child process in a new Python interpreter, with the same interface as `ForkedChild`."""
 
     def __init__(self, main: Callable[..., None], *arguments: Any) -> None:
         spawned = Spawned(main, arguments, worker_variables(), own_group=True)

@@ -12,7 +12,7 @@ from decent.system import WINDOWS
 NO_LINKS: int = getattr(os, "O_NOFOLLOW", 0)
 """a flag of `os.open`: refuse a symbolic link. On Windows only privileged users can create one"""
 BINARY: int = getattr(os, "O_BINARY", 0)
-"""another one: without it, Windows changes the ends of lines"""
+"""a flag of `os.open`: without it, Windows changes line endings"""
 REPLACE_S = 5.0
 """how long a reader may keep a file from being replaced"""
 

@@ -33,8 +33,7 @@ class Fork:
             _run_and_exit(main, keep)
 
     def poll(self) -> int | None:
-        """Return the exit code; None while the process lives, UNKNOWN if other code of this process
-        has asked for it."""
+        """Return the exit code; None while it runs, UNKNOWN if other code has reaped it."""
         if self._code is None:
             try:
                 pid, status = os.waitpid(self.pid, os.WNOHANG)

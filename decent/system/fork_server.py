@@ -104,7 +104,7 @@ def socket_folder() -> str:
 
 @contextmanager
 def _without_main_module() -> Iterator[None]:
-    """Let processes that start in this block not import the program that runs here.
+    """Keep processes that start in the `with` block from importing the parent's `__main__`.
 
     multiprocessing imports it in each child. A program that starts a run, and does not check
     `__name__`, would start it again there. Workers need nothing from it.

@@ -70,7 +70,7 @@ def _new_interpreter(main: str) -> tuple[subprocess.Popen[bytes], socket.socket]
 
 
 def _receive_and_run(main: Main, connection: socket.socket) -> None:
-    """Wait for the descriptors, and call `main`; unless the parent ends before."""
+    """Receive the shared memory's descriptor, and call `main`; return if the parent exits first."""
     signals.ignore()
     parent = Parent()
     while not wait([connection], PARENT_POLL_S):

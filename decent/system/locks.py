@@ -18,8 +18,7 @@ else:
     import fcntl
 
     class PathLock:
-        """A lock on a file or folder that exists. Two of them exclude each other also in one
-        process."""
+        """An exclusive lock on an existing file or folder. It also works within one process."""
 
         def __init__(self, path: Path) -> None:
             self.descriptor = os.open(path, os.O_RDONLY)
@@ -42,7 +41,7 @@ else:
         fcntl.lockf(descriptor, fcntl.LOCK_EX, 1, byte)
 
     def try_lock_byte(descriptor: int, byte: int) -> bool:
-        """Take that lock if it is free, and return whether it was."""
+        """Try to lock one byte of a file without blocking; return whether it succeeded."""
         try:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
         except (BlockingIOError, PermissionError):
@@ -55,7 +54,7 @@ else:
 
 
 class FamilyLock:
-    """A lock on `file` that is free again only when this process and its helper have ended.
+    """A lock on `file` that is held until both this process and its helper process have exited.
 
     On the fast path the helper gets the same descriptor. Otherwise it locks the file's folder.
     """

@@ -19,13 +19,13 @@ from pathlib import Path
 from decent.system import FAST_PATHS
 
 FLAGS: int = os.O_RDWR | getattr(os, "O_TEMPORARY", 0)
-"""with the second, Windows removes a file when it is closed for the last time"""
+"""with O_TEMPORARY, Windows removes a file when it is closed for the last time"""
 BOOT = Path("/proc/sys/kernel/random/boot_id")
 """a random number that Linux chooses when it starts"""
 CLOSE_ON_EXEC = 1
 """a flag of memfd_create"""
 _files: dict[int, Path] = {}
-"""by descriptor"""
+"""the file behind each descriptor of shared memory"""
 
 
 def create(size: int) -> int:
@@ -54,7 +54,7 @@ def _create_without_name() -> int:
 
 
 def name_of(descriptor: int) -> str:
-    """Return the name for `open_by_name`. The memory of the fast path has none."""
+    """Return the path by which another process opens this shared memory. A memfd has none."""
     return str(_files[descriptor])
 
 
@@ -75,8 +75,7 @@ def map_own(descriptor: int, size: int) -> mmap.mmap:
 
 
 def machine_id() -> str:
-    """Return an id of this machine since it was started, and of the processes that can be seen on
-    it. It is empty if processes cannot read each other's memory."""
+    """Return this machine's boot id and PID namespace; empty if peers cannot map our memory."""
     if not FAST_PATHS:
         return ""
     try:
@@ -97,6 +96,5 @@ def map_memory(machine: str, pid: int, fd: int, length: int) -> mmap.mmap:
 
 
 def _open_without_waiting(path: str, flags: int) -> int:
-    """Open a file that may be a pipe of another process by now, without waiting for its other
-    end."""
+    """Open a file with O_NONBLOCK, so that the call does not hang if the file is a pipe."""
     return os.open(path, flags | os.O_NONBLOCK)

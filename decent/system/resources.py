@@ -74,14 +74,14 @@ def peak_mb() -> float:
 
 
 def resident_mb(pid: int) -> float:
-    """Return the memory of a process, with all that it shares; 0 if it has ended."""
+    """Return the resident memory (RSS) of a process; 0 if it has ended."""
     with suppress(psutil.Error):
         return float(psutil.Process(pid).memory_info().rss / MB)
     return 0.0
 
 
 def proportional_mb(pid: int) -> float:
-    """Return the memory of a process, on Linux with its part of what it shares."""
+    """Return the proportional memory (PSS) of a process on Linux, and its USS elsewhere."""
     with suppress(psutil.Error):
         found = psutil.Process(pid).memory_full_info()
         return float(getattr(found, "pss", found.uss) / MB)
@@ -106,7 +106,10 @@ def pinned_bytes() -> int:
     if given is None:
         return int(MB * (WSL_PINNED_MB if is_wsl() else free_mb() / 4))
     if not given.isdecimal():
-        raise ConfigError(f"{PINNED} is {given!r}", remedy="give a number of megabytes, or 0")
+        raise ConfigError(
+            f"{PINNED} is {given!r}, which is not a whole number",
+            remedy="give a number of megabytes, or 0",
+        )
     return int(given) * MB
 
 

@@ -1,4 +1,4 @@
-"""Commands that are printed for the user to paste, or that take the place of this process."""
+"""Quotes commands for the user's shell, and replaces this process with another command."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from decent.system import WINDOWS
 
 
 def quote(*words: str) -> str:
-    """Return these words as the shell of this system reads them."""
+    """Join `words` into a command line, quoted for this system's shell."""
     return subprocess.list2cmdline(words) if WINDOWS else shlex.join(words)
 
 

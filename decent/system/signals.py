@@ -14,13 +14,13 @@ else:
 
 
 def unblock() -> None:
-    """Let these signals arrive, even if the parent process has blocked them."""
+    """Unblock SIGINT, SIGTERM and SIGHUP, which the parent process may have blocked."""
     if sys.platform != "win32":
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
 
 def ignore() -> None:
-    """Ignore these signals from now on."""
+    """Ignore SIGINT, SIGTERM and the other signals that ask a process to stop."""
     for number in SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 

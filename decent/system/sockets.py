@@ -18,8 +18,10 @@ LOOPBACK = "127.0.0.1"
 
 
 def set_keep_alive(connection: socket.socket, idle_s: int, again_s: int, times: int) -> None:
-    """Test a connection after `idle_s` of silence, and then so many `times`. Close it if nothing
-    gets through for as long. Options that the system lacks are left out."""
+    """Enable TCP keep-alive: after `idle_s` of silence, send `times` probes, `again_s` apart.
+
+    Sent data also times out after `idle_s`. Options that the system lacks are skipped.
+    """
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     options = {
         "TCP_KEEPIDLE": idle_s,
@@ -48,7 +50,7 @@ class LocalAddress(NamedTuple):
 
     @classmethod
     def parse(cls, zeromq: str) -> LocalAddress:
-        """Return the address to which ZeroMQ has bound a socket for `unused_local_address`."""
+        """Parse a local ZeroMQ endpoint: an abstract Unix socket, or a TCP port on loopback."""
         if zeromq.startswith("ipc://@"):
             return cls(socket.AF_UNIX, "\0" + zeromq.removeprefix("ipc://@"), zeromq)
         port = int(zeromq.rpartition(":")[2])
@@ -56,13 +58,12 @@ class LocalAddress(NamedTuple):
 
 
 def unused_local_address() -> str:
-    """Return a ZeroMQ address to bind to. On the fast path it is in Linux's abstract namespace, so
-    there is no file."""
+    """Return a ZeroMQ address to bind to: an abstract Unix socket, or else a loopback port."""
     return f"ipc://@decent-{secrets.token_hex(16)}" if FAST_PATHS else f"tcp://{LOOPBACK}:0"
 
 
 def listen_locally() -> tuple[socket.socket, str]:
-    """Return a socket that listens at such an address, and that address for ZeroMQ."""
+    """Return a listening socket that only this machine can reach, and its ZeroMQ address."""
     local = LocalAddress.parse(unused_local_address())
     listener = socket.socket(local.family)
     listener.bind(local.address)
@@ -125,7 +126,7 @@ def gateway_in_linux_table(table: str) -> str | None:
 
 
 def gateway_in_printed_table(table: str) -> str | None:
-    """Return the same for the tables that Windows and macOS print."""
+    """Return the default gateway in the output of `route print` (Windows) or `netstat` (macOS)."""
     found = re.search(r"(?m)^\s*(?:default|0\.0\.0\.0\s+0\.0\.0\.0)\s+((?:\d+\.){3}\d+)\s", table)
     return found[1] if found else None
 

@@ -32,11 +32,11 @@ PROGRAM = (
 LOOPBACK = "127.0.0.1"
 SECRET_BYTES = 16
 START_S = 120.0
-"""for the child to connect"""
+"""the timeout for the child to connect"""
 SECRET_S = 5.0
-"""for a connection to show its secret"""
+"""the timeout for a connection to send its secret"""
 LINGER_S = 60.0
-"""for the parent to read the child's last messages"""
+"""the timeout for the parent to read the child's last messages"""
 FAILED, INTERRUPTED = 1, 130
 """exit codes"""
 
@@ -78,7 +78,7 @@ class Spawned:
         while self.process.poll() is None and time.perf_counter() < end_s:
             if wait([listener], 0.1):
                 connection, _ = listener.accept()
-                if _has_shown(connection, expected):
+                if _peer_sends_secret(connection, expected):
                     connection.sendall(own)
                     return connection
                 connection.close()
@@ -106,7 +106,7 @@ def _start_python(environment: dict[str, str], own_group: bool) -> subprocess.Po
     return subprocess.Popen(command, stdin=subprocess.PIPE, env=environment, **options)
 
 
-def _has_shown(connection: socket.socket, secret: bytes) -> bool:
+def _peer_sends_secret(connection: socket.socket, secret: bytes) -> bool:
     """Return whether the other end sends this secret."""
     shown = b""
     with suppress(OSError):
@@ -143,7 +143,7 @@ def _connect(given: dict[str, Any]) -> socket.socket:
     connection = socket.create_connection((LOOPBACK, given["port"]))
     connection.sendall(bytes.fromhex(given["child"]))
     wait([connection], START_S)
-    if not _has_shown(connection, bytes.fromhex(given["parent"])):
+    if not _peer_sends_secret(connection, bytes.fromhex(given["parent"])):
         os._exit(FAILED)
     return connection
 

@@ -21,7 +21,7 @@ SET_BLAS_THREADS = (
 
 
 def keep_freed_memory() -> None:
-    """Let glibc keep the memory of chunks for the next ones.
+    """Make glibc keep freed buffers for reuse, instead of returning them to the kernel.
 
     Otherwise each chunk costs a page fault per 4 KiB. Other C libraries stay as they are.
     """
@@ -44,7 +44,7 @@ def use_one_thread() -> None:
 
 
 def set_blas_threads(count: int) -> None:
-    """Let numpy's OpenBLAS use so many threads. Other libraries stay as they are."""
+    """Set the number of threads of numpy's OpenBLAS. Other libraries stay as they are."""
     library = ctypes.CDLL(np.linalg._umath_linalg.__file__)  # with those that it is linked with
     for name in SET_BLAS_THREADS:
         function = getattr(library, name, None)

@@ -22,7 +22,7 @@ AT_ONCE, EXCLUSIVE = 1, 2
 WINDOW_CLOSED = 2
 """the first of the console's events after which Windows ends the process; a logoff is another"""
 CLOSING_S = 4.5
-"""Windows waits five seconds for that"""
+"""the time to clean up after the console is closed; Windows allows five seconds"""
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
 _locked: set[tuple[int, int]] = set()
@@ -47,7 +47,7 @@ def lock_byte(descriptor: int, byte: int) -> None:
 
 
 def try_lock_byte(descriptor: int, byte: int) -> bool:
-    """Take that lock if it is free, and return whether it was."""
+    """Try to lock one byte of a file without blocking; return whether it succeeded."""
     return _lock(descriptor, byte, EXCLUSIVE | AT_ONCE)
 
 

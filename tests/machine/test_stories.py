@@ -119,7 +119,7 @@ def test_the_one_who_invites_may_wait_for_friends() -> None:
     ("before", "error"),
     [
         ("finish", "this run has ended, and m0 and m1 received the merged model"),
-        ("nothing", "all places for other machines are taken"),
+        ("nothing", "this run is full: all places for other machines are taken"),
         ("stop", "no machine of this run trains at the moment"),
     ],
 )

@@ -26,7 +26,7 @@ def bench() -> None:
 
 
 def measurement(name: str, text: str, *options: click.Option, progress: bool = False) -> None:
-    """Add a command. With `progress`, the function's last argument prints what it is doing."""
+    """Add the benchmark `name` as a subcommand. With `progress`, it gets a callback that prints."""
 
     def measure(as_json: bool, **given: Any) -> None:
         require_linux("decent dev bench")

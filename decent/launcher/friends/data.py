@@ -1,4 +1,4 @@
-"""The data that `--send` names: the list of their files, and which names a list may have."""
+"""Lists the data files that `--send` transfers to other machines, and validates their paths."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NOT_ON_WINDOWS = re.compile(
 
 
 class File(msgspec.Struct, frozen=True, array_like=True):
-    """A file of the data. `name` is its path at those who receive it."""
+    """A data file to transfer. `name` is its path on the receiving machine."""
 
     name: str
     size: Size
@@ -59,12 +59,12 @@ class Shipment(msgspec.Struct, frozen=True):
         return f"{text_files.printable(self.name)} ({count}{format_size(self.size)})"
 
     def has(self, name: str) -> bool:
-        """Return whether a path is this file, or in this folder."""
+        """Return whether the path `name` is the file that is sent, or inside the sent folder."""
         return name == self.name or name.startswith(f"{self.name}/")
 
 
 class Outgoing:
-    """Lists the files below these `paths`, for a script with these `arguments`.
+    """The data files that `--send` offers to other machines: those below `paths`.
 
     Raises ConfigError if a path cannot be sent, or a file has a secret.
     """
@@ -75,7 +75,7 @@ class Outgoing:
         self.sources: list[str] = []
         """where each of the files is on this machine"""
         self.code: list[Path] = []
-        """Python files among them, which are sent as source files"""
+        """Python files below the paths, which are sent as source files"""
         self.left_out: list[str] = []
         """hidden files, links that lead elsewhere, and the like"""
         self._names: dict[Path, str] = {}
@@ -175,8 +175,10 @@ def is_valid_name(name: str) -> bool:
 
 
 def check_names(names: Iterable[str], on_windows: bool = WINDOWS, has_cases: bool = LINUX) -> None:
-    """Raise DamagedFile unless this machine can write files with these names, which another one has
-    sent. Its file system `has_cases` if it tells A from a."""
+    """Raise DamagedFile if received file names are unsafe, or collide on this file system.
+
+    `has_cases` says whether the file system is case-sensitive.
+    """
     files: set[str] = set()
     folders: set[str] = set()
     remedy = "ask the person who has invited you to rename it"
@@ -188,14 +190,15 @@ def check_names(names: Iterable[str], on_windows: bool = WINDOWS, has_cases: boo
         key = name if has_cases else name.casefold()
         parents = {key[: found.start()] for found in re.finditer("/", key)}
         if key in files or key in folders or not parents.isdisjoint(files):
-            raise DamagedFile(f"this run sends two files in the place of {name!r}", "", remedy)
+            raise DamagedFile(
+                f"this run sends two files whose paths collide at {name!r}", "", remedy
+            )
         files.add(key)
         folders |= parents
 
 
 def path_in(folder: Path, name: str) -> Path:
-    """Return where a received file with a valid name belongs. Raises DamagedFile if a link on the
-    way leads elsewhere."""
+    """Return the path of a received file in `folder`. Raises DamagedFile if it has a symlink."""
     path = folder
     for part in name.split("/"):
         path = path / part

@@ -1,4 +1,4 @@
-"""Receives the data of `--send` (see `upload`), and continues after a break."""
+"""Downloads the data of `--send` (see `upload`), and resumes after an interruption."""
 
 from __future__ import annotations
 
@@ -41,16 +41,19 @@ PATIENCE_S = 600.0
 RETRY_S = 0.5
 TELL_S = 0.25
 SPARE_BYTES = 100e6
-"""stay free on the disk"""
+"""disk space that has to stay free"""
 BLOCK_BYTES = 4096
-"""that a file may take on the disk beyond its size"""
+"""disk space that a file may take beyond its size"""
 LISTED_BYTES = 5000
-"""the most for one file in the list"""
+"""the largest size of one entry in the file list"""
 
 
 class Download:
-    """Brings the `shipments` of the list with this `digest` into `folder`. Files with a name in
-    `sources` are left out. The list and incomplete files are kept in the folder `state`."""
+    """Downloads the data files that the inviting machine offers into `folder`.
+
+    `digest` identifies the file list. Files with a name in `sources` are skipped. The list and
+    incomplete files are kept in the folder `state`.
+    """
 
     def __init__(
         self,
@@ -90,7 +93,7 @@ class Download:
             )
 
     def run(self, code: Code, relays: Sequence[Place], tell: Callable[[str], None]) -> None:
-        """Receive what is missing, through one of these `relays`; `tell` shows the progress.
+        """Download the missing files through one of the `relays`; `tell` shows the progress.
 
         Raises DamagedFile for an invalid list, RuntimeFault if the data cannot be had, and OSError
         if they cannot be written.
@@ -102,7 +105,7 @@ class Download:
         if self._listing.is_file():
             stored = self._listing.read_bytes()
             if data.digest_of_listing(stored) == self._digest:
-                self._take_listing(stored)
+                self._load_file_list(stored)
         places = cycle(relays)
         while self._left is None or self._left:
             if not relays or time.perf_counter() > heard_s + PATIENCE_S:
@@ -113,8 +116,8 @@ class Download:
             before = self._done, self.received
             connection = relay.connect(next(places), code.token, f"{relay_name(code)}/0")
             if connection is not None:
-                with connection, suppress(_Broken):
-                    self._receive(_Session(connection, code.token))
+                with connection, suppress(_ConnectionLost):
+                    self._receive(_DownloadSession(connection, code.token))
             if before != (self._done, self.received):
                 heard_s = time.perf_counter()
             if self._left is None or self._left:
@@ -124,7 +127,7 @@ class Download:
 
     # the list
 
-    def _take_listing(self, listing: bytes) -> None:
+    def _load_file_list(self, listing: bytes) -> None:
         with DamagedFile.about("the list of this run's data"):
             files = msgspec.msgpack.decode(listing, type=list[File])
         wanted = [
@@ -134,17 +137,19 @@ class Download:
         ]
         data.check_names([*self._sources, *(file.name for _, file in wanted)])
         if any(file.name.lower().endswith(data.CODE) for _, file in wanted):
-            raise DamagedFile("this run sends code among its data, which you have not seen")
+            raise DamagedFile(
+                "this run sends code among its data files; unreviewed code is refused"
+            )
         is_more = sum(file.size for _, file in wanted) > self.size
         if is_more or len(wanted) > sum(each.files for each in self._shipments):
             raise DamagedFile("this run sends more data than you have agreed to")
-        self._remove_all_but({file.name for _, file in wanted})
+        self._remove_obsolete_files({file.name for _, file in wanted})
         write_atomic(self._listing, listing)
-        self._left = deque(each for each in wanted if not self._is_there(each[1]))
+        self._left = deque(each for each in wanted if not self._is_downloaded(each[1]))
         self._done = self.size - sum(file.size for _, file in self._left)
 
-    def _remove_all_but(self, names: Collection[str]) -> None:
-        """Remove the files of an earlier list that are not data any more."""
+    def _remove_obsolete_files(self, names: Collection[str]) -> None:
+        """Delete the previously downloaded files that are not in `names`."""
         with suppress(OSError, msgspec.DecodeError):
             for file in msgspec.msgpack.decode(self._listing.read_bytes(), type=list[File]):
                 is_gone = file.name not in names and file.name not in self._sources
@@ -152,7 +157,7 @@ class Download:
                     with suppress(OSError, DamagedFile):
                         data.path_in(self._folder, file.name).unlink()
 
-    def _is_there(self, file: File) -> bool:
+    def _is_downloaded(self, file: File) -> bool:
         """Return whether a file was received, and has not changed at either end."""
         path = data.path_in(self._folder, file.name)
         if not path.is_file():
@@ -162,25 +167,27 @@ class Download:
 
     # the files
 
-    def _receive(self, session: _Session) -> None:
+    def _receive(self, session: _DownloadSession) -> None:
         if self._left is None:
             session.ask([])
             length = session.read_number()
-            listing = b"".join(session.pieces(min(length, self._longest_listing)))
+            listing = b"".join(session.pieces(min(length, self._max_listing_bytes)))
             if data.digest_of_listing(listing) != self._digest:
                 raise RuntimeFault("the data of this run have changed. Repeat this command")
-            self._take_listing(listing)
+            self._load_file_list(listing)
         while self._left:
-            batch = [(index, file, self._beginning_of(file)) for index, file in self._next_files()]
-            session.ask([_wanted(index, file, beginning) for index, file, beginning in batch])
+            batch = [
+                (index, file, self._file_to_resume_from(file)) for index, file in self._next_files()
+            ]
+            session.ask([_file_request(index, file, beginning) for index, file, beginning in batch])
             for _, file, beginning in batch:
                 self._receive_file(session, file, beginning)
                 self._left.popleft()
                 self._done += file.size
-                self._show(0)
+                self._show_progress(0)
 
     @property
-    def _longest_listing(self) -> int:
+    def _max_listing_bytes(self) -> int:
         return max(1 << 28, LISTED_BYTES * sum(each.files for each in self._shipments))
 
     def _next_files(self) -> Iterator[tuple[int, File]]:
@@ -189,13 +196,13 @@ class Download:
     def _incomplete_path(self, file: File) -> Path:
         return self._incomplete / hashlib.sha256(file.name.encode()).hexdigest()[:32]
 
-    def _beginning_of(self, file: File) -> Path | None:
-        """Return a file here that may begin like this one: a part of it, an earlier version, or the
-        user's own copy in the current folder."""
+    def _file_to_resume_from(self, file: File) -> Path | None:
+        """Return a local file to resume the download from: a partial download, an earlier version,
+        or the user's own copy in the current folder."""
         places = self._incomplete_path(file), self._folder / file.name, Path(file.name)
         return next(filter(os.path.isfile, places), None)
 
-    def _receive_file(self, session: _Session, file: File, beginning: Path | None) -> None:
+    def _receive_file(self, session: _DownloadSession, file: File, beginning: Path | None) -> None:
         start = session.read_number()
         if start == CHANGED:
             raise RuntimeFault(
@@ -203,7 +210,9 @@ class Download:
                 "to repeat their command, and then repeat yours"
             )
         if start > file.size or (start and beginning is None):
-            raise DamagedFile(f"{file.name!r} is sent from a position that was not asked for")
+            raise DamagedFile(
+                f"the download of {file.name!r} resumes at an offset that was not requested"
+            )
         incomplete = self._incomplete_path(file)
         self._incomplete.mkdir(parents=True, exist_ok=True)
         if start and beginning is not None and beginning != incomplete:
@@ -215,7 +224,7 @@ class Download:
                 for piece in session.pieces(file.size - start):
                     out.write(piece)
                     self.received += len(piece)
-                    self._show(out.tell())
+                    self._show_progress(out.tell())
                     yield piece
 
             digest = digest_of(chain(pieces_of(out, start), written()))
@@ -228,7 +237,7 @@ class Download:
         os.utime(incomplete, (file.changed_s, file.changed_s))
         replace(incomplete, path)
 
-    def _show(self, of_present_file: int) -> None:
+    def _show_progress(self, of_present_file: int) -> None:
         now_s = time.perf_counter()
         if now_s < self._told_s + TELL_S:
             return
@@ -241,7 +250,7 @@ class Download:
         self._tell(text)
 
 
-def _wanted(index: int, file: File, beginning: Path | None) -> Wanted:
+def _file_request(index: int, file: File, beginning: Path | None) -> Wanted:
     if beginning is None:
         return Wanted(index)
     known = min(file.size, beginning.stat().st_size)
@@ -249,18 +258,18 @@ def _wanted(index: int, file: File, beginning: Path | None) -> Wanted:
         return Wanted(index, known, digest_of(pieces_of(opened, known)))
 
 
-class _Broken(Exception):
-    """The connection has failed. Other than an error of the disk, that is worth another attempt."""
+class _ConnectionLost(Exception):
+    """The connection has failed. Unlike a disk error, this is retried."""
 
 
-class _Session:
-    """One connection to an `Upload`. Its methods raise _Broken."""
+class _DownloadSession:
+    """One connection to the machine that serves the data. Its methods raise _ConnectionLost."""
 
     def __init__(self, connection: socket.socket, token: str) -> None:
         try:
             self._records = bulk.Records(connection, token)
         except OSError:
-            raise _Broken from None
+            raise _ConnectionLost from None
         connection.settimeout(SILENT_S)
         self._reader = bulk.Reader(self._records)
 
@@ -268,15 +277,15 @@ class _Session:
         try:
             self._records.send(msgspec.msgpack.encode(request))
         except OSError:
-            raise _Broken from None
+            raise _ConnectionLost from None
 
     def pieces(self, count: int) -> Iterator[memoryview]:
-        """Yield the next so many bytes of the answer."""
+        """Yield the next `count` bytes of the response."""
         while count:
             try:
                 piece = self._reader.read_some(count)
             except OSError:
-                raise _Broken from None
+                raise _ConnectionLost from None
             count -= len(piece)
             yield piece
 

@@ -1,4 +1,4 @@
-"""How other machines reach this one: its rendezvous server, and the addresses of that."""
+"""Makes this machine reachable: starts its rendezvous server, and finds the server's addresses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from decent.transport.routers import NO_ADDRESS, Declined, NoAnswer
 PORT = 29_400
 """the first port that is tried for the rendezvous server"""
 PORTS = 100
-"""how many are tried"""
+"""how many ports are tried"""
 LEAVE_S = 3.0
 """how long the server waits for other machines to leave before it closes"""
 NEARBY_S = 20.0
@@ -32,7 +32,7 @@ BRIDGES = "docker", "br-", "veth", "virbr", "lxc"
 VPNS = "tailscale", "wg", "tun", "utun", "tap", "zt", "zerotier", "wireguard"
 TAILSCALE = ip_network("100.64.0.0/10")
 MOST = {"public": 2, "local": 3, "vpn": 2, "ipv6": 1}
-"""addresses of each kind in a code, in their order"""
+"""the most addresses of each kind in an invitation, in the order in which they appear"""
 Kind = Literal["public", "local", "vpn", "ipv6"]
 Answer = TypeVar("Answer")
 FIREWALL = (
@@ -58,7 +58,7 @@ def own_addresses() -> list[Address]:
     default = outer_address()
     found: list[Address] = []
     for interface, host in sorted(sockets.all_addresses(), key=lambda each: each[1] != default):
-        kind = _kind_of(interface.lower(), host, host == default)
+        kind = _address_kind(interface.lower(), host, host == default)
         if kind is not None:
             found.append(Address(kind, f"[{host}]" if kind == "ipv6" else host))
     return [
@@ -68,7 +68,7 @@ def own_addresses() -> list[Address]:
     ]
 
 
-def _kind_of(interface: str, host: str, is_default: bool) -> Kind | None:
+def _address_kind(interface: str, host: str, is_default: bool) -> Kind | None:
     """Return the kind of an address; None if other machines cannot use it."""
     address = ip_address(host)
     if address.is_loopback or address.is_link_local:
@@ -99,7 +99,7 @@ def free_port(preferred: int | None = None) -> int:
 
 
 class Entrance:
-    """Serves the run with this `token` until `close`, if possible at the `port` that it had before.
+    """This machine's rendezvous server and port forwarding. It listens on `port` if that is free.
 
     `announced` is the setting runtime.announce. With `maps_port`, the router is asked to forward
     the port, unless this machine has a public address.
@@ -144,12 +144,12 @@ class Entrance:
         return None
 
     def find_outer_address(self) -> None:
-        """Add the router's address to `addresses`, for `map_port_unless_nearby`."""
+        """Ask the router for its public address, without forwarding a port yet."""
         self._router_address = self._ask_router(address_of_router) or ""
 
     def map_port_unless_nearby(self, friends: int, tell: Callable[[str], None]) -> None:
-        """Ask the router for the port after NEARBY_S, unless so many friends have come from this
-        network by then. `tell` gets the result."""
+        """Ask the router to forward the port after NEARBY_S, unless all `friends` have joined from
+        the local network by then. `tell` gets the result."""
 
         def wait_and_map() -> None:
             own = {host for _, host in sockets.all_addresses()}
@@ -161,7 +161,7 @@ class Entrance:
             self._map_port()
             tell(self.describe_mapping() or f"warning: {self.describe_problem()}")
             if self.mapping is not None and self.mapping.outer[1] != self.server.port:
-                tell("that is another port than in the line; `decent invite` prints the new one")
+                tell("the router chose another port; `decent invite` prints the updated invitation")
 
         if self.may_map_later:
             self._waiting = threading.Thread(target=wait_and_map, name="router", daemon=True)
@@ -211,7 +211,7 @@ class Entrance:
         return text
 
     def describe_reach(self) -> str:
-        """Return sentences about who can join, if there is no problem with that."""
+        """Return a message about the networks from which others can join; it may be empty."""
         sentences = [self.describe_mapping()]
         if self.may_map_later:
             sentences.append(
@@ -254,7 +254,7 @@ class Entrance:
 
 
 def _open_server(token: str, port: int | None) -> RendezvousServer:
-    """Return a server at a free port, which another process may take at the same moment."""
+    """Start a rendezvous server on a free port; retry if another process takes the port first."""
     for _ in range(3):
         with suppress(OSError):
             return RendezvousServer("", free_port(port), token, private=True)
@@ -262,7 +262,7 @@ def _open_server(token: str, port: int | None) -> RendezvousServer:
 
 
 def how_to_be_reached(port: int, own: str, router_can_help: bool = True) -> str:
-    """Return what the person can do who invites at the address `own`, behind a router."""
+    """Return advice on making the inviting machine, at the address `own`, reachable through NAT."""
     at_router = ""
     if router_can_help:
         at_router = (

@@ -27,7 +27,7 @@ BUILT_FOR_TORCH = ("torchvision", "torchaudio", "torchcodec", "torchao", "xforme
 
 
 class Environment:
-    """The environment for these `requirements`, which may not exist yet."""
+    """A virtual environment for the libraries that this machine lacks. It may not exist yet."""
 
     def __init__(self, requirements: Requirements) -> None:
         self._wanted = requirements.missing_from_index()
@@ -85,8 +85,7 @@ class Environment:
     def _install(
         self, libraries: Sequence[Library], versions: Sequence[str], tell: Callable[[str], None]
     ) -> bool:
-        """Return whether pip has installed these libraries. What they depend on gets these
-        `versions`."""
+        """Install `libraries` with pip, constrained to `versions`; return whether it succeeded."""
         kept = [each for each in versions if not each.startswith((*BUILT_FOR_TORCH, "torch=="))]
         constraints = self.folder / "constraints.txt"
         constraints.write_text("\n".join([f"torch=={metadata.version('torch')}", *kept]), "ascii")

@@ -1,4 +1,4 @@
-"""The run folders in which this machine has taken part in invited runs, and what they have.
+"""Finds and reads this machine's folders of runs that were started or joined by invitation.
 
 A repeated command finds its folder here, so that it never starts a second run.
 """
@@ -28,7 +28,7 @@ WHAT_TRAINS = "script.file ", "script.module ", "script.command ", "task.name "
 
 
 def invited_folders(also: Path | None = None) -> list[Path]:
-    """Return this user's invited runs in the current folder, and `also`; the latest first."""
+    """Return the user's run folders that have an invitation, here or at `also`; newest first."""
     name = RunFolder(Path()).invitation.name
     found = [file.parent for pattern in PATTERNS for file in Path().glob(pattern + name)]
     if also is not None and RunFolder(also).invitation.is_file():
@@ -38,26 +38,25 @@ def invited_folders(also: Path | None = None) -> list[Path]:
 
 
 def read_code(folder: Path) -> Code | None:
-    """Return the code of the run in a folder; None if it has no valid one."""
+    """Return the invitation code stored in a run folder; None if it is missing or invalid."""
     with suppress(OSError, ValueError, InputError):
         return Code.parse(RunFolder(folder).invitation.read_text("utf-8"))
     return None
 
 
 def own_machine(folder: Path) -> Member | None:
-    """Return what this machine was in the run of a folder."""
+    """Return this machine's membership record from a run folder, or None."""
     return next((each for each in read_machines(folder) if each.here), None)
 
 
 def has_invited(folder: Path) -> bool:
-    """Return whether the run of a folder began there."""
+    """Return whether this machine started the run in `folder`, as opposed to joining it."""
     own = own_machine(folder)
     return RunFolder(folder).worker(0).log.exists() if own is None else 0 in own.workers
 
 
 def folders_of_friend(run: str, also: Path | None = None) -> list[Path]:
-    """Return the folders in which this machine has joined the run with this id, by the step at
-    which it has left; the highest first."""
+    """Return the folders in which this machine joined the `run`, the furthest trained first."""
     steps = {}
     for folder in invited_folders(also):
         code = read_code(folder)
@@ -68,7 +67,7 @@ def folders_of_friend(run: str, also: Path | None = None) -> list[Path]:
 
 
 def latest_joined_run(also: Path | None = None) -> Code | None:
-    """Return the code of the run that this machine has joined last, unless that has ended."""
+    """Return the invitation code of the run last joined here; None if that run has ended."""
     folder = next((each for each in invited_folders(also) if not has_invited(each)), None)
     return None if folder is None or _has_ended(folder) else read_code(folder)
 
@@ -93,7 +92,7 @@ def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
 
 
 def latest_of_line(code: Code, also: Path | None = None) -> Code:
-    """Return the code of the run to which this line has led last (see `successors`)."""
+    """Return the code of the latest local run that this invitation led to (see `successors`)."""
     for known in filter(None, map(read_code, invited_folders(also))):
         if (known.first_name, known.token) == (code.first_name, code.token):
             return replace(code, name=known.name)
@@ -101,13 +100,13 @@ def latest_of_line(code: Code, also: Path | None = None) -> Code:
 
 
 def read_offer(folder: Path) -> Offer:
-    """Return the offer of the run in a folder. Raises OSError and DamagedFile."""
+    """Read the run's stored source files and requirements. Raises OSError and DamagedFile."""
     offer: Offer = read_json(RunFolder(folder).offer, Offer)
     return offer
 
 
 def read_terms(folder: Path, own: Member) -> Terms:
-    """Return the terms with which this machine took part. Raises OSError and DamagedFile."""
+    """Read the settings that this machine ran with. Raises OSError and DamagedFile."""
     terms: Terms = read_json(RunFolder(folder).worker(min(own.workers, default=0)).terms, Terms)
     return terms
 

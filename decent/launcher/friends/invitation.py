@@ -35,9 +35,9 @@ from decent.runtime.shared.project import find_references
 ALPHABET = string.digits + string.ascii_letters
 """characters of a code: neither a shell nor a chat changes them, and one click selects them all"""
 VERSION = 1
-"""of the codes that this version writes"""
+"""the format of the invitation codes that this version writes"""
 SUCCESSOR = "~"
-"""in the name of a run that follows another one (see `successors`)"""
+"""the separator in the name of a run that replaces another one (see `successors`)"""
 PATHS = "script.file", "topology.name"
 """settings that are paths"""
 NAMES = (*PATHS, "script.module", "script.command", *(f"{table}.name" for table in NAMED))
@@ -60,7 +60,7 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def first_name(self) -> str:
-        """The name of the first run to which this line has led."""
+        """The name of the run that this invitation was first made for."""
         return self.name.partition(SUCCESSOR)[0]
 
     def __str__(self) -> str:
@@ -74,7 +74,7 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def parse(cls, text: str) -> Code:
-        """Return the code in a text. Raises ConfigError if it is damaged."""
+        """Decode an invitation code. Raises ConfigError if it is damaged."""
         number = 0
         for character in text.strip():
             digit = ALPHABET.find(character)
@@ -114,21 +114,21 @@ class Offer(msgspec.Struct, frozen=True):
     names: dict[str, str] = {}
     """settings that name these files, such as {"script.file": "train.py"}"""
     min_workers: int | None = None
-    """the setting of the machine that invites"""
+    """`runtime.min_workers` of the inviting machine"""
     workers: int = 1
-    """how many that machine has; their places are not for others"""
+    """the inviting machine's number of workers; others cannot take their slots"""
     requirements: Requirements = Requirements()
     has_relay: bool = False
     """whether the machines meet at a relay"""
     maps_port: bool = False
-    """whether they ask their routers for a port"""
+    """whether machines ask their routers to forward a port"""
     arguments: dict[str, str] = {}
     """arguments of the script that name files, such as {"./sft.yaml": "sft.yaml"}"""
     import_path: list[str] = []
     """further folders of the project from which the script imports, such as src"""
     data: list[Shipment] = []
     data_digest: str = ""
-    """of the list of their files"""
+    """the digest of the list of data files"""
     data_of_task: dict[str, str] = {}
     """options of the task that name these data"""
 
@@ -150,7 +150,7 @@ class Offer(msgspec.Struct, frozen=True):
                 "the topology lists the keys of all workers, so nobody can join by an invitation",
                 remedy=f"remove the keys, or {START_EACH}",
             )
-        _check_settings(config)
+        _check_no_secret_settings(config)
         project = Project(config)
         names = _add_named_files(config, project)
         words = config.script.arguments
@@ -169,7 +169,7 @@ class Offer(msgspec.Struct, frozen=True):
         return offer._with_data(data, words) if data and data.files else offer
 
     def _with_data(self, data: Outgoing, words: Sequence[str]) -> Offer:
-        """Return this offer with the `data`, for a script with these arguments."""
+        """Return this offer plus the files of `--send`; `words` are the script's arguments."""
         arguments = dict(self.arguments)
         for _, value in option_values(words):
             name = data.name_of(value) if os.path.exists(value) else None
@@ -193,19 +193,19 @@ class Offer(msgspec.Struct, frozen=True):
         )
 
     def pack(self) -> str:
-        """Return this offer as a document for the servers."""
+        """Serialise this offer as compressed text, to store on the rendezvous servers."""
         return base64.b64encode(zlib.compress(msgspec.msgpack.encode(self))).decode()
 
     @classmethod
     def unpack(cls, document: str) -> Offer:
-        """Return the offer in a document. Raises DamagedFile."""
+        """Decode an offer that `pack` has serialised. Raises DamagedFile."""
         with DamagedFile.about("the description of the run"):
             packed = zlib.decompressobj().decompress(base64.b64decode(document), 2 * MAX_BYTES)
             return msgspec.msgpack.decode(packed, type=cls)
 
     @property
     def opened_settings(self) -> list[str]:
-        """The files of settings that the script finds by itself, and not by an argument."""
+        """The configuration files that the script opens although no argument names them."""
         named = {*self.names.values(), *self.arguments.values()}
         return [name for name in self.files if not name.endswith(".py") and name not in named]
 
@@ -226,20 +226,24 @@ class Offer(msgspec.Struct, frozen=True):
         paths = [*self.arguments.values(), *self.data_of_task.values()]
         named.update(name for name in paths if not any(each.has(name) for each in self.data))
         if named - self.files.keys() or (self.names.keys() - {"script.command"} and not self.files):
-            raise DamagedFile("this run names source files that it does not send")
+            raise DamagedFile("invalid invitation: it refers to source files that were not sent")
         command = self.names.get("script.command")
-        if command is not None and is_command(command) and not _is_trainer(command):
-            raise DamagedFile(f"this run names the command {command!r}, which does not train")
+        if command is not None and is_command(command) and not _is_training_command(command):
+            raise DamagedFile(
+                f"the invitation would run {command!r}, which is not a training command"
+            )
         check_names(self.files)
         check_names(each.name for each in self.data)
         if not all(is_valid_name(each) for each in (*paths, *self.import_path) if each != "."):
-            raise DamagedFile("this run names a path outside of its folder")
+            raise DamagedFile(
+                "invalid invitation: it refers to a path outside the project's folder"
+            )
         for name, content in self.files.items():
             with DamagedFile.about(f"the file {name!r} of this run"):
                 write_atomic(path_in(folder, name), content)
 
     def names_in(self, folder: Path) -> dict[str, str]:
-        """Return the settings that name files, after these were stored in `folder`."""
+        """Return the settings that name source files, with paths rewritten into `folder`."""
         return {
             key: str(folder / name) if key in PATHS or ".py:" in name else name
             for key, name in self.names.items()
@@ -247,7 +251,7 @@ class Offer(msgspec.Struct, frozen=True):
         }
 
     def arguments_in(self, folder: Path, arguments: Sequence[str]) -> list[str]:
-        """Return the script's `arguments`, after the files were stored in `folder`."""
+        """Return the script's `arguments`, with paths of received files pointing into `folder`."""
         paths = {word: str(folder / name) for word, name in self.arguments.items()}
         return with_values(arguments, paths)
 
@@ -268,19 +272,17 @@ class Offer(msgspec.Struct, frozen=True):
 
 
 def _add_named_files(config: Config, project: Project) -> dict[str, str]:
-    """Add the files that the configuration names, and return those settings as others get them."""
+    """Add the files that `config` names to `project`; return the settings with project paths."""
     names = {}
     script = config.script
     if script.file is not None:
         names["script.file"] = project.add(Path(script.file))
     if script.module is not None:
-        _check_found(script.module, project.imports.own)
+        _check_module_in_project(script.module, project.imports.own)
         names["script.module"] = script.module
     if script.command is not None:
-        if not _is_trainer(script.command):
-            message = (
-                f"an invitation cannot name {script.command}, whose package does not use torch"
-            )
+        if not _is_training_command(script.command):
+            message = f"an invitation cannot run {script.command}, whose package does not use torch"
             raise ConfigError(message, remedy=START_EACH)
         names["script.command"] = script.command
     for key, reference in find_references(config).items():
@@ -288,14 +290,14 @@ def _add_named_files(config: Config, project: Project) -> dict[str, str]:
         if place.endswith(".py"):
             names[key] = f"{project.add(Path(place))}:{attribute}"
         else:
-            _check_found(place, project.imports.own)
+            _check_module_in_project(place, project.imports.own)
             names[key] = reference
     if Path(config.topology.name).is_file():
         names["topology.name"] = project.add(Path(config.topology.name))
     return names
 
 
-def _check_settings(config: Config) -> None:
+def _check_no_secret_settings(config: Config) -> None:
     """Raise ConfigError if a setting that others would read has a secret."""
     settings = Terms.of(config, [0]).settings | config.task.options
     for key, value in settings.items():
@@ -307,16 +309,18 @@ def _check_settings(config: Config) -> None:
             )
 
 
-def _is_trainer(command: str) -> bool:
-    """Return whether an installed command is of a package for training. A person who joins cannot
-    read its code, so no other tool of their machine may be named."""
+def _is_training_command(command: str) -> bool:
+    """Return whether the package of an installed command depends on a training library.
+
+    A person who joins cannot read its code, so an invitation may name no other command.
+    """
     package = find_command(command).dist
     required = [] if package is None else [package.name, *(package.requires or ())]
     always = (each for each in required if "extra" not in each.partition(";")[2])
     return any(re.split(r"[^\w-]", each)[0].lower() in FOR_TRAINING for each in always)
 
 
-def _check_found(module: str, modules: Container[str]) -> None:
+def _check_module_in_project(module: str, modules: Container[str]) -> None:
     """Raise ConfigError if a module that the configuration names is not the user's own."""
     if module not in modules:
         raise ConfigError(

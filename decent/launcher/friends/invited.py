@@ -1,5 +1,7 @@
-"""Connects a machine of an invited run to the others: publishes the offer, keeps the invitation up
-to date, and finds servers, by the invitation and in the local network."""
+"""Connects a machine to the others in a run that is joined by invitation.
+
+It publishes the offer, keeps the invitation up to date, and finds the rendezvous servers.
+"""
 
 from __future__ import annotations
 
@@ -41,14 +43,14 @@ from decent.system.sockets import LOOPBACK
 from decent.transport.local_network import LocalNetwork
 
 CHECKPOINT_S = 60.0
-"""between two checkpoints, unless the configuration says otherwise"""
+"""the default time between two checkpoints"""
 MOST_ADDRESSES = 10
-"""in the code that a friend passes on"""
+"""the most addresses in an invitation code"""
 
 
 @dataclass(frozen=True)
 class Participant:
-    """A machine of the run with this `code` and `offer`. It `invites`, or it has joined.
+    """This machine's part in a run with an invitation: it either `invites`, or has joined.
 
     The script has the `arguments` on all machines, and further ones on some. Training from scratch
     begins when `wait_for` other machines are ready.
@@ -72,7 +74,7 @@ class Participant:
 
     @property
     def line(self) -> Code:
-        """The code with which others join through this machine."""
+        """The invitation code with which others join through this machine."""
         if self.offer.has_relay:
             return self.code
         others = () if self.invites else self.code.addresses
@@ -128,7 +130,7 @@ class Participant:
 
 
 class _Connection:
-    """The `driver.Connection` of a participant, whose machine is `own`."""
+    """Connects an inviting or invited machine to the other machines (`driver.Connection`)."""
 
     def __init__(
         self,
@@ -159,7 +161,7 @@ class _Connection:
         self._removals = Removals(out, self._own, roster)
 
     def open(self) -> None:
-        """Publish the offer, and begin to exchange messages with all servers that are known."""
+        """Publish the run's source files, and start syncing with all known rendezvous servers."""
         participant = self._participant
         servers = self.mirror.servers
         servers.run = participant.code.name
@@ -225,7 +227,6 @@ class _Connection:
 
 
 def _machine_tag(code: Code) -> str:
-    """Return a word that tells this computer from others, whatever the folder. It means nothing
-    outside the run."""
+    """Return an anonymous id of this computer, which is the same in all its folders of one run."""
     computer = f"{code.token} {socket.gethostname()} {uuid.getnode()}"
     return hashlib.sha256(computer.encode()).hexdigest()[:8]

@@ -1,4 +1,4 @@
-"""Finds the run that a code leads to, and reads its settings and source files."""
+"""Finds the run that an invitation leads to, and reads its settings and source files."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OFFER = "offer"
 SEARCH_S = 5.0
 """how long to look for a server, and then for a machine"""
 ROUTER_S = NEARBY_S + 10.0
-"""the same if the machine that invites may still have to ask its router for the port"""
+"""how long to search if the inviting machine may still have to set up port forwarding"""
 
 
 class NobodyThere(RuntimeFault):
@@ -42,7 +42,7 @@ class NobodyThere(RuntimeFault):
 
 @dataclass(frozen=True)
 class FoundRun:
-    """The `terms` and the `offer` of a run, its `machines`, and the `servers` that answer."""
+    """A run that can be joined: its settings, source files, machines and reachable servers."""
 
     terms: Terms
     offer: Offer
@@ -51,7 +51,7 @@ class FoundRun:
 
 
 class HasSuccessor(Exception):
-    """The line leads to a later run now, which has this `code`."""
+    """The run was replaced by a newer one, which has the invitation `code`."""
 
     def __init__(self, code: Code) -> None:
         self.code = code
@@ -63,20 +63,21 @@ def find_run(
     known: Sequence[Member] = (),
     tell: Callable[[str], None] = lambda text: None,
 ) -> FoundRun:
-    """Return the run of a code. It is looked for at the code's addresses, in the local `network`,
-    and at the machines that are `known` from an earlier visit. `tell` shows what it waits for.
+    """Find the run that an invitation `code` leads to. It is looked for at the code's addresses, in
+    the local `network`, and at the machines that are `known` from an earlier visit. `tell` shows
+    what it waits for.
 
     Raises NobodyThere; HasSuccessor; RuntimeFault if the run has ended; ConfigError if it has
     another version of decent.
     """
-    search = _Search(code, network, known)
+    search = _RunSearch(code, network, known)
     try:
         return search.run(tell)
     finally:
         search.servers.close()
 
 
-class _Search:
+class _RunSearch:
     """Listens to the servers of a run, without being one of its machines."""
 
     def __init__(self, code: Code, network: LocalNetwork, known: Sequence[Member]) -> None:
@@ -134,7 +135,7 @@ class _Search:
             time.sleep(0.1)
         self._check_versions()
         self._check_not_ended()
-        raise self._failure(has_server)
+        raise self._not_found_error(has_server)
 
     def _check_for_successor(self) -> None:
         for link in self.servers.in_use:
@@ -145,7 +146,7 @@ class _Search:
                     raise HasSuccessor(code)
 
     def _starting_inviter(self) -> Member | None:
-        """Return the machine that invites, if it is there and has not made its offer yet."""
+        """Return the inviting machine if it is online but has not published its files yet."""
         present = [each for each in self._roster.present if each.id not in self._other_terms]
         inviters = [each for each in present if 0 in each.workers]
         return next(
@@ -153,8 +154,10 @@ class _Search:
         )
 
     def _read_run(self) -> FoundRun | None:
-        """Return the run as a present machine describes it. The one that invites has the latest
-        source files."""
+        """Fetch the run's settings and source files from an online machine, or return None.
+
+        The inviting machine is asked first, because it has the latest source files.
+        """
         for machine in sorted(self._roster.present, key=lambda each: each.workers):
             if machine.id not in self._terms or OFFER not in machine.documents:
                 continue
@@ -168,8 +171,7 @@ class _Search:
         return None
 
     def _check_versions(self) -> None:
-        """Raise ConfigError if a machine that is there now has another protocol. Servers also have
-        the messages of earlier days."""
+        """Raise ConfigError if an online machine has another protocol. Old messages are ignored."""
         for id, name in self._senders.copy().items():
             if id in self._other_terms:
                 self._other_terms[id].check_version(name)
@@ -177,9 +179,9 @@ class _Search:
     def _check_not_ended(self) -> None:
         reason = succession.reason_of_end(self._roster.others, self._roster.present)
         if reason:
-            raise RuntimeFault(f"{reason}. It is too late to join: ask for a copy")
+            raise RuntimeFault(f"{reason}. It is too late to join: ask for a copy of the model")
 
-    def _failure(self, has_server: bool) -> Exception:
+    def _not_found_error(self, has_server: bool) -> Exception:
         if has_server:
             newest = max(self._roster.others, key=lambda each: each.step, default=None)
             text = "no machine of this run trains at the moment"
@@ -190,13 +192,13 @@ class _Search:
         places = places_in(self._code.addresses)
         error = NobodyThere(
             f"no answer from {addresses}: the run has ended, or this machine cannot reach it. If "
-            "the machine that invited you is off, anybody who still trains can print another line "
+            "the machine that invited you is off, anybody who still trains can print an invitation "
             f"with `decent invite`. {FIREWALL} there"
         )
         if places and not any(_is_public(host) for host, _ in places):
             host, port = places[0]
             error.advice = (
-                "This line only works in the network of the person who has invited you.\n"
+                "This invitation only works in the network of the person who has invited you.\n"
                 + how_to_be_reached(port, printable(host))
             )
         return error

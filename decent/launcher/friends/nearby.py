@@ -1,4 +1,4 @@
-"""The machines of a run in the local network: their announcements, and who may come in."""
+"""Announces a run in the local network, and handles requests from there to join it."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ ACCEPTED = ".accepted"
 
 
 def announced_servers(network: LocalNetwork, code: Code) -> list[Place]:
-    """Return the servers that machines of this run announce. Those of strangers are left out."""
+    """Return the servers announced in the local network that are signed with this run's token."""
     return [
         (host, each.server)
         for each in network.announcements
-        if each.proof == _proof(code, each.hosts, each.server)
+        if each.proof == _sign_announcement(code, each.hosts, each.server)
         for host in each.hosts
     ]
 
 
-def _proof(code: Code, hosts: Sequence[str], port: int) -> str:
+def _sign_announcement(code: Code, hosts: Sequence[str], port: int) -> str:
     signed = f"announces {code.first_name} {sorted(hosts)} {port}".encode()
     return hmac.new(code.token.encode(), signed, hashlib.sha256).hexdigest()[:32]
 
 
 class Reception:
-    """Announces this machine of the run `title`, and asks its user about each newcomer.
+    """Announces the run in the local network, and asks the user about each request to join.
 
     The user answers in the terminal, or by `decent invite --accept` for the run folder `out`.
     """
@@ -55,43 +55,43 @@ class Reception:
         if self._door is not None:
             self._door.close()
         for number in [*self._shown]:
-            self._forget(number)
+            self._forget_join_request(number)
 
     def announce(self, code: Code, own: Member, port: int) -> None:
         """Announce this machine, whose rendezvous server has this port."""
         if self._door is not None:
-            proof = _proof(code, self._network.hosts, port)
+            proof = _sign_announcement(code, self._network.hosts, port)
             where = own.name, own.workers[0], port, self._door.port
             self._network.announce(Announcement(code.run, self._title, *where, proof))
 
     def poll(self, code: Code) -> None:
-        """Show new newcomers, and send the `code` to those that the user has accepted."""
+        """Show new requests to join, and send the invitation to machines that the user accepts."""
         waiting = {each.number: each for each in self._door.waiting} if self._door else {}
         for number in self._shown.keys() - waiting.keys():
-            self._forget(number)
+            self._forget_join_request(number)
         for number in waiting.keys() - self._shown.keys():
-            self._show(waiting[number])
+            self._show_join_request(waiting[number])
         answer = self._typed_answer() if waiting else ""
         for number, newcomer in waiting.items():
             is_yes = answer == number or (answer in ("y", "yes") and len(waiting) == 1)
-            if is_yes or self._file(number).with_suffix(ACCEPTED).exists():
+            if is_yes or self._request_file(number).with_suffix(ACCEPTED).exists():
                 newcomer.answer(str(code))
-                _tell(f"{newcomer.name} is let in")
+                _print_notice(f"{newcomer.name} is let in")
             elif answer in ("n", "no"):
                 newcomer.answer("")
-                _tell(f"{newcomer.name} is turned away")
+                _print_notice(f"{newcomer.name} is turned away")
 
-    def _show(self, newcomer: Newcomer) -> None:
+    def _show_join_request(self, newcomer: Newcomer) -> None:
         number = newcomer.number
         self._shown[number] = newcomer
-        write_atomic(self._file(number), f"{newcomer.name} at {newcomer.host}".encode())
+        write_atomic(self._request_file(number), f"{newcomer.name} at {newcomer.host}".encode())
         terminal.typed_text()  # what was typed before is no answer to this
         self._typed = ""
         how = "run:\n  " + shell.quote("decent", "invite", str(self._out), "--accept", number)
         if terminal.has_keyboard():
             word = "y" if len(self._shown) == 1 else "the number"
             how = f"type {word} and Enter (n: no), or {how}"
-        _tell(
+        _print_notice(
             f"{newcomer.name} at {newcomer.host} asks to join, and would get the source files and "
             f"the model. If its screen shows {number} and you agree, {how}"
         )
@@ -101,12 +101,12 @@ class Reception:
         *lines, self._typed = (self._typed + terminal.typed_text()).split("\n")
         return lines[-1].strip().lower() if lines else ""
 
-    def _forget(self, number: str) -> None:
+    def _forget_join_request(self, number: str) -> None:
         del self._shown[number]
-        self._file(number).unlink(missing_ok=True)
-        self._file(number).with_suffix(ACCEPTED).unlink(missing_ok=True)
+        self._request_file(number).unlink(missing_ok=True)
+        self._request_file(number).with_suffix(ACCEPTED).unlink(missing_ok=True)
 
-    def _file(self, number: str) -> Path:
+    def _request_file(self, number: str) -> Path:
         return RunFolder(self._out).newcomers / number
 
 
@@ -121,5 +121,5 @@ def accept(out: Path, number: str) -> None:
     (RunFolder(out).newcomers / number).with_suffix(ACCEPTED).touch()
 
 
-def _tell(text: str) -> None:
+def _print_notice(text: str) -> None:
     print(f"decent: {text}", file=sys.stderr, flush=True)

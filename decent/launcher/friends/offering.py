@@ -1,4 +1,4 @@
-"""Completes the offer of the machine that invites, and starts the upload of its data.
+"""Finds out which files the inviting machine has to send, and starts serving its data.
 
 Import statements do not tell which files of settings a script opens, or which libraries a trainer
 loads. So the offer is complete only when the script has started here.
@@ -29,11 +29,11 @@ from decent.system import shell
 OBSERVE_S = 40.0
 """how long the offer waits for a script that starts slowly. It has read its settings by then"""
 LOOK_S = 5.0
-"""between two looks at what it opens later"""
+"""the time between two checks for files that the script opens later"""
 
 
 class Offering:
-    """Makes the offer of the run of `config`, with this `data`.
+    """Builds the `Offer` for joining machines, by watching which files the script opens.
 
     `terms` are its fields that say how others take part. Raises ConfigError if it cannot be sent.
     """
@@ -43,7 +43,7 @@ class Offering:
         self.on_complete: Callable[[Offer], None] = lambda offer: None
         self._config = config
         self._terms = terms
-        self.offer = self._offer_with([])
+        self.offer = self._build_offer([])
         self._upload: Upload | None = None
         self._files = RunFolder(Path())
         self._noted = 0  # the opened files that have been looked at
@@ -52,21 +52,21 @@ class Offering:
         self._due_s = 0.0
         self._named: set[str] = set()  # files and folders of which the user has been told
 
-    def _offer_with(self, opened: Iterable[str]) -> Offer:
+    def _build_offer(self, opened: Iterable[str]) -> Offer:
         return Offer.of(self._config, self.data, opened, self._terms)
 
     def changed_files(self, out: Path) -> list[str]:
         """Return the source files that have changed since the run in `out` was offered."""
         with suppress(OSError):
-            opened = _read_notes(RunFolder(out))
-            now = self._offer_with(opened).files
+            opened = _read_opened_paths(RunFolder(out))
+            now = self._build_offer(opened).files
             with suppress(InputError):
                 before = folders.read_offer(out).files
                 return [name for name in before if now.get(name) != before[name]]
         return []
 
     def open(self, code: Code, out: Path) -> None:
-        """Begin to observe the script, unless it is the same as last time in the folder `out`."""
+        """Start serving the data and, if the script is new or edited, recording what it opens."""
         self._files = files = RunFolder(out)
         is_known = files.offer.exists() and files.worker(0).opened.exists()
         if self._config.script.is_set and (not is_known or self.changed_files(out)):
@@ -80,29 +80,29 @@ class Offering:
             self._upload.close()
 
     def poll(self, has_started: bool, relays: Iterable[Place]) -> Offer | None:
-        """Return the offer when it has just become complete. Raises ConfigError if the script has
-        opened a file with a secret."""
+        """Return the files to offer, once, when the script has started or timed out; else None.
+        Raises ConfigError if the script has opened a file with a secret."""
         if self._upload is not None:
             self._upload.wait_at(relays)
         is_due = time.perf_counter() >= self._due_s
         if self._is_complete:
             if is_due:
-                self._name_later_files()
+                self._warn_of_unsent_files()
             return None
         if not (is_due or has_started):
             return None
-        opened = _read_notes(self._files)
-        self.offer = self._offer_with(opened)
+        opened = _read_opened_paths(self._files)
+        self.offer = self._build_offer(opened)
         self._is_complete = True
         self._noted = len(opened)
         self._named = {*self.offer.files, *(each.path for each in self.offer.requirements.data)}
         self.on_complete(self.offer)
         return self.offer
 
-    def _name_later_files(self) -> None:
-        """Warn of the files that the script has opened since the offer was made."""
+    def _warn_of_unsent_files(self) -> None:
+        """Warn of input files that the script opened too late to be sent to other machines."""
         self._due_s = time.perf_counter() + LOOK_S
-        opened = _read_notes(self._files)
+        opened = _read_opened_paths(self._files)
         later = [each for each in opened[self._noted :] if library_of(source_of(each)) is None]
         self._noted = len(opened)
         sources = {*self.offer.files}
@@ -119,7 +119,7 @@ class Offering:
                 )
 
 
-def _read_notes(files: RunFolder) -> list[str]:
+def _read_opened_paths(files: RunFolder) -> list[str]:
     """Return the paths that the script has opened, apart from those in its run folder."""
     notes = files.worker(0).opened
     lines = notes.read_text("ascii", "replace").split("\n")[:-1] if notes.exists() else []

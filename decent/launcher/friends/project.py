@@ -21,7 +21,7 @@ from decent.inputs.script import option_values
 from decent.runtime.shared.project import MOST_IN_FOLDER, find_imports, library_of, source_of
 
 MAX_BYTES = 4_000_000
-"""of all source files"""
+"""the limit on the total size of the source files"""
 LARGEST_PACKAGE = 2_000_000
 """An editable package with more code is a library, such as a clone of diffusers."""
 PACKAGES = "_packages"
@@ -33,8 +33,10 @@ START_EACH = "copy the files to all machines and start `decent worker` on each"
 
 
 class Project:
-    """The files of one folder that the run of `config` needs. That is the current folder, or the
-    script's if that is elsewhere. It begins with the modules that import statements name.
+    """The user's source and configuration files that other machines need to run `config`.
+
+    They are in the current folder, or in the script's if that is elsewhere. At first they are the
+    modules that import statements name.
 
     All methods raise ConfigError if a file has a secret.
     """
@@ -55,14 +57,14 @@ class Project:
             if not script.is_relative_to(self._folder):
                 self._folder = script.parent
             self.add(Path(config.script.file))
-        self.imports = find_imports(config, self._home_of)
-        self.certain_imports = find_imports(config, self._home_of, always=True)
+        self.imports = find_imports(config, self._import_root_of)
+        self.certain_imports = find_imports(config, self._import_root_of, always=True)
         for file in self.imports.own.values():
             self.add(file)
 
     def add(self, file: Path) -> str:
         """Add a file, and return its path in the folder. Raises ConfigError if it is elsewhere."""
-        name = self._name_of(file)
+        name = self._path_in_project(file)
         if name is None:
             raise ConfigError(
                 f"an invitation sends files in {self._folder}, but this run needs {file.resolve()}",
@@ -75,7 +77,7 @@ class Project:
             check_no_secret(file, text, credentials.find(text, is_code=file.suffix == ".py"))
         return name
 
-    def _name_of(self, file: Path) -> str | None:
+    def _path_in_project(self, file: Path) -> str | None:
         path = Path(os.path.abspath(file))
         if not path.is_relative_to(self._folder):
             path = path.resolve()
@@ -100,18 +102,18 @@ class Project:
 
     @property
     def import_path(self) -> list[str]:
-        """The folders from which others have to import what they receive."""
+        """The project's folders that receiving machines have to add to `sys.path`."""
         homes = [each.parent for each in filter(None, self._packages.values())]
         for entry in (Path(each).resolve() for each in sys.path):
             if entry.is_relative_to(self._folder) and library_of(f"{entry}/any") is None:
                 homes.append(entry)
-        names = [self._name_of(home) or PACKAGES for home in homes]
+        names = [self._path_in_project(home) or PACKAGES for home in homes]
         used = [
             name for name in names if any(Path(each).is_relative_to(name) for each in self.files)
         ]
         return [*dict.fromkeys(used)]
 
-    def _home_of(self, name: str) -> Path | None:
+    def _import_root_of(self, name: str) -> Path | None:
         """Return the folder from which Python imports a top-level module of the user's own."""
         if name not in self._packages:
             package = _find_package(name)
@@ -133,20 +135,20 @@ class Project:
                 self.libraries.add(library)
             elif file.is_file():
                 if file.suffix == ".py" and not file.is_relative_to(self._folder):
-                    self._home_of(_top_level_name(file))
+                    self._import_root_of(_top_level_name(file))
                 if not any(map(file.is_relative_to, self._large)):
                     self._add_if_source(Path(path))
 
     def _add_if_source(self, file: Path) -> None:
-        name = self._name_of(file)
+        name = self._path_in_project(file)
         if name is not None and not is_hidden(name) and self._is_source(file, name):
             self.add(file)
         elif name not in self.files and (name or file.is_relative_to(Path.cwd())):
             self.left_out.append(file)
 
     def _is_source(self, file: Path, name: str) -> bool:
-        """Return whether a file is code or settings. What lies among data belongs to them, such as
-        labels, or the description of a model."""
+        """Return whether a file is code or configuration. Files next to data, such as labels or a
+        model's description, count as data."""
         if file.suffix == ".py":
             return True
         if file.suffix == ".json":

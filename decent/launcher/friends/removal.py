@@ -43,7 +43,7 @@ def ask_to_remove(out: Path, name: str) -> Member:
 
 
 class Removals:
-    """Carries out removals for the machine `own`, which has the run folder `out`."""
+    """Publishes requests to remove machines, and makes local workers ignore removed ones."""
 
     def __init__(self, out: Path, own: Member, roster: Roster) -> None:
         self._out = out
@@ -52,7 +52,7 @@ class Removals:
         self._done = set[tuple[str, str]]()  # machines that our workers ignore, and in which run
 
     def poll(self) -> None:
-        """Publish new requests, and tell this machine's workers whom to ignore."""
+        """Publish new removal requests, and tell the local workers which peers to ignore."""
         for request in RunFolder(self._out).removals.glob("[0-9a-f]*"):
             self._own.removed = sorted({*self._own.removed, request.read_text("utf-8")})
             request.unlink()

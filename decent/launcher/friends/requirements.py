@@ -51,7 +51,7 @@ class Library(msgspec.Struct, frozen=True):
 
     @property
     def pin(self) -> str:
-        """NAME==VERSION; empty if it has none that is valid."""
+        """The pip requirement NAME==VERSION; empty if the name or version is unknown or invalid."""
         pin = f"{self.distribution}=={self.version}"
         return pin if is_pin(pin) else ""
 
@@ -78,7 +78,7 @@ class Requirements(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, config: Config, project: Project) -> Requirements:
-        """Return what the run of `config`, with this `project`, has on this machine."""
+        """Collect the libraries and data paths that the run uses on this machine."""
         is_finetune = not config.script.is_set and config.task.name == "finetune"
         required = project.certain_imports.libraries | {"torch"}
         if is_finetune:
@@ -110,7 +110,9 @@ class Requirements(msgspec.Struct, frozen=True):
 
     def other_versions(self) -> list[Library]:
         """Return the libraries of which this machine has another version, apart from torch."""
-        return [each for each in self.libraries if _differs(each) and each.module != "torch"]
+        return [
+            each for each in self.libraries if _has_other_version(each) and each.module != "torch"
+        ]
 
     def check(self, arguments: Sequence[str], settings: Sequence[str]) -> list[str]:
         """Return warnings about what this machine lacks, or has in another version.
@@ -121,16 +123,18 @@ class Requirements(msgspec.Struct, frozen=True):
         missing = [each for each in self.libraries if not _is_installed(each.module)]
         if any(each.required for each in missing):
             raise ConfigError(
-                f"this run imports {_names(missing)}, which this machine lacks",
+                f"this run imports {_module_names(missing)}, which this machine lacks",
                 remedy=_how_to_install(missing),
             )
         found = []
         if missing:
             found.append(
-                f"this run may import {_names(missing)}, which this machine lacks; "
+                f"this run may import {_module_names(missing)}, which this machine lacks; "
                 f"{_how_to_install(missing)}"
             )
-        other = [each for each in self.libraries if each not in missing and _differs(each)]
+        other = [
+            each for each in self.libraries if each not in missing and _has_other_version(each)
+        ]
         if other:
             versions = ", ".join(
                 f"{each.distribution} {_version_of(each.distribution)} instead of {each.version}"
@@ -156,7 +160,7 @@ class Requirements(msgspec.Struct, frozen=True):
         if not unset:
             return
         theirs = ", ".join(f"{name} = {value!r}" for name, value in unset.items())
-        message = f"the machine that invites has {theirs}, and this one has to name its own"
+        message = f"the inviting machine has {theirs}, and this machine needs its own path"
         remedy = "add " + " ".join(f"--set {name}=PATH" for name in unset)
         if self.needs_settings:
             raise ConfigError(message, remedy=remedy)
@@ -172,7 +176,7 @@ def _is_installed(module: str) -> bool:
 
 
 def _describe_libraries(modules: Sequence[str], required: set[str]) -> Iterator[Library]:
-    """Yield the libraries with these modules.
+    """Yield a `Library`, with distribution name and version, for each top-level module.
 
     One that was installed from a folder or a URL gets no name: in an index, that name may belong to
     a stranger.
@@ -190,7 +194,7 @@ def _describe_libraries(modules: Sequence[str], required: set[str]) -> Iterator[
 
 
 def _further_libraries(modules: Collection[str], known: Sequence[Library]) -> list[Library]:
-    """Return the libraries with these modules that neither a `known` one nor another depends on."""
+    """Return the libraries of `modules` that pip would not already install as dependencies."""
     public = sorted(each for each in modules if each[:1] != "_" and _is_installed(each))
     found = {canonicalize_name(e.distribution): e for e in _describe_libraries(public, set())}
     covered = _own_dependencies() | _with_dependencies(each.distribution for each in known)
@@ -201,7 +205,7 @@ def _further_libraries(modules: Collection[str], known: Sequence[Library]) -> li
 
 
 def _own_dependencies() -> set[str]:
-    """Return the distributions that every machine with decent has, in its own versions."""
+    """Return the distributions that are installed wherever decent is, such as torch."""
     return _with_dependencies(["decent", "torch", "pip", "setuptools"])
 
 
@@ -237,7 +241,7 @@ def _is_in_index(distribution: str) -> bool:
 
 
 def is_pin(text: str) -> bool:
-    """Return whether a text is NAME==VERSION. In an index, the name decent is a stranger's."""
+    """Return whether `text` is NAME==VERSION, except for "decent": on PyPI that is not ours."""
     return bool(PIN.fullmatch(text)) and not text.lower().startswith("decent==")
 
 
@@ -249,13 +253,13 @@ def _version_of(distribution: str) -> str:
         return ""
 
 
-def _differs(library: Library) -> bool:
+def _has_other_version(library: Library) -> bool:
     """Return whether this machine has another major or minor version of a library."""
     ours = _version_of(library.distribution) if library.pin else ""
     return bool(ours) and ours.split(".")[:2] != library.version.split(".")[:2]
 
 
-def _names(libraries: Sequence[Library]) -> str:
+def _module_names(libraries: Sequence[Library]) -> str:
     return ", ".join(each.module for each in libraries)
 
 
@@ -264,7 +268,7 @@ def _how_to_install(libraries: Sequence[Library]) -> str:
     unknown = [each for each in libraries if not each.pin]
     steps = []
     if unknown:
-        steps.append(f"ask the person who has invited you for {_names(unknown)}")
+        steps.append(f"ask the person who has invited you for {_module_names(unknown)}")
     if pins:
         steps.append(f"run: {shell.quote(sys.executable, '-m', 'pip', 'install', *pins)}")
     return ", and ".join(steps)
@@ -274,8 +278,8 @@ def _how_to_install(libraries: Sequence[Library]) -> str:
 
 
 def data_name(file: Path, sources: Collection[str]) -> str | None:
-    """Return the outermost folder around a file that has none of the `sources`, or else the file,
-    from the current folder. None if it is in a hidden folder, such as a cache."""
+    """Return the path to report for a data file: its outermost folder without `sources`, or else
+    the file itself. None if it is in a hidden folder, such as a cache."""
     if not file.is_relative_to(Path.cwd()):
         return str(file)
     path = file.relative_to(Path.cwd())
@@ -288,14 +292,14 @@ def data_name(file: Path, sources: Collection[str]) -> str | None:
 
 
 def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterator[Data]:
-    """Yield the texts in the sources and the arguments that are paths of data here."""
+    """Yield the strings in the source files and arguments that are paths of local data."""
     given = [Data(value, option) for option, value in option_values(arguments)]
     replaced = {each.option for each in given} - {""}
     written = [
         each
         for name, source in sources.items()
         if name.endswith(".py")
-        for each in _texts_in(parse_source(source))
+        for each in _string_literals_in(parse_source(source))
         if each.option not in replaced
     ]
     written += [
@@ -311,8 +315,8 @@ def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterat
             yield each
 
 
-def _texts_in(tree: ast.Module) -> Iterator[Data]:
-    """Yield the texts in a source file, each with the option whose default it is."""
+def _string_literals_in(tree: ast.Module) -> Iterator[Data]:
+    """Yield each string literal in a module, with the command-line option that defaults to it."""
     options: dict[ast.AST, str] = {}
     for node in ast.walk(tree):  # a call comes before its arguments
         match node:

@@ -1,4 +1,4 @@
-"""Lets yesterday's line lead to a new run, if an edit of the script has changed the model.
+"""Redirects an old invitation to a new run, after an edit of the script has changed the model.
 
 The new run has the same token and another name, so that it never meets machines of the old one.
 Its servers keep that name under the first one, where a machine that joins looks it up.
@@ -18,18 +18,18 @@ from decent.transport.sealing import seal, unseal
 
 
 def new_code(before: Code) -> Code:
-    """Return the code of a run that follows another one."""
+    """Return the invitation code for a run that replaces `before`: same token, new name."""
     return replace(before, name=f"{before.first_name}{SUCCESSOR}{secrets.token_hex(3)}")
 
 
 def announce(code: Code, server: Place) -> bool:
-    """Tell a server that this is the latest run of its line. Return whether it has answered."""
+    """Tell a server to redirect the invitation to this run. Return whether it has answered."""
     text = seal(code.name, code.first_name, code.token)
     return _ask(code, server, text, ALL_KNOWN) is not None
 
 
 def latest(code: Code, server: Place) -> Code:
-    """Return the code of the latest run of this line, as far as a server knows."""
+    """Ask a server which run the invitation leads to now, and return that run's code."""
     for sealed in _ask(code, server, "", 0) or ():
         name = unseal(sealed, code.first_name, code.token)
         if name is not None:

@@ -34,12 +34,12 @@ CHANGED = 2**64 - 1
 DIGEST_BYTES = 16
 POLL_S = 0.2
 SILENT_S = 600.0
-"""after which a connection is given up; the digest of a large file takes long"""
+"""the timeout of a connection; hashing a large file takes long"""
 
 
 class Wanted(msgspec.Struct, frozen=True, array_like=True):
-    """The file at this `index` of the list. The client has its first `known` bytes, if these have
-    this `digest`."""
+    """A request for the file at `index` in the file list. The download resumes after `known` bytes
+    if their `digest` matches."""
 
     index: Size
     known: Size = 0
@@ -47,22 +47,22 @@ class Wanted(msgspec.Struct, frozen=True, array_like=True):
 
 
 def relay_name(code: Code) -> str:
-    """Return the name under which the data of a run wait at relays, as its worker 0."""
+    """Return the name under which the run's data server registers at relays, as worker 0."""
     return f"data-{code.run}"
 
 
 def pieces_of(file: BinaryIO, count: int) -> Iterator[bytes]:
-    """Yield the next so many bytes of a file. Raises OSError if it is shorter."""
+    """Yield the next `count` bytes of a file. Raises OSError if it is shorter."""
     while count:
         piece = file.read(min(count, PIECE))
         if not piece:
-            raise OSError(f"{file.name} has become shorter")
+            raise OSError(f"{file.name} was truncated while it was being read")
         count -= len(piece)
         yield piece
 
 
 class Upload:
-    """Serves the `data` to those who know the `code`, until `close`."""
+    """Serves the data files to machines that have the invitation `code`, until `close`."""
 
     def __init__(self, data: Outgoing, code: Code) -> None:
         self._data = data

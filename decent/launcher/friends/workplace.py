@@ -27,8 +27,10 @@ RECEIVED = Path("runs/received")
 
 
 class Workplace:
-    """The folders for the run with this `code`, whose script gets this machine's `own` arguments
-    too. The source files are stored at once, for reading.
+    """The folders in which a joining machine stores received files and runs the script.
+
+    `own` are this machine's extra script arguments. The source files are stored at once, to be
+    read.
 
     A script runs in the current folder, where the user's data are. But if data or further settings
     arrive, it has to find them at the same relative paths. Then it runs in their `folder`.
@@ -79,7 +81,7 @@ class Workplace:
             return
         self.folder.mkdir(parents=True, exist_ok=True)
         with folder_lock(self._home, wait=True):
-            self._remove_earlier()
+            self._remove_stale_files()
             self._offer.store(self.folder)
             write_json(self._home / "placed.json", [*self._offer.files])
             if self.shipments:
@@ -88,18 +90,19 @@ class Workplace:
             for each in self._offer.requirements.data:
                 name = Path(each.path).as_posix()
                 if data.is_valid_name(name):
-                    links += self._link(name)
+                    links += self._link_local_data(name)
             write_json(self._home / "placed.json", [*self._offer.files, *links])
 
-    def _remove_earlier(self) -> None:
-        """Remove the source files and links of the last time, apart from files that stay."""
+    def _remove_stale_files(self) -> None:
+        """Delete the symlinks and the obsolete source files that the previous join left."""
         with suppress(OSError, InputError):
             for name in read_json(self._home / "placed.json", list[str]):
                 if name not in self._offer.files or (self.folder / name).is_symlink():
                     (self.folder / name).unlink(missing_ok=True)
 
-    def _link(self, name: str) -> list[str]:
-        """Let the script find the user's own data at this path. Return the links that were made."""
+    def _link_local_data(self, name: str) -> list[str]:
+        """Symlink the user's own data at `name` into the script's folder. Return the links that
+        were made."""
         own = Path(name).absolute()
         there = self.folder / name
         is_in_link = any(each.is_symlink() for each in (there, *there.parents))
@@ -108,11 +111,13 @@ class Workplace:
         if any(each.has(name) for each in self.shipments):
             return []
         if there.is_dir() and own.is_dir():
-            return [link for each in os.listdir(own) for link in self._link(f"{name}/{each}")]
+            return [
+                link for each in os.listdir(own) for link in self._link_local_data(f"{name}/{each}")
+            ]
         if there.exists():
             return []
         there.parent.mkdir(parents=True, exist_ok=True)
         remedy = f"copy it to {there}"  # Windows allows links only in its developer mode
-        with InputError.about(f"the script cannot be given a link to {name}", remedy=remedy):
+        with InputError.about(f"cannot link {name} into the script's folder", remedy=remedy):
             there.symlink_to(own, own.is_dir())
         return [name]

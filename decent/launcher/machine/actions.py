@@ -1,4 +1,4 @@
-"""What a machine asks its driver to do."""
+"""The actions that the launcher's state machine returns for `launcher.driver` to execute."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Say:
 
 @dataclass(frozen=True)
 class Claim:
-    """Ask the servers for these workers, and answer with `Machine.on_claim`."""
+    """Reserve these worker numbers at the servers, and pass the result to `Machine.on_claim`."""
 
     workers: tuple[int, ...]
 
@@ -35,7 +35,7 @@ class KeepModel:
 
 @dataclass(frozen=True)
 class Start:
-    """Call `Machine.on_start`, and start the workers in the generation `run`.
+    """Call `Machine.on_start`, and start this machine's workers under the run name `run`.
 
     They resume at their checkpoints `spans`, or read the model of the generation that the machine
     with the id `follows` is in. With neither, they start from scratch.

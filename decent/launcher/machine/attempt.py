@@ -1,5 +1,4 @@
-"""One start of a machine's workers: when they may make their first step, and when they have to stop
-because the run continues without their generation."""
+"""Decides when started workers may make their first step, and when they have to restart."""
 
 from __future__ import annotations
 
@@ -14,13 +13,13 @@ from decent.launcher.machine.situation import Situation, Wait
 from decent.launcher.machine.succession import has_begun, is_newer, names_of, trainers, training_of
 
 SPLIT_S = 10.0
-"""after which the earlier of two generations stops, if they are too close to tell which is ahead"""
+"""the time after which the earlier of two generations stops, if neither is clearly ahead"""
 ENDED = "done", "left", "stopped", "failed"
 """the states in which a machine has said that its workers have ended"""
 
 
 class Attempt:
-    """Enters the generation of this `choice`, and follows the machine's workers in it."""
+    """Tracks one start of this machine's workers: when they may train, and when they must stop."""
 
     def __init__(self, now: Situation, choice: Choice) -> None:
         own = now.own
@@ -39,7 +38,7 @@ class Attempt:
         own.trained = None if choice.start.follows else choice.trained
 
     def count(self, steps: int, exchanged_s: Mapping[int, float], now_s: float) -> None:
-        """Take the own steps of workers that train, and the times of their latest exchanges."""
+        """Update how many steps of training the model has had, from local steps and exchanges."""
         own = self._now.own
         if self._lineage is None:
             self._lineage = Lineage(own, self._first_training)
@@ -57,7 +56,7 @@ class Attempt:
         if self._start.follows:
             sources = map(training_of, trainers(peers))
             self._first_training = min([self._first_training, *sources])
-            if not any(map(has_begun, self._worth_following(peers))):
+            if not any(map(has_begun, self._up_to_date_peers(peers))):
                 wait = Wait("waiting until the machine that has the model begins to train")
         elif not any(map(has_begun, peers)):
             wait = self._wait_for_others(peers, now_s)
@@ -66,7 +65,7 @@ class Attempt:
         return wait
 
     def _wait_for_others(self, peers: Sequence[Member], now_s: float) -> Wait | None:
-        """Return which machines a generation lacks for its first step."""
+        """Return a `Wait` if more machines have to get ready before the first step; else None."""
         now = self._now
         own = now.own
         setup = now.setup
@@ -91,8 +90,8 @@ class Attempt:
             return Wait(f"waiting for {names_of(loading)} to get ready")
         return Wait()
 
-    def _worth_following(self, machines: Sequence[Member]) -> list[Member]:
-        """Return the machines in this generation whose model is not older than the stored one."""
+    def _up_to_date_peers(self, machines: Sequence[Member]) -> list[Member]:
+        """Return the peers whose model we may copy, as it is not older than our checkpoint."""
         ours = [each for each in trainers(machines) if each.run == self._start.run]
         return [each for each in ours if not is_newer(self._given_up, training_of(each))]
 
@@ -100,17 +99,17 @@ class Attempt:
 
     def reason_to_stop(self, is_training: bool, now_s: float) -> str:
         """Return why the workers have to stop and start again, or an empty text."""
-        rival = self._newer_rival(now_s)
+        rival = self._machine_with_newer_model(now_s)
         if rival is not None:
             return f"{rival.name} has a newer model (step {rival.trained})"
         if self._start.follows and not is_training:
             there = [each for each in self._now.roster.others if each.state in (*ACTIVE, "silent")]
-            if not self._worth_following(there):
+            if not self._up_to_date_peers(there):
                 return "the others have stopped training before this machine could begin"
         return ""
 
-    def _newer_rival(self, now_s: float) -> Member | None:
-        """Return a machine of another generation for whose sake this one has to stop."""
+    def _machine_with_newer_model(self, now_s: float) -> Member | None:
+        """Return a machine that trains separately from ours and has a newer model, or None."""
         now = self._now
         run = self._start.run
         rivals = [each for each in trainers(now.roster.present) if each.run != run]

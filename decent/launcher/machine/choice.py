@@ -18,7 +18,7 @@ GATHER_S = 5.0
 
 
 class Choice(NamedTuple):
-    """The `start` of the workers, with a model that has had so much training.
+    """How the workers `start`, and for how many steps their initial model has been `trained`.
 
     `cut` is described at `Member.first_cut`. The `lines` are for the user.
     """
@@ -30,36 +30,36 @@ class Choice(NamedTuple):
 
 
 def check_not_too_late(now: Situation) -> None:
-    """Raise ConfigError if the run is too far for this machine to join."""
+    """Raise ConfigError if the run has progressed too far for this machine to join."""
     if now.setup.apart:
         return
     if any(each.phase > 1 for each in now.roster.present):
         raise ConfigError(
-            "the other workers are in a later training of the script, and a worker can return "
-            "only in the first one",
+            "cannot rejoin: the script trains several times, and the other workers are already "
+            "past its first training",
             remedy="wait for the end of the run, or start a new one",
         )
     reason = succession.reason_of_end(now.roster.others, now.roster.present)
     if reason:
-        raise ConfigError(reason, remedy="it is too late to join: ask for a copy")
+        raise ConfigError(reason, remedy="it is too late to join: ask for a copy of the model")
 
 
 def is_new_run(now: Situation) -> bool:
-    """Return whether this machine may start from scratch at once: none has ever had a model."""
+    """Return whether this machine may start from scratch at once, as no machine has trained yet."""
     if not now.setup.may_start_over or now.stored.spans or now.stored.run == now.setup.name:
         return False
     if not now.setup.is_assigned:
         return not now.stored.run
     return not any(
-        each.checkpoints or each.visits or has_begun(each) or _had_our_place(each, now.own)
+        each.checkpoints or each.visits or has_begun(each) or _has_run_our_workers(each, now.own)
         for each in now.roster.others
     )
 
 
 def choose(now: Situation, waited_s: float) -> Choice | Wait:
-    """Return the choice of a machine that has had its place for `waited_s`.
+    """Decide whether to start from scratch, resume, copy another machine's model, or wait.
 
-    Raises ConfigError if there is no model to start with.
+    `waited_s` is how long it has waited so far. Raises ConfigError if no model is available.
     """
     present = now.roster.present
     if now.setup.apart:  # the workers exchange nothing, and share a name only to see all results
@@ -70,13 +70,13 @@ def choose(now: Situation, waited_s: float) -> Choice | Wait:
 
     leader = succession.choose_leader(now.own, present)
     if leader is not None and leader is not now.own:
-        return _join(now, leader)
+        return _follow_leader(now, leader)
     resumes_together = now.setup.is_assigned and (leader is None or bool(now.stored.spans))
     is_patient = waited_s < now.setup.start_s and not trainers(present)
     if resumes_together and is_patient and now.missing_workers:
         return now.wait_for_missing()
     if leader is not None:
-        return _lead(now)
+        return _start_as_leader(now)
     if now.setup.is_assigned:
         raise ConfigError(
             "no machine of this run has a checkpoint",
@@ -90,8 +90,8 @@ def choose(now: Situation, waited_s: float) -> Choice | Wait:
     )
 
 
-def _lead(now: Situation) -> Choice:
-    """Begin a generation with this machine's checkpoints, or from scratch."""
+def _start_as_leader(now: Situation) -> Choice:
+    """Choose to restart the run from this machine's checkpoints, or from scratch if it has none."""
     own = now.own
     stored = now.stored
     known = [stored.run, *(each.run for each in now.roster.others), now.setup.name]
@@ -116,8 +116,8 @@ def _lead(now: Situation) -> Choice:
     return Choice(Start(name, covering(stored.spans, cut)), training_of(own), cut, tuple(lines))
 
 
-def _join(now: Situation, leader: Member) -> Choice | Wait:
-    """Join the generation of another machine, as soon as that has one."""
+def _follow_leader(now: Situation, leader: Member) -> Choice | Wait:
+    """Choose to continue with the `leader`'s model, or wait until the leader has started."""
     trained = training_of(leader)
     cut = leader.first_cut
     if cut is not None and _can_start_with(now, leader, cut):
@@ -129,17 +129,17 @@ def _join(now: Situation, leader: Member) -> Choice | Wait:
 
 
 def _can_start_with(now: Situation, leader: Member, cut: int) -> bool:
-    """Return whether this machine has what the `leader`, which does not train yet, starts with.
+    """Return whether this machine can start from the same checkpoint number, `cut`, as `leader`.
     Then it need not read a model, and keeps the state of its optimizer."""
     generation = [each for each in now.roster.others if each.run == leader.run]
     if not now.setup.is_assigned:
         return False
-    if any(has_begun(each) or _had_our_place(each, now.own) for each in generation):
+    if any(has_begun(each) or _has_run_our_workers(each, now.own) for each in generation):
         return False
     if not cut:
         return True
     return bool(covering(now.stored.spans, cut)) and succession.can_resume_together(now.own, leader)
 
 
-def _had_our_place(other: Member, own: Member) -> bool:
+def _has_run_our_workers(other: Member, own: Member) -> bool:
     return bool(other.run) and not {*other.workers}.isdisjoint(own.workers)

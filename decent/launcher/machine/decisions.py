@@ -29,7 +29,7 @@ from decent.launcher.machine.situation import Situation, Wait
 from decent.launcher.machine.stored import Stored
 
 DISPLACED_S = 6.0
-"""after which a machine gives up a place that a server keeps for another one"""
+"""the time after which a machine gives up a slot that a server has reserved for another one"""
 RESULTS_S = 60.0
 """how long it waits for the results of machines that were merged with it"""
 
@@ -54,7 +54,9 @@ class Stage(Enum):
 
 
 class Machine:
-    """Decides for the machine `own`, whose folder has the `stored` model, from the time `now_s` on.
+    """The state machine that decides when one machine's workers start, train and stop.
+
+    `own` is that machine, and `stored` the checkpoints in its folder.
 
     The driver tells the `roster` what other machines send, and calls `advance` several times a
     second. It carries out the actions before it calls `advance` again, and reports what has
@@ -88,32 +90,32 @@ class Machine:
         own.wait_with(stored, setup.may_start_over)
 
     def advance(self, now_s: float) -> list[Action]:
-        """Let time pass, and return what the driver has to do now.
+        """Advance to the time `now_s`, and return the actions that the driver has to execute.
 
         Raises ConfigError if this machine cannot take part, and RuntimeFault if it was removed.
         """
         self._now_s = now_s
         self.roster.advance(now_s)
         if self.stage is Stage.GATHERING:
-            self._gather()
+            self._look_for_machines()
         if self.stage is Stage.CLAIMING:
-            self._claim()
+            self._claim_workers()
         elif self.stage is Stage.CHOOSING:
-            self._choose()
+            self._choose_start()
         elif self.stage in (Stage.STARTING, Stage.TRAINING):
             self._supervise()
         elif self.stage is Stage.COLLECTING:
-            self._collect()
+            self._collect_results()
         actions = self._actions
         self._actions = []
         return actions
 
-    def _enter(self, stage: Stage) -> None:
+    def _enter_stage(self, stage: Stage) -> None:
         self.stage = stage
         self.waits_for = ""
         self._stage_s = self._now_s
 
-    def _wait(self, wait: Wait) -> None:
+    def _report_wait(self, wait: Wait) -> None:
         """Say once what this machine waits for."""
         is_due = self._now_s >= self._stage_s + wait.quiet_s
         if wait.text and wait.text != self.waits_for and is_due:
@@ -131,7 +133,7 @@ class Machine:
 
     # before the workers start
 
-    def _gather(self) -> None:
+    def _look_for_machines(self) -> None:
         now = self._now
         self._check_not_removed()
         has_waited = self._now_s >= self._stage_s + choice.GATHER_S
@@ -140,38 +142,38 @@ class Machine:
         if has_waited or are_all_there or is_running or choice.is_new_run(now):
             choice.check_not_too_late(now)
             self._search = places.Search(now, self._now_s)
-            self._enter(Stage.CHOOSING if self._has_place else Stage.CLAIMING)
+            self._enter_stage(Stage.CHOOSING if self._has_place else Stage.CLAIMING)
 
-    def _claim(self) -> None:
+    def _claim_workers(self) -> None:
         workers = self._search.next_claim(self._now_s)
         if workers is not None:
             self._actions.append(Claim(workers))
 
     def on_claim(self, workers: Sequence[int], is_granted: bool) -> None:
-        """Take the servers' answer to a `Claim`."""
+        """Handle the servers' answer to our request for these worker numbers."""
         own = self.own.member
         if not is_granted:
             self._search.on_refusal(workers, self._now_s)
             return
         if own.workers and own.workers != [*workers]:
             self._actions.append(SetAside(own.workers[0]))
-            self._wait_with(Stored(self._now.stored.run))
+            self._mark_waiting(Stored(self._now.stored.run))
         own.workers = [*workers]
         own.name = places.unique_name(own.name, self.roster.others)
         self._has_place = True
         self._displaced_s = None
-        self._enter(Stage.CHOOSING)
+        self._enter_stage(Stage.CHOOSING)
 
-    def _wait_with(self, stored: Stored) -> None:
+    def _mark_waiting(self, stored: Stored) -> None:
         self._now.stored = stored
         self.own.wait_with(stored, self.setup.may_start_over)
 
-    def _choose(self) -> None:
+    def _choose_start(self) -> None:
         self._check_not_removed()
         choice.check_not_too_late(self._now)
         chosen = choice.choose(self._now, self._now_s - self._stage_s)
         if isinstance(chosen, Wait):
-            self._wait(chosen)
+            self._report_wait(chosen)
             return
         self._choice = chosen
         self._actions += map(Say, chosen.lines)
@@ -181,18 +183,16 @@ class Machine:
         self._actions.append(chosen.start)
 
     def on_start(self) -> None:
-        """Note that the driver carries out `Start`, and has removed the files of other
-        generations."""
+        """Record that the driver has removed outdated files, and is starting the workers."""
         self._attempt = Attempt(self._now, self._choice)
-        self._enter(Stage.STARTING)
+        self._enter_stage(Stage.STARTING)
 
     # while they run
 
     def on_statuses(
         self, statuses: Sequence[Status], exchanged_s: Mapping[int, float], now_s: float
     ) -> None:
-        """Take the statuses of this machine's workers, and the time of their latest exchange with
-        each other worker."""
+        """Record the local workers' statuses, and when they last exchanged with each peer."""
         self.own.update(statuses, now_s)
         self.roster.confirm(peer for peer, at_s in exchanged_s.items() if at_s > now_s - SILENT_S)
         if any("steps_before" in each for each in statuses):  # which comes with the first step
@@ -200,8 +200,10 @@ class Machine:
             self._attempt.count(steps, exchanged_s, now_s)
 
     def on_plan(self, planned: int) -> None:
-        """Take the planned steps, or 0, of workers that share their progress. If the others
-        would wait long for this machine, because its loop cannot skip steps, end it early."""
+        """Finish early if the others have made the `planned` steps and would wait long for us.
+
+        That happens if workers share their progress, but our loop cannot skip steps. 0 is no plan.
+        """
         if self.setup.is_assigned or self._has_finished:
             return
         trained_s = self._now_s - self._began_s
@@ -211,7 +213,7 @@ class Machine:
             self._actions += [Say(text), Finish()]
 
     def on_servers(self, is_displaced: bool) -> None:
-        """Note whether a server keeps one of this machine's workers for another machine, as may
+        """Record whether a server has given one of our worker numbers to another machine, as may
         happen after a laptop has slept."""
         if not is_displaced:
             self._displaced_s = None
@@ -221,14 +223,14 @@ class Machine:
     def _supervise(self) -> None:
         self._stop_reason = self._reason_to_stop()
         if self._stop_reason:
-            self._enter(Stage.STOPPING)
+            self._enter_stage(Stage.STOPPING)
         elif self.stage is Stage.STARTING:
             wait = self._attempt.wait_before_first_step(self._now_s)
             if wait is None:
                 self.own.member.first_cut = None
-                self._enter(Stage.TRAINING)
+                self._enter_stage(Stage.TRAINING)
             else:
-                self._wait(wait)
+                self._report_wait(wait)
 
     def _reason_to_stop(self) -> str:
         own = self.own.member
@@ -238,36 +240,37 @@ class Machine:
             return ""
         if self._displaced_s is not None and self._now_s > self._displaced_s + DISPLACED_S:
             self._has_place = False
-            return "another machine has taken the same place"
+            return "another machine has taken this machine's worker number"
         return self._attempt.reason_to_stop(self.stage is Stage.TRAINING, self._now_s)
 
     # when they have ended
 
     def on_stopped(self, stored: Stored, now_s: float) -> None:
-        """Note that the workers have stopped as this machine has asked, and what they have
-        stored."""
+        """Record that the workers have stopped for a restart, leaving the checkpoints `stored`."""
         self._now_s = now_s
         self._check_not_removed()
         text = f"{self._stop_reason}, so the script was stopped, and starts again"
         self._actions.append(Say(text))
         self.own.end("waiting")
-        self._wait_with(stored)
-        self._enter(Stage.GATHERING)
+        self._mark_waiting(stored)
+        self._enter_stage(Stage.GATHERING)
 
     def on_ended(self, outcome: Outcome) -> None:
         """Note that the workers have ended for good, with this outcome."""
         self.own.end_with(outcome)
         self._merged = {*outcome["merged_among"]}
-        self._enter(Stage.ENDED if outcome["interrupted"] else Stage.COLLECTING)
+        self._enter_stage(Stage.ENDED if outcome["interrupted"] else Stage.COLLECTING)
 
     def on_results(self, workers: Collection[int]) -> None:
         """Note that the run folder has the final results of these workers."""
         self.own.member.results = sorted(workers)
 
-    def _collect(self) -> None:
-        """Stay until this machine and those that were merged with it have each other's results.
-        It may run the only server through which they can come. Silence is no reason to leave: the
-        workers have just merged, but the way to a server can take longer to mend."""
+    def _collect_results(self) -> None:
+        """Wait until all machines in the final merge have our results, and we have theirs.
+
+        This machine may run the only server that carries them. It also waits for silent machines:
+        the workers have just merged, but a connection to a server can take longer to recover.
+        """
         own = self.own.member
         ours = {*own.workers} & {*own.results} & self._merged
         awaited: list[Member] = []
@@ -281,6 +284,6 @@ class Machine:
             if needs_ours or worker not in own.results:
                 awaited.append(other)
         if awaited and self._now_s < self._stage_s + RESULTS_S:
-            self._wait(Wait(f"waiting for the results of {succession.names_of(awaited)}"))
+            self._report_wait(Wait(f"waiting for the results of {succession.names_of(awaited)}"))
         else:
-            self._enter(Stage.ENDED)
+            self._enter_stage(Stage.ENDED)

@@ -18,8 +18,10 @@ MOST_MILESTONES = 200
 
 
 class Lineage:
-    """Keeps `trained` and `milestones` of the machine `own` up to date during one visit, which
-    begins with a model that has had so much training."""
+    """Counts the training steps behind a machine's model, including those averaged in from peers.
+
+    It updates `own.trained` and `own.milestones` during one visit, starting at `trained`.
+    """
 
     def __init__(self, own: Member, trained: int) -> None:
         self._own = own
@@ -29,8 +31,8 @@ class Lineage:
     def update(
         self, steps: int, peers: Sequence[Member], exchanged_s: Mapping[int, float], now_s: float
     ) -> None:
-        """Take the own `steps` in this visit, the `peers` in the same generation, and the time of
-        the latest exchange with each worker."""
+        """Update the model's step count from the local `steps` since the workers started, and from
+        the `peers` that have exchanged with us. `exchanged_s` has the latest exchange by worker."""
         own = self._own
         for peer in peers:
             offered = self._offered.get(peer.id)
@@ -54,7 +56,7 @@ class Lineage:
 
 
 def trained_at(milestones: Sequence[tuple[int, int]], step: int) -> int:
-    """Return the training that a machine's model had at one of its steps.
+    """Return the training steps, including peers', behind a machine's model at its own `step`.
 
     Folders of earlier releases have no milestones. Then the step has to do.
     """

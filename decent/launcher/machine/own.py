@@ -1,4 +1,4 @@
-"""How a machine describes itself to the others: its state, steps, speed, loss and visits."""
+"""Maintains the status that this machine sends to the others: state, steps, speed and loss."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from decent.launcher.machine.roster import with_loss
 from decent.launcher.machine.stored import Stored
 
 GROUP_S = 1.0
-"""steps are timed in groups that take at least so long"""
+"""the shortest interval over which the speed is measured"""
 RECENT = 10
-"""so many groups give the speed, and so many reports the loss"""
+"""the number of recent measurements from which speed and loss are computed"""
 MOST_VISITS = 20
 VERSIONS = 1 << 32
 """Each command begins with a multiple of this as the version of its description. So the others take
@@ -34,8 +34,10 @@ STATES: dict[str, State] = {
 
 
 class OwnMachine:
-    """Keeps `member`, this machine's description, up to date. `before` is that of its last command,
-    or has only a name and an id."""
+    """Maintains `member`, the status record that this machine sends to the others.
+
+    `before` is the record from the previous launch, or has only a name and an id.
+    """
 
     def __init__(self, before: Member) -> None:
         visits = [
@@ -69,12 +71,12 @@ class OwnMachine:
         self.outdate(before.version)
 
     def outdate(self, version: int) -> None:
-        """Make the next descriptions newer than one with this version, which others may have."""
+        """Raise the version of our status above `version`, so that others accept it as newer."""
         if version >= self.member.version:
             self.member.version = min(version // VERSIONS + 1, 1 << 30) * VERSIONS
 
     def describe(self) -> Member:
-        """Return a new description for the other machines."""
+        """Return a copy of this machine's status to send, with a new version number."""
         member = self.member
         member.version += 1
         member.losses = with_loss(member.losses, member)
@@ -82,7 +84,7 @@ class OwnMachine:
         return replace(member, losses=[], milestones=[], visits=visits)
 
     def wait_with(self, stored: Stored, may_start_over: bool) -> None:
-        """Note that no workers run here, and which model they could start with."""
+        """Mark this machine as waiting, and record the checkpoints that it could resume from."""
         member = self.member
         member.state = "waiting"
         member.run = ""
@@ -96,7 +98,7 @@ class OwnMachine:
             member.trained = 0 if may_start_over else None
 
     def update(self, statuses: Sequence[Status], now_s: float) -> None:
-        """Take the latest statuses of this machine's workers."""
+        """Update this machine's state, steps, speed and loss from its workers' statuses."""
         member = self.member
         states = {each.get("state") for each in statuses}
         member.state = next((STATES[each] for each in STATES if each in states), member.state)
@@ -121,11 +123,10 @@ class OwnMachine:
             member.visits.append(self._visit)
         self._visit.last = member.step
         if member.own_steps > before:
-            self._measure(stepping, now_s)
+            self._update_speed_and_loss(stepping, now_s)
 
-    def _measure(self, statuses: Sequence[Status], now_s: float) -> None:
-        """Take speed and loss after further steps. The speed is a median, so that a pause for an
-        evaluation does not count."""
+    def _update_speed_and_loss(self, statuses: Sequence[Status], now_s: float) -> None:
+        """Update speed and loss. The speed is a median, so pauses for evaluation do not count."""
         member = self.member
         self._losses.append(_mean(each.get("loss") for each in statuses))
         member.loss = _mean(self._losses)
@@ -147,7 +148,7 @@ class OwnMachine:
         self.steps_of_workers = {}
 
     def end_with(self, outcome: Outcome) -> None:
-        """Do the same, given the outcome of its own workers."""
+        """Set this machine's final state (done, stopped, left or failed) from the `outcome`."""
         ends = {each.get("ended") for each in outcome["results"]}
         if ends & {"merged", "apart"}:
             self.end("done")

@@ -1,4 +1,4 @@
-"""Finds a machine's place in a run, which is the number of its worker, and a name of its own."""
+"""Chooses a free worker number (a *place*) and a unique name for a machine that joins a run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ AGAIN_S = 0.5
 
 
 class Search:
-    """Decides which workers a machine asks the servers for, from the time `now_s` on."""
+    """Chooses which worker numbers a joining machine requests from the servers, with retries."""
 
     def __init__(self, now: Situation, now_s: float) -> None:
         self._now = now
@@ -24,7 +24,7 @@ class Search:
         self._refused: set[tuple[int, ...]] = set()
 
     def next_claim(self, now_s: float) -> tuple[int, ...] | None:
-        """Return the workers to ask for; None if it is too early to ask again.
+        """Return the worker numbers to request next; None if it is too early to retry.
 
         Raises ConfigError if there is no place for this machine.
         """
@@ -38,45 +38,45 @@ class Search:
             choices = [(place,) for place in free]
         workers = next((each for each in choices if each not in self._refused), None)
         if former and workers != former:
-            self._check_may_move()
+            self._check_may_change_worker()
         if workers is None:
             raise ConfigError(
-                "all places for other machines are taken",
-                remedy="try again when someone has left, or ask for a run with more places",
+                "this run is full: all places for other machines are taken",
+                remedy="try again when someone has left, or ask for a run with a higher --invite",
             )
         return workers
 
     def on_refusal(self, workers: Sequence[int], now_s: float) -> None:
-        """Note that the servers keep these workers for another machine."""
+        """Record that the servers have reserved these worker numbers for another machine."""
         if [*workers] == self._now.own.workers and now_s < self._patient_until_s:
             self._next_s = now_s + AGAIN_S
         else:
             self._refused.add(tuple(workers))
 
-    def _check_may_move(self) -> None:
-        """Raise ConfigError if this machine needs its former place for its checkpoints."""
+    def _check_may_change_worker(self) -> None:
+        """Raise ConfigError if this machine cannot switch to another worker number."""
         now = self._now
         place = now.own.workers[0]
         if not now.setup.places:
             raise ConfigError(
                 f"worker {place} of this run has been started again elsewhere",
-                remedy="stop that first",
+                remedy="stop the other process first",
             )
         newest = max(map(training_of, trainers(now.roster.present)), default=-1)
         if now.stored.spans and is_newer(training_of(now.own), newest):
             raise ConfigError(
                 f"this machine has the newest model (step {now.stored.step}), but another one has "
-                f"its place, worker {place}",
-                remedy="ask that one to stop, and to join again after you",
+                f"taken over its worker {place}",
+                remedy="stop that machine, and let it join again after this one",
             )
 
 
 def free_places(
     places: Sequence[int], own: Member, others: Sequence[Member], present: Sequence[Member]
 ) -> list[int]:
-    """Return the `places` that no present machine has, the best for `own` first.
+    """Return the worker numbers in `places` that no online machine has, best for `own` first.
 
-    That is the one which it had. Next come those whose machines are needed least if they return: a
+    The best is its former place. Next come those whose machines are needed least if they return: a
     checkpoint can only be used at the place where it was taken. Of two machines that return to the
     same place, the one with the newer model gets it.
     """
@@ -91,15 +91,17 @@ def free_places(
 
 
 def unique_name(name: str, others: Sequence[Member]) -> str:
-    """Return `name`, with a number if another machine that has had a place is called so."""
+    """Return `name`, with a numeric suffix if another machine of the run already uses it."""
     taken = {each.name for each in others if each.workers}
     numbered = (f"{name[: NAME_LENGTH - 4]}-{number}" for number in range(2, len(taken) + 2))
     return next(each for each in (name, *numbered) if each not in taken)
 
 
 def is_removed(own: Member, others: Sequence[Member], removed: set[str]) -> bool:
-    """Return whether `own` is among the `removed` ids; also if that was from another folder, unless
-    it is the same computer as the one that has invited."""
+    """Return whether the machine `own` was removed from the run.
+
+    A removal also covers new run folders on the same computer, unless that is the inviter's.
+    """
     if own.id in removed:
         return True
     inviters = [each.id for each in (own, *others) if 0 in each.workers]

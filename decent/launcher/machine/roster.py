@@ -10,19 +10,19 @@ from msgspec.structs import replace
 from decent.files.machines import ACTIVE, Member, State
 
 STATUS_S = 1.0
-"""between two statuses of a machine"""
+"""the time between two statuses of a machine"""
 FEW_MACHINES = 8
-"""in a run with more, statuses are rarer in proportion"""
+"""with more machines than this, statuses are sent proportionally less often"""
 MISSED = 5
-"""statuses after which a machine does not count as present"""
+"""the number of missed statuses after which a machine does not count as present"""
 SILENT_S = MISSED * STATUS_S
 MOST_LOSSES = 100
 """points of a machine's curve"""
 
 
 class Roster:
-    """The other machines at the time `now_s`, beginning with those that are `known` from a run
-    folder. A machine that has sent no status for `lost_s` is lost."""
+    """Tracks the other machines' statuses, starting with those `known` from the run folder. A
+    machine that has sent no status for `lost_s` is lost."""
 
     def __init__(self, now_s: float, known: Iterable[Member] = (), lost_s: float = 15.0) -> None:
         self._members = {each.id: each for each in known if not each.here}
@@ -35,7 +35,7 @@ class Roster:
         self.others: list[Member] = []
         """all other machines, in the state in which this one sees them"""
         self.present: list[Member] = []
-        """those that take part now, by their workers"""
+        """the machines that take part now, sorted by worker number"""
         self._update_lists()
 
     @property
@@ -44,12 +44,12 @@ class Roster:
         return STATUS_S * max(1.0, len(self._members) / FEW_MACHINES)
 
     def advance(self, now_s: float) -> None:
-        """Let time pass. If this machine did not run for long, the others have not been silent."""
+        """Update which machines have timed out. Time in which we were suspended does not count."""
         self._set_time(now_s)
         self._update_lists()
 
     def hear(self, member: Member, is_new: bool, now_s: float) -> None:
-        """Take a description of another machine. It `is_new` if that machine has just sent it."""
+        """Record another machine's status. It `is_new` if that machine has just sent it."""
         self._set_time(now_s)
         before = self._members.get(member.id)
         if before is None or member.version > before.version:
@@ -62,15 +62,17 @@ class Roster:
         self._update_lists()
 
     def confirm(self, workers: Iterable[int]) -> None:
-        """Note that our workers hear these, whatever the servers know of their machines. That says
-        nothing about a machine whose place another one has taken."""
+        """Keep silent machines from timing out while our workers exchange with their `workers`.
+
+        This does not apply to a machine whose worker number another one has taken.
+        """
         heard = {*workers} - {worker for each in self.present for worker in each.workers}
         for each in self.others:
             if each.state == "silent" and each.id in self._heard_s and heard & {*each.workers}:
                 self._heard_s[each.id] = self._now_s - MISSED * self.status_s
 
     def machine_of(self, worker: int, run: str) -> Member | None:
-        """Return the machine that was last heard to have this worker in the generation `run`."""
+        """Return the machine that most recently reported running `worker` in `run`, or None."""
         had_it = [each for each in self.others if worker in each.workers and each.run == run]
         return max(had_it, key=lambda each: self._heard_s.get(each.id, -math.inf), default=None)
 
@@ -107,7 +109,7 @@ class Roster:
 
 
 def with_loss(losses: Sequence[tuple[int, float]], member: Member) -> list[tuple[int, float]]:
-    """Return a curve with the present loss of a machine, and at most MOST_LOSSES points."""
+    """Return the loss curve with the machine's current loss, thinned to MOST_LOSSES points."""
     if member.state != "training" or member.loss is None:
         return [*losses]
     kept = [point for point in losses if point[0] < member.step]

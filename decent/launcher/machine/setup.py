@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Setup:
-    """The rules of a run with so many `workers`, for one of its machines."""
+    """The fixed settings that tell one machine how to join a run and when to start training."""
 
     workers: int
     name: str
@@ -20,9 +20,9 @@ class Setup:
     may_start_over: bool = False
     """whether this machine may start from scratch if no machine has a model"""
     least: int = 1
-    """training begins when so many workers are ready, or after `start_s`"""
+    """the number of ready workers at which training begins, unless `start_s` passes first"""
     wait_for: int = 0
-    """training from scratch also waits for so many other machines, without a limit"""
+    """the number of other machines that training from scratch waits for, without a timeout"""
     start_s: float = 60.0
     apart: bool = False
     """whether workers neither exchange nor merge"""

@@ -1,4 +1,4 @@
-"""What a machine knows when it decides, and its answer if it cannot go on yet."""
+"""The input of the launcher's decisions (`Situation`), and the decision to wait (`Wait`)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ QUIET_S = 15.0
 
 
 class Wait(NamedTuple):
-    """The machine waits. After `quiet_s` in the same stage it shows the `text`, if there is one."""
+    """A decision to wait. The user sees `text`, if any, after `quiet_s` in the same stage."""
 
     text: str = ""
     quiet_s: float = QUIET_S
@@ -23,7 +23,7 @@ class Wait(NamedTuple):
 
 @dataclass
 class Situation:
-    """The machine `own`, the others in its `roster`, and the model that its folder has."""
+    """What a machine decides from: its settings, its status, the others', and its checkpoints."""
 
     setup: Setup
     own: Member
@@ -32,16 +32,16 @@ class Situation:
 
     @property
     def peers(self) -> list[Member]:
-        """The present machines of this machine's generation."""
+        """The online machines that train together with this one, under the same run name."""
         return [each for each in self.roster.present if each.run == self.own.run]
 
     @property
     def missing_workers(self) -> list[int]:
-        """The workers of the run that no present machine has."""
+        """The worker numbers that no online machine runs."""
         there = {worker for each in (self.own, *self.roster.present) for worker in each.workers}
         return [worker for worker in range(self.setup.workers) if worker not in there]
 
     def wait_for_missing(self) -> Wait:
-        """Return the wait for those workers."""
+        """Return a `Wait` whose message lists the workers that no machine has started."""
         numbers = ", ".join(map(str, self.missing_workers))
         return Wait(f"waiting for worker {numbers}, which no machine has started yet")

@@ -26,12 +26,12 @@ class Stored:
 
     @property
     def newest_cut(self) -> int:
-        """The cut of the newest checkpoint; 0 if there is none."""
+        """The sequence number (cut) of the newest checkpoint; 0 if there is none."""
         return max((spans[-1][1] for spans in self.spans.values()), default=0)
 
 
 def covering(spans: Spans, cut: int) -> dict[int, Span]:
-    """Return the checkpoint of each worker that belongs to `cut`, for those that have one."""
+    """Return each worker's checkpoint in the consistent snapshot number `cut`, if it has one."""
     return {
         worker: Span(since, last)
         for worker, own in spans.items()
@@ -41,8 +41,10 @@ def covering(spans: Spans, cut: int) -> dict[int, Span]:
 
 
 def best_cut(own: Spans, others: Iterable[Spans] = ()) -> int:
-    """Return the cut at which most workers can resume, among those of the worker in `own` that has
-    got furthest. So workers that stopped early never set the run back."""
+    """Return the number of the consistent snapshot from which the most workers can resume.
+
+    It has to include the furthest worker in `own`, so that stopped workers never set the run back.
+    """
     furthest = {0: max(own.values(), key=lambda spans: spans[-1][1])}
     machines = [own, *others]
     cuts = {cut for machine in machines for spans in machine.values() for _, cut in spans}

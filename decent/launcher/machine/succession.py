@@ -28,14 +28,16 @@ SHORT_WAIT_SHARE = 0.05
 
 
 def generation(run: str) -> int:
-    """Return the generation in the name of a run."""
+    """Return the restart number in a run's name, such as 7 for "id+7"; 0 if it has none."""
     number = run.partition("+")[2]
     return int(number) if number.isdecimal() else 0
 
 
 def next_name(known: Sequence[str], worker: int, workers: int) -> str:
-    """Return the name of a generation that is later than the `known` names, with the id of the
-    first. No other of the run's `workers` than `worker` would choose it."""
+    """Return a name "id+N" for a restarted run, with N higher than in all `known` names.
+
+    The id is that of the first name. N modulo `workers` is `worker`, so no other worker chooses it.
+    """
     id = known[0].partition("+")[0]
     latest = max(map(generation, known))
     return f"{id}+{(latest // workers + 1) * workers + worker}"
@@ -47,7 +49,7 @@ def training_of(machine: Member) -> int:
 
 
 def is_newer(trained: int, other: int) -> bool:
-    """Return whether a model with so much training is clearly newer than one with the `other`."""
+    """Return whether a model with `trained` steps is clearly ahead of one with `other` steps."""
     if other <= 0:
         return trained > other
     return trained - other > max(FEW_STEPS, SMALL_SHARE * trained)
@@ -64,7 +66,7 @@ def has_begun(machine: Member) -> bool:
 
 
 def rank_as_leader(machine: Member) -> tuple[int, int, str]:
-    """Return a key by which all machines put the candidates into the same order."""
+    """Return the sort key for electing a leader: most training, then lowest worker, then id."""
     return training_of(machine), -min(machine.workers, default=0), machine.id
 
 
@@ -90,13 +92,15 @@ def can_resume_together(own: Member, leader: Member) -> bool:
 
 
 def is_later(run: str, other: str) -> bool:
-    """Return whether `run` is a later generation than the `other`."""
+    """Return whether the run name `run` belongs to a later restart than the name `other`."""
     return (generation(run), run) > (generation(other), other)
 
 
 def superseded_by(run: str, trained: int, rivals: Sequence[Member]) -> Member | None:
-    """Return one of the `rivals` in other generations whose model is ahead of that of the
-    generation `run`, which has had so much training. Of two equal models the later one is ahead."""
+    """Return a machine in `rivals` whose model has had more than `trained` steps, or None.
+
+    In a tie, the rival wins if its generation is later than `run`.
+    """
     for rival in rivals:
         lead = training_of(rival) - trained
         if lead > 0 or (lead == 0 and is_later(rival.run, run)):
@@ -109,7 +113,7 @@ def reason_of_end(others: Sequence[Member], present: Sequence[Member]) -> str:
     merging = [each for each in present if each.state == "merging"]
     done = [each for each in others if each.state == "done"]
     if merging:
-        return f"this run has made its steps, and {names_of(merging)} will have the merged model"
+        return f"training has finished, and {names_of(merging)} will have the merged model"
     if done and not trainers(present):
         return f"this run has ended, and {names_of(done)} received the merged model"
     return ""
@@ -118,9 +122,11 @@ def reason_of_end(others: Sequence[Member], present: Sequence[Member]) -> str:
 def keeps_others_waiting(
     own: Member, planned: int, present: Sequence[Member], trained_s: float
 ) -> bool:
-    """Return whether another machine has made the `planned` steps, and `own`, which has trained for
-    `trained_s`, would need long for the rest. The machine that has invited is always waited for.
-    If no steps are planned, those that it has made count as the plan."""
+    """Return whether other machines have finished, and would have to wait long for `own`.
+
+    `own` has trained for `trained_s`. The inviting machine is always waited for, and its steps
+    count as the plan if `planned` is 0.
+    """
     if own.state != "training" or not own.steps_per_s:
         return False
     inviters = [each for each in (own, *present) if 0 in each.workers]

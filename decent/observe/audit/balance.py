@@ -54,7 +54,7 @@ class OneSidedChunk:
 
 @dataclass
 class EdgeBalance:
-    """The exchanges on an edge.
+    """The audit's totals for all exchanges between one pair of workers.
 
     `one_sided` counts the chunks that only one end mixed, for a valid reason. `largest` is the
     largest |d|, `off` the largest |d_i + d_j|, and `bound` what rounding explains.
@@ -166,7 +166,7 @@ def _check_chunk(key: ChunkKey, ledgers: Ledgers, edge: EdgeBalance, report: Aud
 
 
 def _why_one_sided(key: ChunkKey, ledgers: Ledgers) -> str:
-    """Return why it is correct that only one end mixed this chunk, or an empty string."""
+    """Return a valid reason why only one of two workers applied this chunk, or an empty string."""
     initiator = ledgers.get(key.ends[0])
     if initiator is not None and key in initiator.in_flight:
         return f"given up in flight by worker {key.initiator}: {initiator.in_flight[key]}"
@@ -181,7 +181,7 @@ def _why_one_sided(key: ChunkKey, ledgers: Ledgers) -> str:
 
 
 def _describe_disagreement(key: ChunkKey, chunks: dict[int, RecordedChunk]) -> str:
-    """Return how the two ends disagree about a chunk."""
+    """Describe how two workers' records of the same exchanged chunk differ."""
     if len(chunks) == 1:
         [there] = chunks
         [here] = {*key[:2]} - {there}
@@ -229,7 +229,7 @@ def _check_merges(ledgers: Ledgers) -> Iterator[Finding]:
 
 
 def _check_means(ledgers: Ledgers) -> Iterator[Finding]:
-    """Check that each mean during the run left the weighted sum of the models unchanged."""
+    """Check that each averaging round left the weighted sum of the models unchanged."""
     told: dict[tuple[int, tuple[int, ...]], dict[int, Mean]] = {}
     for ledger in ledgers.values():
         for number, mean in ledger.means.items():
@@ -249,7 +249,7 @@ def _check_means(ledgers: Ledgers) -> Iterator[Finding]:
 
 
 def _check_updates(ledgers: Ledgers) -> Iterator[Finding]:
-    """Check that the same updates of continuous means have added the same at all workers."""
+    """Check that each broadcast update changed the shared model equally at all workers."""
     first_seen: dict[tuple[int, ...], tuple[int, Updates]] = {}
     for ledger in ledgers.values():
         for entry in ledger.updates:
@@ -265,9 +265,9 @@ def _check_updates(ledgers: Ledgers) -> Iterator[Finding]:
                 yield Finding(what, [worker, ledger.worker], entry.s, off, bound)
 
 
-def _is_complete(mean: Mean, closed: Ledgers) -> bool:
-    """Return whether a mean leaves the total unchanged: all its workers have complete ledgers that
-    contain it, and equal weights."""
+def _mean_preserves_total(mean: Mean, closed: Ledgers) -> bool:
+    """Return whether an averaging round must preserve the sum of the models: all its workers have
+    recorded it in complete ledgers, with equal weights."""
     told = [ledger for ledger in closed.values() if mean.number in ledger.means]
     told = [ledger for ledger in told if ledger.means[mean.number].among == mean.among]
     alike = len({ledger.means[mean.number].weight for ledger in told}) == 1
@@ -275,7 +275,9 @@ def _is_complete(mean: Mean, closed: Ledgers) -> bool:
 
 
 def _check_total(ledgers: Ledgers, space: Sums, report: AuditReport) -> None:
-    """Check the total of the workers with complete ledgers, without the changes by other workers.
+    """Check that the sum of the workers' states equals their initial sum plus their local steps.
+
+    Only workers with complete ledgers count, and the changes by other workers are subtracted.
 
     An error in the total is a finding only if nothing else explains it.
     """
@@ -292,7 +294,7 @@ def _check_total(ledgers: Ledgers, space: Sums, report: AuditReport) -> None:
             if key.chunk in ledger.kept and (key in excused or not closed.keys() >= {*key.ends})
         ]
         moved = ledger.last.held - ledger.opened.held - ledger.steps - ledger.moved_by(outside)
-        lost = [each for each in ledger.means.values() if not _is_complete(each, closed)]
+        lost = [each for each in ledger.means.values() if not _mean_preserves_total(each, closed)]
         moved -= ledger.moved_by_means(lost)
         total += combinations @ moved
         report.bound += ledger.bound

@@ -1,4 +1,4 @@
-"""Check the other files in a run folder: are they all there, and unchanged?
+"""Check that the files in a run folder are all there, and unchanged.
 
 digests     each file with a digest exists, and matches it
 workers     there is a folder for each worker, with a ledger if the worker has done anything
@@ -104,7 +104,7 @@ def _count_workers(run: Path) -> int | None:
 
 
 def _describe_activity(me: int, ledgers: Ledgers, results: Results) -> str:
-    """Return what shows that a worker has done something, or an empty string."""
+    """Describe the evidence that worker `me` trained or exchanged; empty if there is none."""
     if steps := results.get(me, Result()).steps:
         return f"the worker has made {steps} steps"
     others = {other for (other, _), b in ledgers.items() if any(me in key[:2] for key in b.chunks)}

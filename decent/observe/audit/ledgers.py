@@ -59,7 +59,7 @@ class ChunkKey(NamedTuple):
 
 @dataclass
 class RecordedChunk:
-    """A chunk in the ledger of one end: at `s` seconds, slot k moved by mix[k]·moved."""
+    """One worker's record of an exchanged chunk: at time `s`, buffer k changed by mix[k]·moved."""
 
     s: float
     mix: Sums  # [S]
@@ -87,7 +87,8 @@ class Unchecked(str):
 
 
 class WorkerLedger:
-    """The ledger of one worker and epoch. It is `closed` if it is complete."""
+    """One worker's log of changes to its model, until a restart. It is `closed` if it is
+    complete."""
 
     def __init__(self, opened: schema.Opened) -> None:
         self.opened = opened
@@ -138,14 +139,14 @@ class WorkerLedger:
                 self.gaps += 1
 
     def moved_by(self, chunks: Iterable[RecordedChunk]) -> Sums:
-        """Return by how much these chunks have moved the slots, [S, PROBES]."""
+        """Return how these chunks changed the checksums of the S state buffers, as [S, PROBES]."""
         return sum(
             (np.outer(recorded.mix, recorded.moved) for recorded in chunks),
             np.zeros_like(self.steps),
         )
 
     def moved_by_means(self, means: Iterable[schema.Mean]) -> Sums:
-        """Return by how much these means over all workers have moved the slots."""
+        """Return how these averaging rounds changed the checksums of the state buffers."""
         return self.moved_by(
             RecordedChunk(each.s, each.mix, each.size, each.moved) for each in means
         )
@@ -155,7 +156,7 @@ class WorkerLedger:
         if initiator == responder:
             raise ValueError("a worker cannot exchange with itself")
         if entry.epochs[not mine] != self.opened.epoch:
-            raise ValueError("the exchange belongs to another epoch")
+            raise ValueError("the exchange belongs to another start (epoch) of this worker")
         return ChunkKey(initiator, responder, entry.epochs, entry.seq, chunk)
 
     def _add_exchange(self, entry: schema.Exchange) -> None:
@@ -183,11 +184,11 @@ class WorkerLedger:
         self._means = len(self.means)
 
     def _rounding_bound(self, entry: schema.Balance | schema.Worst) -> float:
-        """Return how far rounding may change the sums of this entry."""
+        """Return the largest error in this entry's checksums that rounding can explain."""
         return SLACK * self.eps * entry.size * (entry.events + 1)
 
     def _check_balance(self, entry: schema.Balance) -> Iterator[Finding]:
-        """Yield a finding if this balance does not follow from the last one and later entries."""
+        """Yield a finding if the state's checksums do not follow from the changes recorded."""
         last, worst = self.last, entry.worst
         when = f"{last.s:.6g}–{entry.s:.6g} s"
         where = f"worker {self.worker}, steps {last.step}–{entry.step} ({when})"
@@ -203,7 +204,7 @@ class WorkerLedger:
             yield Finding(what, [self.worker], entry.s, off, bound)
 
     def _probable_cause(self, entry: schema.Balance, bound: float) -> str:
-        """Return the probable cause, such as an exchange that was applied twice."""
+        """Return the likely cause of a checksum mismatch, such as an exchange applied twice."""
         if not np.isfinite(entry.worst.off).all():
             return "its state is not finite"
         off = entry.conserved @ entry.worst.off
@@ -255,7 +256,7 @@ def _open_ledger(worker: int, entry: schema.Opened, before: Ledgers) -> WorkerLe
     if entry.worker != worker:
         raise ValueError(f"this is the ledger of worker {entry.worker}, not of worker {worker}")
     if (worker, entry.epoch) in before:
-        raise ValueError("the ledger is opened twice in one epoch")
+        raise ValueError("the ledger is opened twice without a restart of the worker")
     first = next(iter(before.values()), None)
     if first is not None and first.opened.slots != entry.slots:
         raise ValueError(

@@ -57,7 +57,7 @@ def check_models(run: Path, ledgers: Ledgers, merges: Merges) -> Found:
 
 
 def _check_merged(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Found:
-    """Compare a merged model with the means in the ledgers."""
+    """Compare a merged model's file with the checksums that workers recorded at the merge."""
     name = path.relative_to(run)
     if not merges:
         if ledgers and all(ledger.closed for ledger in ledgers.values()):
@@ -77,14 +77,14 @@ def _check_merged(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Fo
     bound = _rounding_bound(opened, vector, max(merge.size for merge in merges.values()))
     if vector.values.size == opened.values and off <= bound:
         return
-    if vector.ordered or _is_ordered(run, opened, merges):
+    if vector.ordered or _is_parameter_order_right(run, opened, merges):
         yield Finding(f"{name} is not the mean in the ledgers", off=off, bound=bound)
     else:
         yield Unchecked(f"{name} was not compared: it does not record the order of its parameters")
 
 
-def _probe_sums(run: Path, opened: Opened, vector: _Vector) -> Sums:
-    """Return the sums of a model's parameters in the directions of a ledger's probes."""
+def _probe_sums(run: Path, opened: Opened, vector: _FlatParameters) -> Sums:
+    """Return a model's checksums: its projections on the random vectors that the ledger uses."""
     assert opened.chunk is not None
     seed = opened.seed
     if seed is None:
@@ -96,14 +96,13 @@ def _probe_sums(run: Path, opened: Opened, vector: _Vector) -> Sums:
     return total
 
 
-def _rounding_bound(opened: Opened, vector: _Vector, size: float) -> float:
-    """Return how far rounding may change a model's sums; `size` is the norm in the ledger."""
+def _rounding_bound(opened: Opened, vector: _FlatParameters, size: float) -> float:
+    """Return how far rounding may change a model's checksums; `size` is its recorded norm."""
     return SLACK * max(opened.eps, vector.coarse) * max(size, float(np.linalg.norm(vector.values)))
 
 
-def _is_ordered(run: Path, opened: Opened, merges: Merges) -> bool:
-    """Return whether the order assumed for parameters is right: then the sums of a worker's own
-    model match its ledger."""
+def _is_parameter_order_right(run: Path, opened: Opened, merges: Merges) -> bool:
+    """Return whether the guessed parameter order reproduces a worker's recorded checksums."""
     for (me, _), merge in merges.items():
         path = RunFolder(run).worker(me).model
         if path.is_file():
@@ -118,16 +117,16 @@ def _is_ordered(run: Path, opened: Opened, merges: Merges) -> bool:
 
 
 @dataclass
-class _Vector:
-    """The parameters of a model, flat. `coarse` is how coarse their numbers are, `ordered` whether
-    the file records their order."""
+class _FlatParameters:
+    """A model's flattened parameters. `coarse` is the relative precision of their 16-bit dtype, or
+    0. `ordered` says whether the file records their order."""
 
     values: Array
     coarse: float
     ordered: bool
 
 
-class _Model:
+class _ModelFile:
     """An open file with a model: its tensors by name, and the `texts` of its metadata.
 
     `parameters` has the names of all tensors except the statistics of norm layers.
@@ -157,13 +156,13 @@ class _Model:
 
 
 @contextmanager
-def _open_model(path: Path) -> Iterator[_Model]:
+def _open_model(path: Path) -> Iterator[_ModelFile]:
     known = DamagedFile.about(path, "a model that can be read")
     with known, safe_open(path, framework="numpy") as file:
-        yield _Model(path, file)
+        yield _ModelFile(path, file)
 
 
-def _read_parameters(path: Path) -> _Vector:
+def _read_parameters(path: Path) -> _FlatParameters:
     """Return the parameters in a run's model, in their order: that recorded, or else the usual one,
     in which layers are numbered and a weight comes before its bias."""
     with _open_model(path) as model:
@@ -172,7 +171,7 @@ def _read_parameters(path: Path) -> _Vector:
         names = recorded or sorted(model.parameters, key=_parameter_sort_key)
         flat = [model[name].reshape(-1) for name in names]
         values = np.concatenate(flat) if flat else np.zeros(0)
-        return _Vector(values, model.coarseness(names), ordered=bool(recorded))
+        return _FlatParameters(values, model.coarseness(names), ordered=bool(recorded))
 
 
 def _parameter_sort_key(name: str) -> list[tuple[int, str]]:

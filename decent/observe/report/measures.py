@@ -23,7 +23,7 @@ POINTS = 80
 SINGLE = 5
 """the most curves that are drawn one by one; of more, the median is drawn"""
 LOGARITHMIC = 10.0
-"""If the largest value is so many times the smallest, the axis is logarithmic."""
+"""the ratio of the largest to the smallest value above which an axis is logarithmic"""
 
 
 @dataclass
@@ -152,7 +152,7 @@ def _draw_curves(axes: Any, curves: Sequence[Curve], label: str, number: int) ->
 
 
 def _on_common_steps(curves: Sequence[Curve]) -> tuple[Array, Array]:
-    """Return steps for all curves, at most `POINTS`, and the values there.
+    """Resample the curves on a common grid of at most `POINTS` steps; return steps and values.
 
     The values [curve, step] are means of what was measured around the step, and NaN if nothing was.
     """

@@ -47,7 +47,7 @@ def render_report(runs: Sequence[Run]) -> str:
         previews = render_previews(run.configuration)
         first = _first_plots(run)
         plots = _plots_section(runs, without=first)
-        body = [*_one_run(run, first), previews, plots, _configuration_section(run)]
+        body = [*_single_run_sections(run, first), previews, plots, _configuration_section(run)]
         return markup.html_document(f"Run {run.name}", "".join(body))
     body = [*_compare_runs(runs), _plots_section(runs)]
     body += [_configuration_section(run, f"{run.name} · ") for run in runs]
@@ -106,14 +106,14 @@ def _is_continuous(run: Run) -> bool:
 
 
 def _first_plots(run: Run) -> list[Plot]:
-    """Return the plots that come before the details of a run with the default method."""
+    """Return the plots for the top of the report; none unless the run averages continuously."""
     if not _is_continuous(run):
         return []
     loss = machines.plot_losses([run]) or measures.plot_over_steps([run], measures.LOSS)
     return [each for each in (loss, machines.plot_visits([run])) if each is not None]
 
 
-def _one_run(run: Run, first_plots: Sequence[Plot]) -> Iterator[str]:
+def _single_run_sections(run: Run, first_plots: Sequence[Plot]) -> Iterator[str]:
     """Yield the results of a single run: its outcome, warnings, and tables."""
     yield _outcome_paragraph(run)
     summary = run.summary

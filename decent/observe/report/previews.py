@@ -1,4 +1,4 @@
-"""Show in the report of a run what its diffusion experts draw."""
+"""Show sample images from the diffusion experts in a run's report."""
 
 from __future__ import annotations
 

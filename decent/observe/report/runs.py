@@ -49,7 +49,7 @@ class Timeline:
     trained_s: float = 0.0
     ended_s: float = 0.0
     exchanges: list[Exchange] = field(default_factory=list)
-    """those that this worker has started and completed"""
+    """the exchanges that this worker has started and completed"""
     events: list[tuple[float, str]] = field(default_factory=list)
 
 
@@ -84,7 +84,7 @@ class Run:
 
     @property
     def read_s(self) -> float:
-        """The time from which all exchanges are known; 0 if all of the run is known."""
+        """The time from which all traces were read; 0 if they were read completely."""
         timelines = self.timelines.values()
         return max((each.read_s for each in timelines if each.read_s > each.began_s), default=0.0)
 
@@ -158,7 +158,7 @@ def _read_timeline(folder: Path, me: int, most: int) -> Timeline:
 
 
 def _name_event(event: Event) -> str:
-    """Return what has happened. A peer that has said why it ends has not been declared dead."""
+    """Return the label of a trace event. A peer that left or never started is not called dead."""
     if event.what == "peer dead" and event.why in (NOT_STARTED, LEFT, LEFT_EARLY, REMOVED):
         return "peer absent" if event.why == NOT_STARTED else "peer left"
     return event.what or event.event

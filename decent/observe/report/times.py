@@ -133,7 +133,7 @@ def plot_time_use(runs: Runs) -> Plot | None:
 
 
 def _seconds_by_activity(run: Run, ids: Sequence[int]) -> dict[str, float]:
-    """Return the seconds spent on each of `PARTS`, as the mean of these workers."""
+    """Return the mean seconds that these workers spent starting, computing, waiting and merging."""
     members = run.workers
     parts = []
     for me in ids:
