@@ -43,6 +43,22 @@ def test_names_of_generations_are_new_and_differ(known: list[str], workers: int)
     assert all(succession.is_later(name, old) for name in names for old in known)
 
 
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        ("a", "a"),
+        ("a b", "a and b"),
+        ("a b c", "a, b and c"),
+        ("a b c d e e", "a, b, c and 3 more"),
+        ("vm " * 31, "vm (31 machines)"),
+        ("vm pc vm", "vm (2 machines) and pc"),
+    ],
+)
+def test_a_message_lists_machines_briefly(names: str, expected: str) -> None:
+    machines = [Member(name=name, id=str(id)) for id, name in enumerate(names.split())]
+    assert succession.names_of(machines) == expected
+
+
 def test_a_newcomer_leaves_the_place_of_the_newest_model_free() -> None:
     gone = [
         Member(name="", id=f"{me}", workers=[me], step=step) for me, step in ((1, 900), (2, 50))

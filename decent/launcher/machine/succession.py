@@ -12,6 +12,7 @@ decides that for itself.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 
 from decent.files.machines import Member
@@ -25,6 +26,8 @@ two exchanged."""
 SHORT_WAIT_S = 15.0
 SHORT_WAIT_SHARE = 0.05
 """Others wait for a slow machine for this time, or for this share of its training's time."""
+MOST_NAMES = 3
+"""the most names of machines in one message"""
 
 
 def generation(run: str) -> int:
@@ -143,5 +146,12 @@ def keeps_others_waiting(
 
 
 def names_of(machines: Sequence[Member]) -> str:
-    """Return the names of machines, for a sentence."""
-    return " and ".join(each.name for each in machines)
+    """List machines briefly for a message, such as "pc, vm (4 machines), mac and 2 more"."""
+    shown = [*Counter(each.name for each in machines).items()][:MOST_NAMES]
+    parts = [name if count == 1 else f"{name} ({count} machines)" for name, count in shown]
+    unnamed = len(machines) - sum(count for _, count in shown)
+    if unnamed:
+        parts.append(f"{unnamed} more")
+    if len(parts) <= 2:
+        return " and ".join(parts)
+    return f"{', '.join(parts[:-1])} and {parts[-1]}"
