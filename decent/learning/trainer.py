@@ -190,6 +190,12 @@ class Trainer:
         """The tensors that the optimizer updates: the parameters, or vectors that contain them."""
         return [tensor for group in self.optimizer.param_groups for tensor in group["params"]]
 
+    def scale_learning_rates(self, factor: float) -> None:
+        """Multiply the learning rates of all further steps, also under a recipe's schedule."""
+        self._rates = [lr * factor for lr in self._rates]
+        for group in self.optimizer.param_groups:
+            group["lr"] = group["lr"] * factor
+
     def _apply_recipe(self, recipe: Recipe) -> None:
         """Set the learning rate of this step, and clip the gradient."""
         for group, lr in zip(self.optimizer.param_groups, self._rates, strict=True):

@@ -164,8 +164,7 @@ def tuned_all_reduce(make: Callable[[], Sequence[Trainer]], steps: int) -> dict[
     for power in (0, 0.5, 1):
         trainers = make()
         factor = len(trainers) ** power
-        for group in trainers[0].optimizer.param_groups:
-            group["lr"] *= factor
+        trainers[0].scale_learning_rates(factor)
         try:
             measures, loss = all_reduce(trainers, steps)
         except RuntimeFault as error:

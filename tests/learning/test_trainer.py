@@ -16,6 +16,7 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from decent.errors import RuntimeFault, TaskError
 from decent.learning import Trainer
+from decent.learning.recipe import Recipe
 from decent.learning.shards import endless_batches
 from decent.model.vector import Layout, bind, to_vector
 from decent.schedule import stream
@@ -174,7 +175,8 @@ def test_synchronous_training_equals_a_step_on_all_batches() -> None:
     assert measures == pytest.approx(task.evaluate(model), rel=1e-4)
 
 
-def test_the_baseline_is_tuned_over_learning_rates() -> None:
+@pytest.mark.parametrize("recipe", [None, Recipe(steps=40, warmup=4)])
+def test_the_baseline_is_tuned_over_learning_rates(recipe: Recipe | None) -> None:
     """Too low a rate is made up for; where every one diverges that is said."""
     task, workers = Digits(), 4
 
@@ -182,7 +184,9 @@ def test_the_baseline_is_tuned_over_learning_rates() -> None:
         def sgd(model: nn.Module) -> torch.optim.Optimizer:
             return torch.optim.SGD(model.parameters(), lr=lr)
 
-        return [Trainer(task, k, workers, 0, 8, optimizer=sgd) for k in range(workers)]
+        return [
+            Trainer(task, k, workers, 0, 8, optimizer=sgd, recipe=recipe) for k in range(workers)
+        ]
 
     plain, _ = all_reduce(trainers(0.02), 40)
     tuned = tuned_all_reduce(lambda: trainers(0.02), 40)
