@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 
 from decent.compat.aliases import EXPERIMENTS
+from decent.compat.renamed import warn_about_flag
 from decent.config import Strict
 from decent.errors import ConfigError, InputError
 from decent.inputs import finder, toml
@@ -152,7 +153,9 @@ def experiments() -> list[Experiment]:
 
 def find_experiment(name: str) -> Experiment:
     """Return the experiment with this name, or the one in this folder."""
-    name = EXPERIMENTS.get(name, name)
+    if name in EXPERIMENTS:
+        warn_about_flag(f"the experiment {name}", f"was replaced by {EXPERIMENTS[name]}")
+        name = EXPERIMENTS[name]
     return Experiment(finder.find_file("experiment", name, "experiments", InputError).resolve())
 
 

@@ -80,7 +80,7 @@ class Blocks:
         pieces = len(self._common.spans)
         block = Block(*divmod(number - pieces, self.per_piece))
         if not 0 <= block.piece < pieces:
-            raise ProtocolError("a message about a part of the model that does not exist")
+            raise ProtocolError("malformed update: it names a block that the model does not have")
         return block
 
     def collector(self, block: Block, collectors: Sequence[int]) -> int:

@@ -314,7 +314,7 @@ class ContinuousMeans:
             return
         try:
             if content.origin >= replica.workers:
-                raise ProtocolError("an update of a worker that does not exist")
+                raise ProtocolError("malformed update: it names a worker that is not in the run")
             vector = replica.decode(content, payload)
         except ProtocolError as error:
             self.context.refuse(str(error))

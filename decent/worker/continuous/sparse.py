@@ -113,7 +113,7 @@ def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
         members.append(chosen)
     count = layers[0].count
     if not count <= bits.size < count + 8:
-        raise ProtocolError("an update has not one sign for each value")
+        raise ProtocolError("malformed update: the numbers of signs and values differ")
     return _assemble_vector(members, layers, bits[:count])
 
 
@@ -164,7 +164,7 @@ def _read_positions(bits: Array, count: int, size: int) -> tuple[Array, Array]:
     longest = count + ((size - count) >> low)
     ends = np.flatnonzero(bits[:longest].view(bool))[:count]
     if ends.size < count or ends[-1] + 1 + low * count > bits.size:
-        raise ProtocolError("an update has too few positions")
+        raise ProtocolError("malformed update: it has too few positions")
     bits = bits[ends[-1] + 1 :]
     if not low:
         return ends, bits
@@ -174,5 +174,5 @@ def _read_positions(bits: Array, count: int, size: int) -> tuple[Array, Array]:
     numbers = np.arange(count)
     positions = ((ends - numbers) << low) + np.cumsum(short, dtype=np.int64) + numbers
     if positions[-1] >= size:
-        raise ProtocolError("an update has a position beyond its end")
+        raise ProtocolError("malformed update: a position is beyond the end of the vector")
     return positions, bits[low * count :]
