@@ -6,6 +6,15 @@ that epoch: more than `len(loader)` batches at a fast worker, and fewer at a slo
 If the planned steps are a whole number of epochs, the data *set the pace*: the run's step says how
 much of them is used, and the last pass ends when all is. A worker that has no samples in an epoch
 continues with the next one in the same pass, and as many passes at the end are empty.
+
+The state of a `Division` has three independent parts:
+
+    SampleSource   OWN_LANE → LEASES      at `begin`; back at `end`
+    PassState      CLOSED → OPEN          the script asks for the first batch of a pass
+                   OPEN → TRAINING        a step follows, or the pass is no longer than one step
+                   both → CLOSED          the pass ends, or the script leaves it
+    Pace           FREE → EVEN or UNEVEN  `epochs` is set
+                   EVEN → UNEVEN          samples change their owner, or the run skips steps
 """
 
 from __future__ import annotations
@@ -14,6 +23,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any, Protocol
 
 from decent.runtime.data.leases import LANE, USED, Leases, Neighbour, Owner, share_out
@@ -21,6 +31,37 @@ from decent.worker.wire import messages as m
 
 PATIENCE_S = 30.0
 """how long a worker without samples waits for a change, in addition to three of its peers' steps"""
+
+
+class SampleSource(Enum):
+    """Where a loader gets the indices of its samples from."""
+
+    OWN_LANE = auto()
+    """this worker's fixed shard of each epoch"""
+    LEASES = auto()
+    """the table in which workers hand samples to each other"""
+
+
+class PassState(Enum):
+    """The state of the script's current iteration over a loader."""
+
+    CLOSED = auto()
+    """the script is not iterating"""
+    OPEN = auto()
+    """no step has followed its batches yet; if it ends now, its samples are put back"""
+    TRAINING = auto()
+    """its samples count as used"""
+
+
+class Pace(Enum):
+    """How the run's step counter relates to the epochs of a loader."""
+
+    FREE = auto()
+    """the run has no fixed number of epochs, and the data do not move its step"""
+    EVEN = auto()
+    """every pass has `len(loader)` batches, so each local step counts as one"""
+    UNEVEN = auto()
+    """passes differ in length, so the run's step follows the used fraction of the epoch"""
 
 
 class Run(Protocol):
@@ -61,15 +102,16 @@ class Division:
 
     def __init__(self, data: LoaderData) -> None:
         self.data = data
-        self.is_open = False
-        """whether a pass has begun, and not ended"""
+        self._pass = PassState.CLOSED
         self.unused = 0
         """batches that the script has got since its last step"""
         self.reset()
 
     def reset(self) -> None:
         """Prepare for a new training."""
-        self.is_leased = False
+        self._source = SampleSource.OWN_LANE
+        if self._pass is PassState.TRAINING:
+            self._pass = PassState.OPEN
         self.epoch = 0
         self.epochs = 0
         """of the run, if the data set its pace; otherwise 0"""
@@ -80,15 +122,14 @@ class Division:
         self.leases: Leases
         self._run: Run
         self._drawn = 0  # samples of the own lane, in a pass before `begin`
-        self._in_step = 0  # batches; 0 before the first step
-        self._surplus = 0  # passes at the end that will be empty
-        self._has_stepped = False  # in this pass
+        self._batches_in_step = 0  # 0 before the first step
+        self._empty_passes = 0  # passes at the end that will be empty
         self._is_uneven = False  # whether a pass may have other than `len(loader)` batches
 
     def begin(self, run: Run, owner: Owner) -> None:
         """Read by leases from now on: before a pass, or at the first step of the first one."""
         self._run = run
-        self.is_leased = True
+        self._source = SampleSource.LEASES
         if self.data.lanes == 1:  # no other worker has these data
             owner = Owner(0, 0)
         self.leases = Leases(self.data.lengths, owner)
@@ -96,6 +137,27 @@ class Division:
         self._is_uneven |= own_batches < self.data.batches
         if self.is_open:
             self.leases.take(0, self._drawn)
+
+    def end(self) -> None:
+        """Stop dividing by speed: the loader reads this worker's fixed shard again."""
+        self._source = SampleSource.OWN_LANE
+
+    @property
+    def is_leased(self) -> bool:
+        """True while the samples are divided by speed: from `begin` until `end`."""
+        return self._source is SampleSource.LEASES
+
+    @property
+    def is_open(self) -> bool:
+        """True while the script iterates over the loader."""
+        return self._pass is not PassState.CLOSED
+
+    @property
+    def pace(self) -> Pace:
+        """How the run's step counter follows this loader's epochs at present."""
+        if not self.epochs:
+            return Pace.FREE
+        return Pace.UNEVEN if self._is_uneven else Pace.EVEN
 
     def epochs_in(self, planned: int) -> int:
         """Return how many epochs the `planned` steps are; 0 if that is no whole number. Call this
@@ -109,7 +171,7 @@ class Division:
     @property
     def samples_in_step(self) -> int:
         """0 before the first step."""
-        return self._in_step * self.data.batch_size
+        return self._batches_in_step * self.data.batch_size
 
     @property
     def _last_epoch(self) -> int:
@@ -145,13 +207,12 @@ class Division:
         if not self.is_leased:
             self.first = number
         elif not self._find_epoch():
-            if self._surplus and self.epoch > self._last_epoch:
-                self._surplus -= 1
+            if self._empty_passes and self.epoch > self._last_epoch:
+                self._empty_passes -= 1
             else:  # the script trains longer than it has planned, or peers do not answer
                 yield from batches(None)
             return
-        self.is_open = True
-        self._has_stepped = False
+        self._pass = PassState.OPEN
         count = 0
         try:
             while True:
@@ -164,14 +225,15 @@ class Division:
                 if not (self.is_leased and self._gets_more()):
                     return
         finally:
-            self.is_open = False
+            has_trained = self._pass is PassState.TRAINING
+            self._pass = PassState.CLOSED
             if self.is_leased:
-                self._end_pass(count)
+                self._end_pass(count, has_trained)
             self.unused = 0
 
     def _find_epoch(self) -> bool:
         """Continue with the first epoch in which this worker has samples; False if none has."""
-        if self.epochs and self._run.is_over:
+        if self.pace is not Pace.FREE and self._run.is_over:
             self._go_to(self.epochs)
         if self.epoch > self._last_epoch:
             return False
@@ -185,41 +247,41 @@ class Division:
     def _go_to_epoch_of_step(self) -> None:
         """Continue in the epoch of the run's step, and keep the samples of those before. Peers may
         give such samples to a process that has joined late."""
-        if not self.epochs or self.data.lanes == 1:
+        if self.pace is Pace.FREE or self.data.lanes == 1:
             return
         while self.epoch < self._last_epoch:
             if self._run.step <= self._first_step_of(self.epoch + 1):
                 return
             self.epoch += 1
-            self._surplus += 1
+            self._empty_passes += 1
 
     def _go_to(self, epoch: int) -> None:
         """Continue in a later epoch, without this worker's samples of those before."""
         if epoch <= self.epoch:
             return
         self.skipped += self.leases.skip(epoch - 1)
-        if self.epochs:
-            self._surplus += epoch - self.epoch
+        if self.pace is not Pace.FREE:
+            self._empty_passes += epoch - self.epoch
             self._run.skip_to(self._first_step_of(epoch))
         self.epoch = epoch
 
     def _is_left_behind(self) -> bool:
         """Return whether the run has left this epoch: at a deadline, or because workers with other
         data are faster."""
-        if not self.epochs or self.unused:
+        if self.pace is Pace.FREE or self.unused:
             return False
         has_skipped = self._run.skip()
         end = self._first_step_of(self.epoch + 1)
         self._is_uneven |= has_skipped
-        if not self._is_uneven and not self._run.is_over:
+        if self.pace is Pace.EVEN and not self._run.is_over:
             return False
         return self._run.is_over or self._run.step > end or (has_skipped and self._run.step == end)
 
     def _gets_more(self) -> bool:
         """Return whether this pass has further samples, after the loader has ended."""
-        if not self._has_stepped and self.unused > max(1, self._in_step):
+        if self._pass is PassState.OPEN and self.unused > max(1, self._batches_in_step):
             return False  # it is no pass of training
-        self._has_stepped = True
+        self._pass = PassState.TRAINING
         self.leases.use(self.unused * self.data.batch_size)
         self.unused = 0
         self.skipped += self.leases.use(LANE)  # a last batch that the loader has dropped
@@ -227,17 +289,17 @@ class Division:
             return self._wait_for_samples()
         return self._samples_left(self.epoch) > 0
 
-    def _end_pass(self, batches: int) -> None:
-        if self._has_stepped:
+    def _end_pass(self, batches: int, has_trained: bool) -> None:
+        if has_trained:
             self.leases.use(self.unused * self.data.batch_size)
         self.leases.put_back()
         is_complete = not self._samples_left(self.epoch)
-        is_limited = not is_complete and not self.epochs and batches == self.data.batches
-        if not self._has_stepped or is_limited:
+        is_limited = not is_complete and self.pace is Pace.FREE and batches == self.data.batches
+        if not has_trained or is_limited:
             return  # the script has only looked at data, or reads `len(loader)` batches at most
         self.skipped += self.leases.skip(self.epoch)
         self.epoch += 1
-        if self.epochs and self._is_uneven:
+        if self.pace is Pace.UNEVEN:
             if is_complete:
                 self._run.skip_to(self._first_step_of(self.epoch))
             self._go_to(min(self.epochs, self._run.step * self.epochs // (self._run.planned or 1)))
@@ -265,10 +327,11 @@ class Division:
         advances: so that it reaches the end of the epoch with this worker's last samples."""
         batches = self.unused
         self.unused = 0
-        self._has_stepped = True
-        self._in_step = self._in_step or batches
+        if self._pass is PassState.OPEN:
+            self._pass = PassState.TRAINING
+        self._batches_in_step = self._batches_in_step or batches
         self.leases.use(batches * self.data.batch_size)
-        if not (batches and self.epochs and self._is_uneven):
+        if not batches or self.pace is not Pace.UNEVEN:
             return 1.0
         own_steps = 1 + math.ceil(self._samples_left(self.epoch) / self.samples_in_step)
         return max(0.0, self._first_step_of(self.epoch + 1) - step) / own_steps
@@ -294,7 +357,13 @@ class Division:
         return {
             "fingerprint": self.data.fingerprint,
             "table": [[*each] for each in self.leases.table],
-            "counts": [self.epoch, self.epochs, self.skipped, self._in_step, self._surplus],
+            "counts": [
+                self.epoch,
+                self.epochs,
+                self.skipped,
+                self._batches_in_step,
+                self._empty_passes,
+            ],
             "first": self.first,
             "is_uneven": self._is_uneven,
         }
@@ -302,6 +371,7 @@ class Division:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint, after `begin`."""
         self.leases.merge(m.Lease(*each) for each in state["table"])
-        self.epoch, self.epochs, self.skipped, self._in_step, self._surplus = state["counts"]
+        counts = state["counts"]
+        self.epoch, self.epochs, self.skipped, self._batches_in_step, self._empty_passes = counts
         self.first = state["first"]
         self._is_uneven = state["is_uneven"]

@@ -124,7 +124,7 @@ class Readers:
         for reader in self._readers:
             reader.restore(None)
         for division in self.divisions:
-            division.is_leased = False
+            division.end()
 
     def step(self, steps: int) -> None:
         """Record what has been read for a local step; `steps` were done in total."""

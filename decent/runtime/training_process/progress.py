@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from decent.learning.fingerprint import declared_fingerprint
-from decent.runtime.data.division import PATIENCE_S, Division
+from decent.runtime.data.division import PATIENCE_S, Division, Pace
 from decent.runtime.data.leases import Neighbour, Owner
 from decent.runtime.training_process.schedulers import Schedulers
 from decent.runtime.training_process.session import Session
@@ -94,7 +94,7 @@ class RunProgress:
 
     @property
     def _is_paced(self) -> bool:
-        return self._division is not None and self._division.epochs > 0
+        return self._division is not None and self._division.pace is not Pace.FREE
 
     @property
     def counts(self) -> tuple[float, int]:
@@ -265,7 +265,7 @@ class RunProgress:
         fed = [each for each in self._world.readers.divisions if each.unused]
         division = fed[0] if len(fed) == 1 else None
         if self._division is not None and self._division is not division:
-            self._division.is_leased = False
+            self._division.end()
             self._division = None
         if division is None or not (self._may_lease and self.planned):
             return
@@ -277,7 +277,7 @@ class RunProgress:
 
     def _begin_division(self, division: Division) -> None:
         if self._division is not None:
-            self._division.is_leased = False
+            self._division.end()
         since = 0
         if self._world.rejoins or self._world.span is not None:
             self._ask_communicator(wait_s=None)
