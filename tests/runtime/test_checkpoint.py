@@ -73,7 +73,7 @@ def script(where: World, steps: int = 40, until: int = 99) -> list[torch.Tensor]
         assert gossip.resumed == (where.span is not None)
         for step in range(gossip.steps, steps):
             if step == until:
-                gossip._metrics.flush()
+                gossip._state.metrics.flush()
                 raise Killed
             x = torch.randn(6, 5) + random.random() + float(np.random.normal())
             optimizer.zero_grad()

@@ -72,7 +72,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 
 
 def step(gossip: Gossip) -> None:
-    gossip._checkpointer._optimizers[0].step()
+    gossip._state.checkpointer._optimizers[0].step()
     gossip.step(loss=1.0)
 
 
@@ -88,7 +88,7 @@ def process(gossip: Gossip) -> Any:
 
 
 def value(gossip: Gossip) -> np.ndarray[Any, Any]:
-    [parameter] = gossip._inventory.model.parameters()
+    [parameter] = gossip._state.inventory.model.parameters()
     return parameter.detach().numpy().ravel()
 
 
@@ -102,7 +102,7 @@ def test_models_reach_consensus(pair: Pair) -> None:
             time.sleep(0.01)
         gossips[me].log(accuracy=float(me))
         for name, held in (("seen", float(me)), ("mask", -np.inf)):
-            gossips[me]._inventory.model.register_buffer(name, torch.full((3,), held))
+            gossips[me]._state.inventory.model.register_buffer(name, torch.full((3,), held))
         return gossips[me].merge()
 
     assert pair.both(train) == [[0, 1], [0, 1]]
@@ -118,8 +118,8 @@ def test_models_reach_consensus(pair: Pair) -> None:
     assert result["parameters"] == 4
     assert result["buffers"] == {"buffers": {"policy": "average", "tensors": 2}}
     for gossip in gossips:
-        assert gossip._inventory.model.seen.tolist() == [0.5] * 3
-        assert gossip._inventory.model.mask.tolist() == [-np.inf] * 3
+        assert gossip._state.inventory.model.seen.tolist() == [0.5] * 3
+        assert gossip._state.inventory.model.mask.tolist() == [-np.inf] * 3
     assert gossips[0].close() == gossips[0].close()
 
 
@@ -146,7 +146,7 @@ def test_the_model_that_all_workers_share_can_be_evaluated(pair: Pair) -> None:
         shared = np.zeros(0)
         while not shared.any() and time.perf_counter() < end_s:
             with torch.no_grad():
-                gossip._inventory.model.weight += 1 + me
+                gossip._state.inventory.model.weight += 1 + me
             step(gossip)
             own = value(gossip).copy()
             with gossip.averaged():
@@ -230,4 +230,4 @@ def test_close_ends_all_processes(pair: Pair) -> None:
     pair.both(close(gossips))
     until(lambda: all(process.poll() is not None for process in processes), "both have ended")
     assert [process.poll() for process in processes] == [0, 0]
-    assert not gossips[0]._checkpointer._optimizers[0]._optimizer_step_pre_hooks
+    assert not gossips[0]._state.checkpointer._optimizers[0]._optimizer_step_pre_hooks

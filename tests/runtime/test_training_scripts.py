@@ -291,7 +291,9 @@ def test_with_a_peer_no_change_is_lost(
     assert script.gossip.merge() == [0, 1]
     assert partner.off < 1e-4
     np.testing.assert_array_equal(vector_in(tmp_path / "merged.safetensors"), partner.merged)
-    parameters = np.concatenate([p.detach().numpy().ravel() for p in script.gossip._learnable])
+    parameters = np.concatenate(
+        [p.detach().numpy().ravel() for p in script.gossip._state.learnable]
+    )
     np.testing.assert_array_equal(parameters, partner.merged)
     assert [each.requires_grad for each in script.model.parameters()] == flags
 

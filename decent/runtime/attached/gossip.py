@@ -38,11 +38,11 @@ class AttachedGossip(Gossip):
         self._idle_s = 0.0
         world = replace(world, first_step=first_step, is_attached=True)
         super().__init__(model, optimizers, steps=planned, world=world)
-        self._progress.follows = True
+        self._state.progress.follows = True
 
     def _restore_checkpoint(self) -> None:
         super()._restore_checkpoint()
-        self._progress.part = self._first_part
+        self._state.progress.part = self._first_part
         self.continue_at(self.world.first_step)
 
     def _end_script(self) -> None:
@@ -51,7 +51,7 @@ class AttachedGossip(Gossip):
     @property
     def has_ended(self) -> bool:
         """True if this worker has merged or left, or has failed."""
-        return self._closed
+        return self._state.is_closed
 
     @property
     def peer_session(self) -> PeerSession | None:
@@ -61,25 +61,27 @@ class AttachedGossip(Gossip):
     @property
     def knows_all(self) -> bool:
         """True if all workers follow one progress, and hear each other."""
-        return self.peer_session is not None and self._progress.is_shared_with_all
+        return self.peer_session is not None and self._state.progress.is_shared_with_all
 
     @property
     def scales_rates(self) -> bool:
         """True if the optimizers are Adam or like it, and decent may raise their rates."""
-        is_allowed = getattr(self._method.schedule, "scale_lr", True) and self._session.joined
-        return is_allowed and all(power_of(each) == 1 for each in self._optimizers)
+        is_allowed = (
+            getattr(self._state.settings.method.schedule, "scale_lr", True) and self._session.joined
+        )
+        return is_allowed and all(power_of(each) == 1 for each in self._state.optimizers)
 
     # checkpoints
 
     @property
     def checkpoint_step(self) -> int:
         """The step of the checkpoint from which this process resumes; 0 without one."""
-        found = self._checkpointer.found
+        found = self._state.checkpointer.found
         return int(found.get("progress", {}).get("step", found["steps"])) if found else 0
 
     def keep_if_stored(self, **objects: Any) -> None:
         """Do the same as `keep`, also if the checkpoint of an earlier release lacks an object."""
-        found = self._checkpointer.found
+        found = self._state.checkpointer.found
         for name, each in objects.items():
             if found is not None:
                 found["kept"].setdefault(name, each.state_dict())
@@ -90,58 +92,57 @@ class AttachedGossip(Gossip):
     def count(self, step: int, loss: Any, lr_factor: float) -> None:
         """Count the script's step with this number. The next one's rate is multiplied by
         `lr_factor`."""
-        self._progress.begin(step - 1, self._own_steps)
+        self._state.progress.begin(step - 1, self._state.progress.own_steps)
         self.step(loss=loss)
-        self._rates.set_factor(lr_factor * self._group.lr_factor)
+        self._state.rates.set_factor(lr_factor * self._state.group.lr_factor)
 
     def idle(self, step: int) -> None:
         """Follow the common model, which is at this `step`, without a step of this worker."""
-        self._trained = True
-        self._progress.begin(step, self._own_steps)
+        self._state.has_stepped = True
+        self._state.progress.begin(step, self._state.progress.own_steps)
         if time.perf_counter() > self._idle_s + REPORT_S:
             self._idle_s = time.perf_counter()
             self._session.sync()
             self.attend()
-            if self._session.joined and self.world.asked_to_leave():
-                self._leave_run()
+            self._control.leave_if_asked()
 
     def attend(self) -> None:
         """Do what is due while this worker waits."""
-        self._progress.look_for_end()
+        self._state.progress.look_for_end()
         self._while_waiting()
 
     @property
     def is_stopped(self) -> bool:
         """True at the deadline, and if a user has asked to finish."""
-        return self._progress.is_over
+        return self._state.progress.is_over
 
     @property
     def target(self) -> int:
         """The step at which a loop that can skip steps continues (see `Gossip.range`)."""
-        return self._progress.target
+        return self._state.progress.target
 
     def ignore_first_batch(self) -> None:
         """Do not warn if this is the same at all workers."""
-        self._end_first_batch()
+        self._state.end_first_batch()
         self.note(first_batch="")
 
     # the peers
 
     def set_data(self, fingerprint: int) -> None:
         """Note which data this worker trains on."""
-        self._progress.data = fingerprint
+        self._state.progress.data = fingerprint
 
     def tell(self, part: Part, batch_size: int) -> None:
         """Tell the peers this worker's step, and its `part`."""
-        self._progress.part = part
-        self._progress.batch = batch_size
-        self._progress.tell(at_once=True, always=True)
+        self._state.progress.part = part
+        self._state.progress.batch = batch_size
+        self._state.progress.tell(at_once=True, always=True)
 
     def peers(self, wait_s: float | None) -> Mapping[int, Peer]:
         """Return the living peers that have the same data, after waiting so long for news."""
-        own = self._progress.data_told
+        own = self._state.progress.data_told
         found = {}
-        for worker, (is_dead, _, report) in self._progress.ask_for_peers(wait_s).items():
+        for worker, (is_dead, _, report) in self._state.progress.ask_for_peers(wait_s).items():
             if report is None or is_dead or report.training.part is None:
                 continue
             if report.training.data in (0, own) or not own:
@@ -150,15 +151,15 @@ class AttachedGossip(Gossip):
 
     def is_past(self, worker: int, step: int) -> bool:
         """Return whether a peer has made more than so many steps, or makes no further one."""
-        if worker not in self._progress.neighbours:
+        if worker not in self._state.progress.neighbours:
             return False
-        is_dead, _, report = self._progress.neighbours[worker]
+        is_dead, _, report = self._state.progress.neighbours[worker]
         return is_dead or (report is not None and (report.ended or report.step > step))
 
     def others_with_other_data(self) -> list[int]:
         """Return the peers that are known to have other data."""
-        own = self._progress.data_told
-        reports = {k: each.progress for k, each in self._progress.neighbours.items()}
+        own = self._state.progress.data_told
+        reports = {k: each.progress for k, each in self._state.progress.neighbours.items()}
         return [
             k for k, each in reports.items() if own and each and each.training.data not in (0, own)
         ]
@@ -168,9 +169,9 @@ class AttachedGossip(Gossip):
     def show(self, sooner: Sooner | None) -> None:
         """Put this into the live view and the summary."""
         if sooner is not None:
-            self._status["sooner"] = sooner
+            self._reporter.status["sooner"] = sooner
             self.note(sooner=sooner)
 
     def warn(self, text: str) -> None:
         """Add a warning to the summary."""
-        self._result.add_notice(text)
+        self._state.result.add_notice(text)

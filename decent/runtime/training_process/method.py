@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from decent import dynamics as dynamics_package
+from decent import merge as merge_package
 from decent import schedule as schedule_package
 from decent.config import Config, NamedChoice
 from decent.config import averaging as rules
@@ -17,6 +18,7 @@ from decent.config.averaging import Averaging, Keys
 from decent.dynamics import Diloco, Dynamics
 from decent.errors import ConfigError
 from decent.files.records import MethodNames
+from decent.merge import Merge
 from decent.schedule import (
     SCHEDULES,
     Continuous,
@@ -88,6 +90,14 @@ def choose_method(
     }
     codec = codecs.get(**msgspec.structs.asdict(config.exchange))
     return Method(chosen, own_dynamics or config.make_dynamics(), codec, names)
+
+
+def choose_merge(config: Config, merge: str | Merge | None) -> Merge:
+    """Return the `merge` that the script has given to `Gossip`, or else that of `config`."""
+    own_merge = merge_package.get(merge) if isinstance(merge, str) else merge
+    chosen = own_merge or config.make_merge()
+    merge_package.check_live(chosen)
+    return chosen
 
 
 def _options_of_user(config: Config, table: str, given: Any) -> dict[str, Any]:

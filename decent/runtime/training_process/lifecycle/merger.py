@@ -1,0 +1,126 @@
+"""Merge the workers' models at the end of a training, and take further means over them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from decent.errors import ModelError
+from decent.model.buffers import Replica
+from decent.model.memory import SomeValues
+from decent.model.modules import unfrozen
+from decent.runtime.training_process import phases
+from decent.runtime.training_process.lifecycle.reporter import Reporter
+from decent.runtime.training_process.lifecycle.state import WorkerState
+
+Vector = np.ndarray[Any, Any]
+
+
+class Merger:
+    """Does one worker's part of the final merge, and of the means that follow it."""
+
+    def __init__(self, state: WorkerState, reporter: Reporter) -> None:
+        self._state = state
+        self._reporter = reporter
+        self._merged_on_exit = False
+        """whether the end of the `with` block has merged"""
+        self._merged_values: SomeValues | None = None
+
+    def has_model_changed(self) -> bool:
+        """Return whether the script has changed the parameters since the merge."""
+        return bool(self._merged_values and self._merged_values.have_changed())
+
+    def merge_on_exit(self, merge: Callable[[], object]) -> None:
+        """Call `merge` at the end of a `with` block, so that the script may still merge again."""
+        self._state.session.remember_model()
+        merge()
+        self._merged_on_exit = True
+
+    def merge(
+        self,
+        samples: int | None,
+        batches: Iterable[Any] | None,
+        forward: Callable[[nn.Module, Any], object] | None,
+    ) -> None:
+        """Replace the model by the weighted mean over all workers (see `Gossip.merge`)."""
+        state = self._state
+        if self._merged_on_exit:
+            if samples is None and batches is None:
+                return
+            state.session.restore_model()
+            state.result.ended = "training"
+            self._merged_on_exit = False
+        state.world.readers.end()
+        state.rates.close()
+        if not state.group.is_first:
+            state.group.follow()
+            state.result.set_merged(state.group.broadcast(), state.settings.apart)
+            return
+
+        weight = state.settings.merge.weight(state.settings.samples if samples is None else samples)
+        state.result.note(weight=weight)
+        state.progress.end()
+        state.result.note(**state.session.end_training())
+        state.result.check_included()
+        with unfrozen(state.learnable):
+            weight = self._merge_parameters(weight)
+            state.result.note(**state.progress.data_seen(), **state.progress.data_identity())
+            if not state.settings.apart:
+                if state.world.ranks > 1:
+                    batches = None
+                base = state.frozen.unchanged().keys()
+                replica = Replica(state.whole_model, weight, batches, forward, base)
+                state.result.finish_merge(
+                    [replica],
+                    state.world.config.merge,
+                    self._mean_over_workers,
+                    state.session.factors_off,
+                )
+        self._merged_values = SomeValues(state.learnable)
+        state.group.let_continue()
+        state.group.broadcast(list(state.result.among))
+        self._reporter.write_result()  # not only in close(): some scripts end with os._exit()
+        phases.show_alive(state.world)
+
+    def _merge_parameters(self, weight: float) -> float:
+        """Average the learnable parameters. Return the weight that this worker had in the mean."""
+        state = self._state
+        model = state.whole_model
+        saves = state.session.saves_own_model
+        state.result.begin_merge(model, state.progress.step, saves)
+        if state.session.joined:
+            self._reporter.send_status(state="merging")
+        keep_own = partial(state.result.save_own_model, model, state.progress.step)
+        among = state.session.merge(weight, keep_own if saves else lambda: None)
+        state.result.set_merged(among, state.settings.apart)
+        if state.session.merged_weight is not None:  # 0 if this model was left out
+            weight = state.session.merged_weight
+            state.result.note(weight=weight)
+        return weight
+
+    def mean(self, vector: Vector, weight: float) -> Vector:
+        """Return the weighted mean of `vector` over all merged workers (see `Gossip.mean`)."""
+        state = self._state
+        if state.world.is_baseline:
+            return np.asarray(vector)
+        if state.result.ended == "apart":
+            raise ModelError(
+                "mean() has no workers to average over: these are kept apart, and never merged"
+            )
+        if state.result.ended != "merged":
+            raise ModelError("mean() was called before merge()", remedy="call merge() first")
+        mean = None
+        if state.group.is_first:
+            mean = state.session.mean(vector, weight)
+            state.session.check_complete_mean()
+        return np.asarray(state.group.broadcast(mean))
+
+    def _mean_over_workers(self, vectors: Iterable[Vector], weights: Sequence[float]) -> Vector:
+        """Return the mean over all workers, given the vector and weight of this one."""
+        [vector] = vectors
+        [weight] = weights
+        return self._state.session.mean(vector, weight)

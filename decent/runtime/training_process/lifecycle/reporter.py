@@ -1,0 +1,62 @@
+"""Report a worker's status and result to the launcher."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import Any, cast
+
+from decent.files.records import Status
+from decent.runtime.training_process.lifecycle.state import WorkerState
+from decent.topology.summary import summarise_topology
+
+
+class Reporter:
+    """Keeps a worker's latest `status` for the launcher, and writes its result.json."""
+
+    def __init__(self, state: WorkerState, has_own_topology: bool) -> None:
+        self._state = state
+        self.sent_s = -math.inf
+        """when the status was last sent"""
+        self.stats: dict[str, Any] = {}
+        """the communicator's final statistics; empty until it has ended"""
+        world = state.world
+        layout = state.inventory.layout
+        names = state.settings.method.names
+        self.status: Status = {
+            "worker": world.me,
+            "gossip": True,
+            "parameters": layout.numel,
+            "dtype": layout.dtype,
+            "method": names,
+        }
+        state.result.note(method=names)
+        if has_own_topology:
+            state.result.note(topology=summarise_topology(names["graph"], state.settings.topology))
+        if world.phase > 1:
+            self.status["phase"] = world.phase
+            state.result.note(phase=world.phase)
+
+    def send_status(self, **news: Any) -> None:
+        """Send this worker's status to the launcher, updated with the fields in `news`."""
+        state = self._state
+        self.sent_s = time.perf_counter()
+        self.status |= cast(Status, news) | state.session.status()
+        if state.has_stepped:
+            self.status |= cast(Status, {"step": state.progress.step, **state.progress.fields()})
+            self.status["batch_size"] = state.progress.batch_size
+        state.world.report({"steps": state.progress.planned, **self.status})
+
+    def write_result(self) -> None:
+        """Write this worker's result.json, and send its content to the launcher."""
+        state = self._state
+        result = state.result.write(
+            steps=state.progress.step,
+            **state.progress.fields(),
+            loss=self.status.get("loss"),
+            stats=self.stats,
+            checkpoints=state.checkpointer.report(),
+            wait_ms=state.session.wait_ms(),
+            notes=[*state.session.notes],
+        )
+        state.world.report({"phase": state.world.phase, "result": result})

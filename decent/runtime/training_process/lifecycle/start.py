@@ -1,0 +1,80 @@
+"""Connect a worker to its peers, and get it ready for its first step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from decent.learning import scaled_rates
+from decent.model.arithmetic import arithmetic_environment
+from decent.runtime.training_process import seeding
+from decent.runtime.training_process.first_batch import FirstBatch
+from decent.runtime.training_process.lifecycle.reporter import Reporter
+from decent.runtime.training_process.lifecycle.state import WorkerState
+from decent.runtime.training_process.session import PeerSession, spec_of
+from decent.schedule import Continuous
+from decent.worker.continuous.step_size import largest_factor
+
+
+def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[], None]) -> None:
+    """Start the communicator, and wait until all workers can begin."""
+    world = state.world
+    method = state.settings.method
+    topology = state.settings.topology
+    layout = state.inventory.layout
+    state.result.note(parameters=layout.numel)
+    if world.config.runtime.record:
+        state.result.note(arithmetic=arithmetic_environment())
+    weight = state.settings.merge.weight(state.settings.samples)
+    spec = spec_of(world, topology, method, layout, state.progress.planned, weight, state.lr_power)
+    session = PeerSession(
+        world,
+        spec,
+        state.inventory,
+        state.optimizers,
+        state.progress.own_steps,
+        while_waiting,
+        state.group.access,
+    )
+    state.session = session
+    if session.warnings:
+        print(*session.warnings, sep="\n", flush=True)
+        state.result.note(notices=session.warnings)
+    reporter.send_status(state="starting", communicator=session.pid)
+    is_shared = world.config.shares_progress_with(method.names["averaging"])
+    knows_all = len(topology.neighbours(world.me)) == topology.n - 1
+    state.progress.connect(session, is_shared, knows_all)
+    steps = session.start()
+    if state.checkpointer.found is None:
+        has_joined = is_shared and world.rejoins
+        state.progress.begin(session.joined_at if has_joined else steps, steps)
+        state.progress.joined_after = steps
+    scales_rates = isinstance(method.schedule, Continuous) and method.schedule.scale_lr
+    if scales_rates and not world.is_attached:
+        largest = largest_factor(topology.n, state.lr_power)
+        told = scaled_rates.describe(state.optimizers, state.lr_power, largest)
+        print(f"worker {world.me}: {told}", flush=True)
+    reporter.send_status(state="ready")
+    world.wait_for_start()
+
+
+def begin_training(state: WorkerState, reporter: Reporter, steps: int | None) -> None:
+    """Set the step counters, data positions and random seeds at all ranks of this worker."""
+    world = state.world
+    model = state.inventory.model
+    state.synchronise_group()
+    found = state.checkpointer.found
+    read = found.get("read") if found else None
+    counts, resumed, read = state.group.broadcast((state.progress.counts, bool(found), read))
+    state.resumed = resumed
+    state.progress.begin(*counts)
+    world.readers.begin(model, state.progress.step, state.progress.planned, read)
+    world.readers.before_pass = state.progress.before_pass
+    if not world.is_attached:
+        state.common_numbers = seeding.seed_worker(world, steps, state.progress.own_steps)
+    if state.settings.workers > 1 and world.config.script.is_set:
+        state.first_batch = FirstBatch(model)
+    seeding.save_initial_model(world, state.inventory, state.progress.own_steps)
+    state.checkpointer.begin(state.session, state.progress.state)
+    steps_before = state.progress.fields()["own_steps"]
+    reporter.send_status(state="training", step=state.progress.step, steps_before=steps_before)
+    world.stop.patient = True

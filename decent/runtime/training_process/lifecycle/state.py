@@ -1,0 +1,157 @@
+"""The settings and the state of one worker during one training."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from torch.optim import Optimizer
+
+from decent.learning import scaled_rates
+from decent.learning.result import ResultWriter
+from decent.merge import Merge
+from decent.model.inventory import Inventory
+from decent.model.modules import unfrozen
+from decent.runtime.training_process import seeding, tracker
+from decent.runtime.training_process.checkpointer import Checkpointer
+from decent.runtime.training_process.first_batch import FirstBatch
+from decent.runtime.training_process.method import Method
+from decent.runtime.training_process.metrics import Metrics
+from decent.runtime.training_process.progress import RunProgress
+from decent.runtime.training_process.schedulers import Schedulers
+from decent.runtime.training_process.session import Session
+from decent.runtime.training_process.worker_group import group_of
+from decent.runtime.world import World
+from decent.topology import Topology
+
+
+@dataclass(frozen=True)
+class Settings:
+    """How a worker trains: the run's configuration, combined with the arguments of `Gossip`."""
+
+    topology: Topology
+    method: Method
+    merge: Merge
+    apart: bool
+    """whether the workers train independently, and are never merged"""
+    samples: int
+    """this worker's weight, if the merge weighs by samples"""
+    planned: int | None
+    """the number of steps that is planned at the start"""
+    batch_size: int
+    """the samples in a step; 0 if that is not known"""
+
+    @property
+    def workers(self) -> int:
+        """The number of workers that exchange parameters with each other."""
+        return 1 if self.apart else self.topology.n
+
+
+class WorkerState:
+    """The model, optimizers, step counters, checkpoints and results of one worker.
+
+    It begins without peers; `start.join_peers` replaces its `session`. `while_waiting` is called
+    repeatedly whenever this process waits.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        settings: Settings,
+        inventory: Inventory,
+        optimizers: list[Optimizer],
+        while_waiting: Callable[[], None],
+    ) -> None:
+        self.world = world
+        self.settings = settings
+        self.inventory = inventory
+        self.optimizers = optimizers
+        self.lr_power = _choose_lr_power(world, settings, optimizers)
+        self.pid = os.getpid()
+        self.resumed = False
+        self.has_stepped = False
+        self.is_closed = False
+        self.first_batch: FirstBatch | None = None
+        """None before training and after the first step"""
+        self.common_numbers: seeding.States | None = None
+        """the state of the random generators that all workers had before the training"""
+
+        planned = settings.planned
+        self.group = group_of(world, inventory, optimizers)
+        self.whole_model = self.group.whole_model(inventory.model)
+        self.checkpointer = Checkpointer(
+            world, settings.workers, inventory, self.group.whole_optimizers(optimizers)
+        )
+        self.schedulers = Schedulers(world.folder, world.me, optimizers)
+        self.progress = RunProgress(
+            world, planned, settings.batch_size, self.schedulers, while_waiting
+        )
+        self.progress.begin(self.checkpointer.steps, self.checkpointer.steps)
+        self.learnable = [*inventory.learnable.values()]
+        self.frozen = inventory.stored_once
+        self.result = ResultWriter(
+            world.me,
+            world.folder,
+            planned,
+            self.checkpointer.measured,
+            self.learnable,
+            world.here,
+            self.frozen,
+            world.is_attached,
+        )
+        self.metrics = Metrics(self.checkpointer.journal, planned, tracker.of(world))
+        uses_process_group = not settings.apart and settings.workers == 1 and world.ranks == 1
+        self.session = Session(world, inventory.model, uses_process_group)
+        self.progress.connect(self.session, is_shared=False, knows_all=False)
+        if world.is_attached:
+            self.rates = scaled_rates.ScaledRates(optimizers, keeps_decay=True)
+        else:
+            scaled = optimizers if self.lr_power else []
+            self.rates = scaled_rates.ScaledRates(scaled, self.progress.share)
+
+    @property
+    def is_training(self) -> bool:
+        """True until this worker begins to merge, leaves the run, or is closed."""
+        return self.result.ended == "training" and not self.is_closed
+
+    def restore_checkpoint(self) -> None:
+        """Load the checkpoint, if this process resumes from one."""
+        self.checkpointer.restore()
+        found = self.checkpointer.found
+        if found and found.get("progress"):
+            self.progress.restore(found["progress"])
+
+    def save_own_model(self) -> None:
+        """Save this worker's unmerged model in its folder."""
+        with unfrozen(self.learnable):
+            self.result.save_own_model(self.whole_model, self.progress.step)
+
+    def end_first_batch(self) -> None:
+        """Record a digest of the first batch in the result, and stop watching the batches."""
+        if self.first_batch is not None:
+            self.result.note(first_batch=self.first_batch.close())
+            self.first_batch = None
+
+    def synchronise_group(self) -> None:
+        """Pass rank 0's parameter changes, learning-rate factor and progress to the other ranks."""
+        if self.group.is_first:
+            self.group.lr_factor = self.session.lr_factor
+            self.group.target = self.progress.target
+            self.group.is_over = self.progress.is_over
+            self.group.let_continue()
+        else:
+            self.group.follow()
+            self.progress.target = self.group.target
+            self.progress.is_over = self.group.is_over
+        self.rates.set_factor(self.group.lr_factor)
+
+
+def _choose_lr_power(world: World, settings: Settings, optimizers: list[Optimizer]) -> float:
+    """Return the exponent with which learning rates are scaled up; 0 if they stay as they are."""
+    if settings.workers <= 1:
+        return 0.0
+    power = scaled_rates.power_for(settings.method.schedule, optimizers)
+    if world.is_attached and power == 1:  # `attached.step_size` has its own factor for Adam
+        return 0.0
+    return power
