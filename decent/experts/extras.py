@@ -1,4 +1,4 @@
-"""Checks of what optional packages load from folders or from a hub."""
+"""Import optional packages, and check a model's path before they load it."""
 
 from __future__ import annotations
 

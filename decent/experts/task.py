@@ -104,7 +104,7 @@ def training_config(
 
 
 class Expert:
-    """A network of an ensemble's folder, trained by all workers together or by one alone."""
+    """The task of training one network of an ensemble: expert, router, dense model or student."""
 
     name: ClassVar[str] = "expert"
 
@@ -149,7 +149,7 @@ class Expert:
         """
         if config.optimizer is not None:
             raise ConfigError(
-                "experts that are trained apart use AdamW with the ensemble's settings",
+                "independently trained experts always use AdamW with the ensemble's settings",
                 remedy="remove [optimizer]",
             )
         own = self
@@ -163,7 +163,7 @@ class Expert:
             own = Expert(str(self.folder), worker, seed=self.seed)
         elif workers > 1:
             raise ConfigError(
-                f"task.expert = {self._given} cannot be trained by {workers} workers apart",
+                f"task.expert = {self._given} cannot be trained by {workers} independent workers",
                 remedy='leave it out, or set schedule = "poisson" and merge = "mean"',
             )
         own.device = device
@@ -197,14 +197,14 @@ class Expert:
 
     @cached_property
     def _log_pi(self) -> Tensor | None:
-        """log π [K] if the clusters are equally frequent in the batches, else None."""
+        """The log of each cluster's fraction of the data [K] if batches are balanced, else None."""
         if isinstance(self._training_table, RouterTable) and self._training_table.balanced:
             return torch.tensor(self._opened_partition.manifest.pi).log()
         return None
 
     @cached_property
     def _record(self) -> Record:
-        """The record of the network before training."""
+        """The description of the untrained network: its architecture, shapes and options."""
         found = self._opened_partition.manifest
         classes = found.classes if self._settings.data.conditional else 0
         outputs = found.experts if self.which == ROUTER else None
@@ -237,7 +237,7 @@ class Expert:
 
     @cached_property
     def _samples(self) -> list[Any]:
-        """x [n, *Z], clusters [n], and conditions [n] if the models get any."""
+        """The training data: latents [n, *Z], clusters [n], and labels or captions if used."""
         divided = self._opened_partition
         if self.which == ROUTER and self._from_experts:
             return self._draw_expert_samples()
@@ -252,8 +252,7 @@ class Expert:
         return samples
 
     def _draw_expert_samples(self) -> list[Tensor]:
-        """Let the experts draw the samples. The data are not needed, and may be on other
-        machines."""
+        """Generate the router's training data with the experts, so no real data are needed."""
         pipeline = store.open_pipeline(self.folder, self.device)
         if self._settings.data.text:
             raise ConfigError(
@@ -300,8 +299,7 @@ class Expert:
     # evaluation and result
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
-        """Return the paired loss of an expert on held-out samples of its cluster, if there are
-        any."""
+        """Return an expert's loss on the held-out samples of its cluster; empty without any."""
         if self._paired_loss is None:
             return {}
         with evaluation_mode(model):
@@ -341,7 +339,7 @@ class Expert:
 
     @cached_property
     def _previews(self) -> Previews | None:
-        """What draws images while the network is trained; None for a router, and for other data."""
+        """The generator of preview images; None for a router or for data that are not images."""
         divided = self._opened_partition
         if self.which == ROUTER or not has_previews(divided.settings, divided.manifest.shape):
             return None
@@ -350,7 +348,7 @@ class Expert:
 
 
 def balanced(clusters: Tensor, size: int) -> Iterator[Tensor]:
-    """Yield without end `size` rows in which all `clusters` [n] are equally frequent on average."""
+    """Yield endless batches of `size` indices, sampling all `clusters` [n] equally often."""
     members = [(clusters == k).nonzero()[:, 0] for k in range(int(clusters.max()) + 1)]
     sizes = torch.tensor([len(rows) for rows in members])
     while True:

@@ -40,7 +40,7 @@ def test_fine_clusters_are_reproducible() -> None:
 def test_empty_fine_clusters_get_a_new_centre_or_disappear() -> None:
     rows = blobs(300, 10)
     far = np.full((5, 3), 1e3, np.float32)
-    kept = clusters._reseeded(rows, np.concatenate([rows[:5], far]))
+    kept = clusters._reseed_empty_clusters(rows, np.concatenate([rows[:5], far]))
     assert len(kept) == 10
     assert np.abs(kept).max() < 10
     two = np.repeat(rows[:2], 50, 0)

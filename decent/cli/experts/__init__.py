@@ -70,7 +70,7 @@ def partition(
         try:
             with observe.progress_line(console) as tell:
                 manifest = dividing.partition(chosen, folder.path, tell, device)
-                _tell_loss_of_latents(folder.path, chosen, tell)
+                _report_kept_variance(folder.path, chosen, tell)
         except BaseException:
             folder.keep = dividing.has_reusable_results(folder.path, chosen)
             if folder.keep:
@@ -83,8 +83,8 @@ def partition(
         click.echo(f"\n{folder.path}: {manifest.count:,} samples of {manifest.source}")
 
 
-def _tell_loss_of_latents(folder: Path, settings: Settings, tell: Callable[..., object]) -> None:
-    """Say how much of the data the latent space keeps, and what to do if it is little."""
+def _report_kept_variance(folder: Path, settings: Settings, tell: Callable[..., object]) -> None:
+    """Report how much of the data's variance the latents keep, with advice if it is too little."""
     from decent.experts.encoding import latent
     from decent.experts.folder import store
     from decent.experts.folder.partition import read_data
@@ -124,7 +124,7 @@ def show(folder: Path, as_json: bool) -> None:
 
 
 def modules(names: Iterable[str], trained: Mapping[str, Record]) -> list[dict[str, Any]]:
-    """Return an entry for each module. The figures of one that is not trained are None."""
+    """Return the training statistics of each named network; the values are None if untrained."""
     keys = ("network", "steps", "loss", "seconds", "multiply_adds", "digest")
     return [
         {"name": name, **{key: getattr(trained.get(name), key, None) for key in keys}}

@@ -1,4 +1,4 @@
-"""`decent experts learn` and `combine`, and `sample` for their folders: experts of owners."""
+"""`decent experts learn`, `combine` and `sample` for LoRA experts that different people train."""
 
 from __future__ import annotations
 
@@ -155,8 +155,7 @@ def combine(
 
 
 def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str, Any]) -> None:
-    """Do the work of `decent experts sample` for a folder of `learn` or `combine`. `given` has its
-    other options."""
+    """Run `decent experts sample` on a folder of LoRA experts. `given` has the other options."""
     from decent import observe
     from decent.experts.output import image_files, picture_grid
     from decent.experts.owners import drawing, ensemble
@@ -209,7 +208,7 @@ def _check_options(base: Base, given: dict[str, Any]) -> Size:
             raise ConfigError(message, remedy="leave it out")
     if given["method"] is not None and (given["method"] != "ddim" or base.is_flow):
         remedy = "leave it out" if base.is_flow else "choose ddim, or leave it out"
-        raise ConfigError(f"--method {given['method']} is not for {base.name}", remedy=remedy)
+        raise ConfigError(f"{base.name} does not support --method {given['method']}", remedy=remedy)
     found = re.fullmatch(r"([1-9]\d*)(?:[x×]([1-9]\d*))?", given["size"] or str(base.side))
     size = Size(int(found[1]), int(found[2] or found[1])) if found else None
     if size is None or size.width % base.multiple or size.height % base.multiple:

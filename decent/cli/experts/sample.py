@@ -109,13 +109,13 @@ def sample(
 
     if is_owners_folder(folder):
         unused = {"report": report, "experts": hosts} | given
-        _refuse(unused, ("report", "experts", "student", "dense", "label", "shift"), folder)
+        _reject_options(unused, ("report", "experts", "student", "dense", "label", "shift"), folder)
         source = click.get_current_context().get_parameter_source("device")
         if source is click.core.ParameterSource.DEFAULT:
             given["device"] = None
         owners.sample_owners(folder, out, count, seed, given | {"batch": batch})
         return
-    _refuse(given, ("size", "base", "precision"), folder)
+    _reject_options(given, ("size", "base", "precision"), folder)
     single = _single_model(hosts is not None, report, given)
     in_folder = image_files.is_folder(out)
     if in_folder and report:
@@ -159,15 +159,15 @@ def sample(
             _write_file(drawing, folder, Path(out), count, batch, report)
 
 
-def _refuse(given: dict[str, Any], names: tuple[str, ...], folder: Path) -> None:
+def _reject_options(given: dict[str, Any], names: tuple[str, ...], folder: Path) -> None:
     """Raise an error if one of the options `names` is given."""
     for name in names:
         if given[name] is not None and given[name] is not False:
-            raise click.UsageError(f"--{name} is not for an ensemble of the kind of {folder}")
+            raise click.UsageError(f"the kind of ensemble in {folder} does not support --{name}")
 
 
 def _single_model(served: bool, report: bool, given: dict[str, Any]) -> str | None:
-    """Return "student" or "dense" if samples are drawn from this model, else None."""
+    """Return "student" or "dense" if --student or --dense is given, else None."""
     asked = [name for name in ("student", "dense") if given[name]]
     if not asked:
         return None
@@ -202,7 +202,7 @@ class Drawing:
 def _conditions_of_samples(
     folder: Path, pipeline: Pipeline, count: int, given: dict[str, Any]
 ) -> tuple[Any, list[dict[str, str]]]:
-    """Return the condition of each sample, and how it is written."""
+    """Return the samples' conditioning tensor, and each one's label or text for the metadata."""
     from decent.experts.encoding import texts
     from decent.experts.folder import store
     from decent.experts.output import picture_grid

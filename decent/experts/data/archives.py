@@ -38,11 +38,11 @@ def read_archives(paths: Sequence[Path], tell: Tell = ignore_message) -> Iterabl
     """Return the images in one zip file, or in one or more tar files."""
     with TaskError.about(paths[0], remedy="copy or download the file again"):
         if paths[0].name.lower().endswith(ZIP):
-            return _in_zip(paths[0], tell)
-    return _in_tars(paths, tell)
+            return _images_in_zip(paths[0], tell)
+    return _images_in_tars(paths, tell)
 
 
-def _in_zip(path: Path, tell: Tell) -> list[Item]:
+def _images_in_zip(path: Path, tell: Tell) -> list[Item]:
     whole = zipfile.ZipFile(path)
     members = {standard_path(each.filename): each for each in whole.infolist() if not each.is_dir()}
     texts = {name: whole.read(each) for name, each in members.items() if layout.is_text(name)}
@@ -54,7 +54,7 @@ def _in_zip(path: Path, tell: Tell) -> list[Item]:
     ]
 
 
-def _in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[Item]:
+def _images_in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[Item]:
     """Read the names and texts in all `shards`, then yield the images one after the other."""
     names = list[str]()
     texts = dict[str, bytes]()
@@ -82,13 +82,16 @@ def _archive_files(shard: Path) -> Iterator[tuple[str, partial[bytes]]]:
     with tarfile.open(shard) as tar:
         for member in tar:
             if member.isfile():
-                yield f"{shard.name}/{standard_path(member.name)}", partial(_read, tar, member)
+                yield (
+                    f"{shard.name}/{standard_path(member.name)}",
+                    partial(_read_tar_member, tar, member),
+                )
         assert tar.fileobj is not None
         tar.fileobj.seek(tar.offset)
         if len(tar.fileobj.read(BLOCK)) < BLOCK:  # tarfile takes a cut file for a complete one
             raise ValueError("unexpected end of data")
 
 
-def _read(tar: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:
+def _read_tar_member(tar: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:
     content = tar.extractfile(member)
     return b"" if content is None else content.read()

@@ -41,7 +41,7 @@ LONG_S = 10
 
 
 class RowsRecord(Strict, frozen=True):
-    """A record of stored rows, NAME.json: their data, their encoder and their number."""
+    """The metadata of a cached array (NAME.json): its data, its encoder and the rows completed."""
 
     data: str
     """digest of the samples"""
@@ -108,7 +108,7 @@ def read_rows(path: Path, encoder: str) -> Rows:
 
     Raises TaskError if some are missing, or if they were computed by another encoder.
     """
-    remedy = "copy both files from where the data were partitioned"
+    remedy = "copy the .npy and .json files from where the data were partitioned"
     with TaskError.about(path, remedy=remedy):
         pin: RowsRecord = read_stored(_record_path(path), "rows", RowsRecord)
         mapped: Rows = np.load(path, "r")
@@ -144,18 +144,17 @@ class LazyRows:
         return len(self._which)
 
     def size(self, dimension: int) -> int:
-        """Return the length, like a tensor: a data set has both."""
+        """Return the number of rows. `TensorDataset` calls this in place of `len`."""
         return len(self._which)
 
     def __getitem__(self, rows: Tensor | slice) -> Any:
-        """Return the values of `rows`. A mask only selects, and returns the part without reading
-        it."""
+        """Read the values of `rows`. For a boolean mask, return a lazy subset instead."""
         if isinstance(rows, Tensor) and rows.dtype == torch.bool:
             return self.part(rows)
         return self._read(self._which[rows if isinstance(rows, slice) else rows.numpy()])
 
     def part(self, rows: Tensor) -> LazyRows:
-        """Return the part for `rows`, without reading it."""
+        """Return a lazy view of `rows`, without reading them."""
         return LazyRows(self._read, self._which[rows.numpy()])
 
 
@@ -173,7 +172,7 @@ def _count_complete_rows(path: Path, expected: RowsRecord) -> int:
 
 
 def _save_rows(path: Path, mapped: Any, pin: RowsRecord, rows: int) -> None:
-    """Write the rows to disk, and then their number."""
+    """Flush the memory-mapped rows, then record how many are complete."""
     mapped.flush()
     write_stored(_record_path(path), msgspec.to_builtins(msgspec.structs.replace(pin, rows=rows)))
 

@@ -72,10 +72,10 @@ def find_fine_centroids(features: Rows, count: int, seed: int) -> NDArray[np.flo
     state = int(stream(seed, "fine").integers(2**31))
     options = {"n_init": 3, "compute_labels": False, "reassignment_ratio": 0.0}
     model = MiniBatchKMeans(count, batch_size=CHUNK, random_state=state, **options)
-    return _reseeded(features, model.fit(features).cluster_centers_.astype(np.float32))
+    return _reseed_empty_clusters(features, model.fit(features).cluster_centers_.astype(np.float32))
 
 
-def _reseeded(features: Rows, centroids: NDArray[np.float32]) -> NDArray[np.float32]:
+def _reseed_empty_clusters(features: Rows, centroids: NDArray[np.float32]) -> NDArray[np.float32]:
     """Move the centroids of empty clusters to the samples farthest from their own centroids.
 
     Clusters that stay empty are removed.
@@ -102,12 +102,14 @@ def group_centroids(
             f"the samples form only {there} different clusters, but there are {experts} experts",
             remedy=f"set partition.experts = {there} or less",
         )
-    fitting = _Groups(centroids.astype(np.float64), weights.astype(np.float64), experts, balance)
+    fitting = _BalancedKMeans(
+        centroids.astype(np.float64), weights.astype(np.float64), experts, balance
+    )
     draws = [stream(seed, "coarse", k).integers(2**31) for k in range(RESTARTS)]
     return min((fitting.found(int(draw)) for draw in draws), key=fitting.cost)
 
 
-class _Groups:
+class _BalancedKMeans:
     """Divides points [F, d] with a `mass` [F] into groups whose mass is bounded."""
 
     def __init__(self, points: Rows, mass: Rows, experts: int, balance: float) -> None:

@@ -90,7 +90,10 @@ def write_image_archive(
     out.parent.mkdir(parents=True, exist_ok=True)
     shape: tuple[int, ...] = ()
     with TemporaryDirectory(dir=out.parent, prefix=".images-") as scratch:
-        with _Part(Path(scratch) / "train") as train, _Part(Path(scratch) / "test") as test:
+        with (
+            _DecodedSplit(Path(scratch) / "train") as train,
+            _DecodedSplit(Path(scratch) / "test") as test,
+        ):
             for item, image in decode_all(items, source, size, tell):
                 if not shape:
                     shape = image.shape
@@ -106,14 +109,14 @@ def write_image_archive(
             np.savez(archive, **compat.add_format_number(arrays))
 
 
-class _Part:
-    """The decoded images for training or for the test. Their pixels are in the file `path`."""
+class _DecodedSplit:
+    """The decoded images of the training or test split. Their pixels are in the file `path`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self.items: list[Item] = []
 
-    def __enter__(self) -> _Part:
+    def __enter__(self) -> _DecodedSplit:
         self._file = self._path.open("wb")
         return self
 
@@ -153,7 +156,7 @@ def _label_arrays(train: Sequence[Item], test: Sequence[Item]) -> dict[str, Any]
     given = [item.label for item in (*train, *test)]
     if "" in given:
         return {}
-    names = sorted({*given}, key=_in_order)
+    names = sorted({*given}, key=_class_sort_key)
     numbers = {name: number for number, name in enumerate(names)}
     labels = np.array([numbers[name] for name in given])
     found: dict[str, Any] = {"labels": labels[: len(train)], "names": np.array(names)}
@@ -162,7 +165,7 @@ def _label_arrays(train: Sequence[Item], test: Sequence[Item]) -> dict[str, Any]
     return found
 
 
-def _in_order(name: str) -> tuple[int, int, str]:
+def _class_sort_key(name: str) -> tuple[int, int, str]:
     """Return the key by which names of classes are sorted: numbers by their value, then words."""
     if name.isdecimal():
         return 0, int(name), name
@@ -289,7 +292,7 @@ def decode(file: Path | bytes, size: Fit = 0) -> Image:
             whole.draft(None, (2 * side, 2 * side))  # a smaller JPEG is decoded faster
         image = ImageOps.exif_transpose(whole)
         if image.mode == "F":
-            raise ValueError("an image of floats does not say which value is white")
+            raise ValueError("floating-point images are not supported: their range is unknown")
         if image.mode.startswith("I"):  # 16 bits
             image = pillow.fromarray((np.asarray(image).clip(0, 65535) >> 8).astype(np.uint8))
         image = image.convert("RGBA")

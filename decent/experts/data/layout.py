@@ -81,7 +81,7 @@ def is_hidden(path: str) -> bool:
 
 
 def is_text(path: str) -> bool:
-    """Return whether `describe` needs the content of the file `path`."""
+    """Return whether `path` names a caption, label or metadata file."""
     return posixpath.basename(path) in metadata.FILES or path.lower().endswith((*CAPTIONS, LABEL))
 
 
@@ -93,15 +93,15 @@ def describe(paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = Fa
     found = Collection()
     files = sorted(path for path in paths if not is_hidden(path))
     images = _image_files(files)
-    own = _Texts(texts, images, found)
+    own = _CaptionsAndLabels(texts, images, found)
     used = {*images, *own.used}
-    _remark_others([path for path in files if path not in used], found)
+    _note_ignored_files([path for path in files if path not in used], found)
     folders = [path.split("/")[:-1] for path in images]
     tests = [False] * len(images)
     if shards:
         names = [re.split(r"[^a-z]", folder.pop(0).lower())[0] for folder in folders]
         tests = _test_folders(names) or tests
-    labels, in_folders = _by_folder(folders)
+    labels, in_folders = _labels_and_splits(folders)
     if in_folders:
         tests = in_folders
     given = [own.label(path) for path in images]
@@ -132,7 +132,7 @@ def _image_files(files: Sequence[str]) -> list[str]:
 
 
 def _is_mask(stem: str, stems: set[str]) -> bool:
-    """Return whether the image `stem` describes another one of `stems`, all in lower case."""
+    """Return whether `stem` names a mask or depth map of another image in `stems` (lower case)."""
     if any(stem[: each.start()] + stem[each.end() :] in stems for each in MASKS.finditer(stem)):
         return True
     parts = MASKS.sub("", stem, 1).split("/")
@@ -145,8 +145,8 @@ def _is_mask(stem: str, stems: set[str]) -> bool:
     return False
 
 
-def _remark_others(others: Sequence[str], collection: Collection) -> None:
-    """Count the files that are neither images nor about one, by their kind."""
+def _note_ignored_files(others: Sequence[str], collection: Collection) -> None:
+    """Add a note for the user that counts the ignored files by extension."""
     if not others:
         return
     kinds = Counter(_suffix(path) or "without a suffix" for path in others)
@@ -157,9 +157,11 @@ def _remark_others(others: Sequence[str], collection: Collection) -> None:
 # folders
 
 
-def _by_folder(folders: Sequence[Sequence[str]]) -> tuple[list[str], list[bool]]:
-    """Return the label of each image, and whether it is for the test, by its folders. The second
-    list is empty if no folder says so."""
+def _labels_and_splits(folders: Sequence[Sequence[str]]) -> tuple[list[str], list[bool]]:
+    """Infer from its folders each image's label, and whether it is in the test split.
+
+    The second list is empty if the folders name no splits.
+    """
     rest = [list(folder) for folder in folders]
     tests: list[bool] = []
     while rest and all(rest):
@@ -178,8 +180,7 @@ def _by_folder(folders: Sequence[Sequence[str]]) -> tuple[list[str], list[bool]]
 
 
 def _test_folders(names: Sequence[str]) -> list[bool]:
-    """Return which of `names` stand for a test, if each is the name of a part and one is for
-    training; else an empty list."""
+    """Return whether each folder name means a test split; empty unless they are split names."""
     if not FOR_TRAINING & {*names} or not {*names} <= FOR_TRAINING | FOR_TEST:
         return []
     return [name in FOR_TEST for name in names]
@@ -188,7 +189,7 @@ def _test_folders(names: Sequence[str]) -> list[bool]:
 # captions and labels
 
 
-class _Texts:
+class _CaptionsAndLabels:
     """Finds captions and labels of `images` in the contents of text files."""
 
     def __init__(

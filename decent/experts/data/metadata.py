@@ -40,13 +40,15 @@ def read(path: str, text: str) -> dict[str, dict[str, Any]]:
     with TaskError.about(path, remedy=REMEDIES[name]):
         rows = _parse_csv(text) if name == "metadata.csv" else _parse_json_lines(text)
         rows = [{column_name(key): each for key, each in row.items()} for row in rows]
-        return {posixpath.normpath(posixpath.join(here, _name_in(row))): row for row in rows}
+        return {
+            posixpath.normpath(posixpath.join(here, _image_file_name(row))): row for row in rows
+        }
 
 
-def _name_in(row: dict[str, Any]) -> str:
+def _image_file_name(row: dict[str, Any]) -> str:
     column = next((name for name in NAMES if name in row), None)
     if column is None:
-        raise ValueError(f"there is no {NAME}")
+        raise ValueError(f"there is no {NAME} in one of the rows")
     return str(row[column]).strip().replace("\\", "/")
 
 
@@ -56,7 +58,7 @@ def column_name(written: Any) -> str:
 
 
 def find_captions(columns: Iterable[str]) -> str | None:
-    """Return the one of these columns that has captions, by its name."""
+    """Return the column whose name suggests that it holds captions, or None."""
     by_name = {column_name(each): each for each in columns}
     known = [name for name in TEXTS if name in by_name]
     known += [name for name in by_name if name.endswith(("_caption", "_text", "_prompt"))]
@@ -92,7 +94,7 @@ def _parse_csv(text: str) -> list[dict[str, Any]]:
 
 
 def caption(value: Any) -> str:
-    """Return the caption in a value of a table; if it is a list of several, one in each line."""
+    """Return a table cell as caption text. A list of captions becomes one line for each."""
     if isinstance(value, Sequence) and not isinstance(value, str):
         return "\n".join(" ".join(str(each).split()) for each in value)
     return str(value or "").strip()

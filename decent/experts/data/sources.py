@@ -85,7 +85,7 @@ class Data:
     it"""
 
     def __post_init__(self) -> None:
-        _check_labels(self)
+        _check_samples_and_labels(self)
 
     def __len__(self) -> int:
         return len(self.x)
@@ -132,7 +132,7 @@ class Data:
         return np.sort(stream(0, "some").choice(len(self), count, replace=False))
 
     def chunks(self) -> Iterator[Tensor]:
-        """Yield the samples of `some` in order, as float32 [m, *S], `chunk` at a time."""
+        """Yield the samples that statistics are computed from, in float32 chunks [m, *S]."""
         for start in range(0, len(self.some), self.chunk):
             yield self.rows(self.some[start : start + self.chunk])
 
@@ -160,7 +160,7 @@ def load(source: str, **options: Any) -> Data:
     data = _load_source(source, options)
     if span is None:
         return data
-    if not _is_span(span):
+    if not _is_value_range(span):
         raise TaskError(
             f"data.options.range = {span!r} is not a range",
             remedy="write the values for black and white, such as [0, 1]",
@@ -170,7 +170,7 @@ def load(source: str, **options: Any) -> Data:
     return replace(data, span=(low, high), test=test)
 
 
-def _is_span(value: Any) -> bool:
+def _is_value_range(value: Any) -> bool:
     """Return whether `value` is a pair of numbers, the lower one first."""
     if not isinstance(value, list | tuple) or len(value) != 2:
         return False
@@ -191,8 +191,8 @@ def _load_source(source: str, options: dict[str, Any]) -> Data:
         one_per_file = options.pop(ONE_PER_FILE, None)
         if options:
             raise TaskError(f"{source} is a file, which takes no option {', '.join(options)}")
-        if one_per_file or (one_per_file is None and _have_one_sample_each(files)):
-            return _one_sample_each(files, path.name)
+        if one_per_file or (one_per_file is None and _is_one_sample_per_file(files)):
+            return _load_sample_files(files, path.name)
         return _concatenate_data([_read_array_file(file) for file in files], path.name)
     return convert_to_data(
         finder.make_by_name("data", source, BUILT_IN, options, TaskError), source
@@ -237,7 +237,7 @@ def _integer_labels(values: NDArray[Any], name: str) -> Tensor:
     return torch.from_numpy(labels)
 
 
-def _check_labels(data: Data) -> None:
+def _check_samples_and_labels(data: Data) -> None:
     if data.x.ndim < 2 or 0 in data.x.shape:
         raise TaskError(
             f"{data.name} has the shape {list(data.x.shape)}, which holds no samples",
@@ -341,13 +341,13 @@ class Files:
             with TaskError.about(file, remedy="use files of the same kind"):
                 sample = np.load(file)
                 if sample.shape != self.shape[1:]:
-                    raise ValueError(f"it has {[*sample.shape]}, and others {[*self.shape[1:]]}")
+                    raise ValueError(f"its shape is {[*sample.shape]}, not {[*self.shape[1:]]}")
             found[place] = sample
         return found
 
 
-def _have_one_sample_each(files: Sequence[Path]) -> bool:
-    """Return whether these files are single vectors, or images or latents [C, H, W]."""
+def _is_one_sample_per_file(files: Sequence[Path]) -> bool:
+    """Return whether each file looks like one sample: a vector, or an image or latent [C, H, W]."""
     if len(files) < 2 or any(file.suffix.lower() != ".npy" for file in files):
         return False
     try:
@@ -357,7 +357,7 @@ def _have_one_sample_each(files: Sequence[Path]) -> bool:
     return len(shape) == 1 or (len(shape) == 3 and shape[0] in CHANNELS and min(shape[1:]) >= 8)
 
 
-def _one_sample_each(files: Sequence[Path], name: str) -> Data:
+def _load_sample_files(files: Sequence[Path], name: str) -> Data:
     stats = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in files]
     with TaskError.about(files[0], remedy="give .npy files of numbers"):
         x: Any = Files(files)

@@ -93,7 +93,7 @@ def load_autoencoder(path: str, shape: tuple[int, ...], device: str | None = Non
     with ConfigError.about(f"data.latent = {PRETRAINED}{path}", remedy=remedy):
         check_model_path(path)
         if (found := kind.load_config(path)["_class_name"]) != kind.__name__:
-            raise ValueError(f"it is a {found}")  # which would get random weights
+            raise ValueError(f"it is a {found}, not an AutoencoderKL")  # weights would be random
         model = kind.from_pretrained(path)
     made = Autoencoder(shape, config=dict(model.config))
     made.model = model

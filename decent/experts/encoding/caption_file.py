@@ -65,12 +65,12 @@ class CaptionsRecord(Strict, frozen=True):
 
     @property
     def sizes(self) -> Sizes:
-        """The sizes of the captions, as networks get them."""
+        """The token count, token width and pooled width of the caption embeddings."""
         return Sizes(self.tokens, self.width, self.pooled)
 
 
 class Captions:
-    """The captions in `folder`. Raises TaskError unless `encoder` has encoded all of them."""
+    """Reads the cached caption embeddings in `folder`. Raises TaskError if incomplete or stale."""
 
     def __init__(self, folder: Path, encoder: str) -> None:
         with TaskError.about(folder / RECORD, remedy=REMEDY):
@@ -170,7 +170,7 @@ def remark_long_captions(lengths: Indices, longest: float, tell: Tell) -> None:
         )
 
 
-class _Found(NamedTuple):
+class _DistinctCaptions(NamedTuple):
     """The distinct captions in the texts of all samples."""
 
     samples: Indices
@@ -179,7 +179,7 @@ class _Found(NamedTuple):
     """[D] where each caption is first, among the lines of all texts"""
 
     def read(self, texts: NDArray[Any], number: int) -> str:
-        """Return the caption `number`."""
+        """Return the text of the distinct caption with the index `number`."""
         place = self.places[number]
         sample = int(np.searchsorted(self.samples, place, "right")) - 1
         captions = split_captions(texts[sample])
@@ -192,7 +192,7 @@ def split_captions(text: Any) -> list[str]:
     return [line for line in lines if line] or [""]
 
 
-def _find_captions(texts: NDArray[Any]) -> _Found:
+def _find_captions(texts: NDArray[Any]) -> _DistinctCaptions:
     """Find equal captions by their digests, because all texts together may be larger than
     memory."""
     counts = array("q", [0])
@@ -208,12 +208,11 @@ def _find_captions(texts: NDArray[Any]) -> _Found:
     order = np.argsort(first)
     numbers = np.empty(len(order), np.int32)
     numbers[order] = np.arange(len(order))
-    return _Found(np.cumsum(counts), numbers[inverse], first[order])
+    return _DistinctCaptions(np.cumsum(counts), numbers[inverse], first[order])
 
 
 def _read_progress(folder: Path, expected: CaptionsRecord) -> array[int] | None:
-    """Return where the captions that are encoded start, and where the last one ends; None if all
-    are encoded."""
+    """Return the row offsets of the captions encoded so far, or None if encoding is complete."""
     with suppress(OSError, DecentError):
         record: CaptionsRecord = read_stored(folder / RECORD, "rows", CaptionsRecord)
         if (record.data, record.encoder) == (expected.data, expected.encoder):

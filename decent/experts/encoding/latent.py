@@ -221,7 +221,7 @@ def make_feature_model(name: str, encoder: Latent, components: Callable[[], Late
     model = _load_feature_model(name, encoder, components)
 
     @torch.no_grad()
-    def checked(x: Tensor) -> NDArray[np.float32]:
+    def checked_features(x: Tensor) -> NDArray[np.float32]:
         rows: NDArray[np.float32] = np.asarray(model(x), np.float32)
         if rows.ndim != 2 or len(rows) != len(x):
             raise TaskError(
@@ -232,7 +232,7 @@ def make_feature_model(name: str, encoder: Latent, components: Callable[[], Late
             raise TaskError(f"features {name!r} are not finite")
         return rows
 
-    return checked
+    return checked_features
 
 
 def check_features(name: str, setting: str = "partition.features") -> None:

@@ -48,7 +48,7 @@ def write_latents(
     if data.test is not None:
         parts.append((TESTS, data.test, encoder.encode))
     if variation.has_variation(table):
-        parts.append((VARIED, data, partial(_encode_versions, settings, encoder)))
+        parts.append((VARIED, data, partial(_encode_augmentations, settings, encoder)))
     stored = []
     for name, part, encode in parts:
         tell(f"encoding {part.name}")
@@ -59,7 +59,7 @@ def write_latents(
     return stored[0]
 
 
-def _encode_versions(settings: Settings, encoder: Latent, x: Tensor) -> Tensor:
-    """Return the latents [N, V, *Z] of V versions of each image in x [N, C, H, W]."""
+def _encode_augmentations(settings: Settings, encoder: Latent, x: Tensor) -> Tensor:
+    """Return the latents [N, V, *Z] of V augmentations of each image in x [N, C, H, W]."""
     versions = variation.versions(x, settings.data)
     return torch.stack([encoder.encode(each) for each in versions.unbind(1)], 1)

@@ -24,7 +24,7 @@ Encode = Callable[[list[str]], Encoded]
 
 
 def encode_prompts(encode: Encode, texts: Iterable[Any], sizes: Sizes) -> Tensor:
-    """Return the captions [n, 1 + T, W] of `texts`, which are str or bytes.
+    """Return the padded embeddings [n, 1 + T, W] of `texts`, which are str or bytes.
 
     Equal texts are encoded once. An empty text is a caption that was left out.
     """
@@ -47,7 +47,7 @@ def encode_vectors(encode: Encode, texts: Iterable[Any]) -> Tensor:
 
 
 def encode_rows(encode: Encode, texts: Sequence[str], width: int) -> list[Tensor]:
-    """Return the rows [1 + t, W] of each caption in `texts`. An empty one has no rows."""
+    """Embed each text as [1 + t, W]: a pooled vector and t tokens. An empty text has no rows."""
     known = [text for text in texts if text]
     rows = iter(encode(known).rows() if known else ())
     return [next(rows) if text else torch.empty(0, width) for text in texts]
@@ -59,14 +59,14 @@ def as_text(text: Any) -> str:
 
 
 def longest_text(model: Any, tokenizer: Any) -> int:
-    """Return how many tokens a model of transformers reads."""
+    """Return the maximum sequence length of a transformers model, in tokens."""
     places = getattr(model.config, "max_position_embeddings", None) or LONGEST
     return min(places, tokenizer.model_max_length)
 
 
 @torch.no_grad()
 def encode_with_model(model: Any, tokenizer: Any, texts: Sequence[str]) -> Encoded:
-    """Encode `texts` with a model of transformers, which is asked only for the tokens they have."""
+    """Encode `texts` with a transformers model, and drop the padding tokens."""
     longest = longest_text(model, tokenizer)
     asked = tokenizer(
         list(texts), padding=True, truncation=True, max_length=longest, return_tensors="pt"

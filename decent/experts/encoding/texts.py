@@ -1,4 +1,4 @@
-"""Text encoders: they turn texts into captions, the conditions of networks (see `captions`).
+"""Text encoders, which turn captions into the embeddings that condition the networks.
 
     "transformers:PATH"    one encoder of transformers with its tokenizer: T5, CLIP, BERT and others
     "diffusers:PATH"       the encoders of a text-to-image pipeline, through its `encode_prompt`, so
@@ -64,7 +64,7 @@ class Encoder:
         raise NotImplementedError
 
     def __call__(self, texts: Iterable[Any]) -> Tensor:
-        """Return the captions [n, 1 + T, W] of `texts`, which may be bytes."""
+        """Return the padded embeddings [n, 1 + T, W] of `texts`, which may be bytes."""
         return encode_prompts(self.encode, texts, self.sizes)
 
     def save(self, folder: Path) -> str:
@@ -72,8 +72,7 @@ class Encoder:
         raise NotImplementedError
 
     def save_parts(self, folder: Path) -> Index:
-        """Write each part to its own folder, and return what the index of an exported pipeline has
-        about them."""
+        """Save each encoder and tokenizer in a subfolder. Return their model_index.json entries."""
         raise NotImplementedError
 
 
@@ -176,7 +175,7 @@ class PipelineEncoder(Encoder):
         return encode_with_pipeline(self.pipeline, texts)
 
     def empty_caption(self, sizes: Sizes) -> Tensor:
-        """Return the caption [1 + T, W] that the pipeline gives its model for guidance."""
+        """Return the unconditional embedding [1 + T, W] for classifier-free guidance."""
         [rows] = self.encode([""]).rows()
         if self._empty_is_zero:
             rows = torch.zeros_like(rows)
@@ -234,7 +233,7 @@ def load(folder: Path, expected: str, device: str | None = None) -> Encoder:
     with TaskError.about(folder, remedy="copy the ensemble's text encoder there"):
         if (found := folder_digest(folder)) != expected:
             raise ValueError(f"the text encoder has the digest {found}, not {expected}")
-    sizes = caption_file.read_sizes(folder.parent) or _sizes_of_router(folder.parent)
+    sizes = caption_file.read_sizes(folder.parent) or _router_caption_sizes(folder.parent)
     if sizes is None:
         return VectorEncoder(str(folder), device)
     encoder = PipelineEncoder if (folder / INDEX).exists() else TextEncoder
@@ -243,9 +242,8 @@ def load(folder: Path, expected: str, device: str | None = None) -> Encoder:
     return made
 
 
-def _sizes_of_router(folder: Path) -> Sizes | None:
-    """Return the sizes of the captions that the ensemble's router gets, for a folder without the
-    captions themselves; None if it gets vectors."""
+def _router_caption_sizes(folder: Path) -> Sizes | None:
+    """Read the caption embedding sizes from the router's config; None if it takes no tokens."""
     if not is_trained(folder, ROUTER):
         return None
     text = read_record(folder / ROUTER).options.get("text")

@@ -40,7 +40,7 @@ def vary(x: Tensor, table: DataTable) -> Tensor:
 
 
 def versions(x: Tensor, table: DataTable) -> Tensor:
-    """Return versions [N, V, C, H, W] of images x [N, C, H, W], always the same ones.
+    """Return V deterministic augmentations [N, V, C, H, W] of the images x [N, C, H, W].
 
     Half of them are mirrored, if images are mirrored at all.
     """

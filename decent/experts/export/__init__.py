@@ -119,7 +119,7 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
     config = {
         "_class_name": "ExpertMixture",
         NUMBER: compat.FORMAT,
-        "parts": {name: _build_instructions(part) for name, part in parts.items()},
+        "parts": {name: _network_config(part) for name, part in parts.items()},
         "pi": pipeline.pi if len(experts) > 1 else [1.0],
         "classes": [*pipeline.labels.values()],
     }
@@ -147,7 +147,7 @@ def merge_adapters(module: nn.Module) -> None:
                 setattr(parent, name, layer.get_base_layer())
 
 
-def _build_instructions(record: Record) -> dict[str, object]:
+def _network_config(record: Record) -> dict[str, object]:
     """Return how to build a network, with the name of its class."""
     keys = ("shape", "classes", "outputs")
     return {

@@ -128,7 +128,7 @@ class ExpertMixture(ModelMixin, ConfigMixin):
     def _weighted_velocity(
         self, x: Tensor, t: Tensor, condition: Tensor | None, weights: Tensor
     ) -> Tensor:
-        """Return Σ_k w_k u_k of the experts that have a weight."""
+        """Return the weighted sum of the experts' velocities, skipping zero weights."""
         mixed = torch.zeros_like(x)
         for k, weight in enumerate(weights.unbind(1)):
             rows = weight.nonzero()[:, 0]

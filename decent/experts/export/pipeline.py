@@ -34,7 +34,7 @@ TOKENIZERS = ["tokenizer", "tokenizer_2", "tokenizer_3", "tokenizer_4"]
 
 
 class ExpertPipeline(DiffusionPipeline):
-    """`mixture` has the router, the experts and the latent space.
+    """A diffusers pipeline that samples from `mixture`: a router, experts and a latent space.
 
     `text_pipeline` is the class of the pipeline that the text encoders belong to, if it is not a
     single encoder, and `text_configs` are the configurations of its other parts. The remaining
@@ -181,7 +181,7 @@ class ExpertPipeline(DiffusionPipeline):
         return labels
 
     def _encode_prompts(self, texts: str | list[str]) -> Tensor:
-        """Return the captions [n, …] of `texts`. Raises ValueError if the experts know no texts."""
+        """Embed `texts`. Raises ValueError if the experts were trained without captions."""
         options = [part["options"] for part in self.mixture.config.parts.values()]
         sizes = next((each["text"] for each in options if each.get("text")), None)
         if sizes is None:

@@ -23,8 +23,7 @@ Imported = ast.Import | ast.ImportFrom
 
 
 def in_one_file(module: str, also: Iterable[str] = ()) -> str:
-    """Return the source of `module`, of what it needs, and of `also`, given as
-    package.module:Class.
+    """Bundle `module`, the classes in `also` (module:Class) and their dependencies as one source.
 
     The result imports nothing of decent.
     """
@@ -32,23 +31,23 @@ def in_one_file(module: str, also: Iterable[str] = ()) -> str:
     below: dict[str, set[str]] = defaultdict(set)
     imports = set[str]()
 
-    def take(place: str, name: str) -> None:
+    def include_definition(place: str, name: str) -> None:
         statement, text = _definitions(place)[name]
         if isinstance(statement, ast.ImportFrom) and str(statement.module).startswith(f"{OURS}."):
             below[place].add(str(statement.module))
-            take(str(statement.module), name)
+            include_definition(str(statement.module), name)
         elif isinstance(statement, Imported):
             imports.add(text)
         elif statement.lineno not in needed[place]:
             needed[place][statement.lineno] = text
             for used in _names_in_statement(statement) & _definitions(place).keys():
-                take(place, used)
+                include_definition(place, used)
 
     for name, (statement, _) in _definitions(module).items():
         if not isinstance(statement, Imported):
-            take(module, name)
+            include_definition(module, name)
     for reference in also:
-        take(*reference.split(":"))
+        include_definition(*reference.split(":"))
     order = TopologicalSorter({place: sorted(below[place]) for place in sorted(needed)})
     parts = [
         _join_module_parts(place, needed[place]) for place in order.static_order() if needed[place]

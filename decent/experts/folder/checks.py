@@ -59,7 +59,7 @@ def check_names(settings: Settings) -> None:
         )
     if settings.router.lora or (settings.expert.lora and not is_pretrained(settings.expert.start)):
         raise ConfigError(
-            "adapters need a pretrained model below them, which only experts can have",
+            "adapters need a pretrained model as their base, which only experts can have",
             remedy='set expert.start = "diffusers:PATH", or leave out lora',
         )
 
@@ -70,7 +70,7 @@ def check_first_image(settings: Settings, shape: tuple[int, ...]) -> None:
 
 
 def check_networks(settings: Settings, classes: int, shape: tuple[int, ...], text: Any = 0) -> None:
-    """Check that both networks can be built for latents of `shape`, and return the right shape.
+    """Check that the expert and the router can be built for latents of `shape`, and run on them.
 
     `text` is the networks' option of that name if they get captions. Warns of layers that do not
     get the weights of a pretrained model.
@@ -186,8 +186,7 @@ def check_brightness(data: Data) -> None:
 
 
 def check_division(arrays: Arrays, experts: int, share: float, tell: Tell) -> None:
-    """Check that each of `experts` has samples, and say so if nothing is held out although `share`
-    is above 0."""
+    """Check that every expert has training samples. Warn if a requested validation set is empty."""
     held = arrays["held_out"]
     if share > 0 and not held.any():
         tell(

@@ -35,7 +35,8 @@ def open_space(name: str, shape: tuple[int, ...], device: str | None = None) -> 
     folder = Path(name.removeprefix(ENSEMBLE)) / store.LATENT
     if not (folder / store.CONFIG).is_file():
         raise ConfigError(
-            f"data.latent = {name!r}, but there is no ensemble", remedy="give the folder of one"
+            f"data.latent = {name!r}, but there is no ensemble at that path",
+            remedy="give an ensemble's folder",
         )
     found = store.load_latent(folder)
     if found.data_shape != shape:

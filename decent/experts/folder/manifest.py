@@ -1,4 +1,4 @@
-"""The manifest of a partition, which every later step reads.
+"""The manifest of a partition: which data were split among the experts, and how.
 
     manifest.json            which data, and how they were divided
     partition.safetensors    for each sample its cluster and whether it is held out; the centroids
@@ -94,7 +94,7 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
 
     @property
     def pi(self) -> tuple[float, ...]:
-        """[K] The share of each expert in the samples that are trained on."""
+        """The fraction of the training samples that each expert has [K]."""
         return tuple((np.array(self.sizes) / sum(self.sizes)).tolist())
 
     @property
@@ -144,7 +144,7 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
 
 
 def write(folder: Path, facts: dict[str, Any], arrays: Arrays) -> Manifest:
-    """Write both files, manifest.json last. `facts` are all of `ManifestFile` except `arrays`."""
+    """Write partition.safetensors with `arrays`, and then manifest.json with `facts`."""
     contiguous = {name: np.ascontiguousarray(array) for name, array in arrays.items()}
     packed = safetensors.numpy.save(contiguous, compat.METADATA)
     with replacing_durably(folder / ARRAYS) as file:

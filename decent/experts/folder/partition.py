@@ -67,7 +67,7 @@ Arrays = dict[str, NDArray[Any]]
 
 @dataclass(frozen=True)
 class Partition:
-    """The partition in `folder`, and its data, which are read when they are first used."""
+    """A data set's split among the experts, as stored in `folder`. The data are read lazily."""
 
     folder: Path
     settings: Settings
@@ -76,25 +76,25 @@ class Partition:
 
     @cached_property
     def latent(self) -> Latent:
-        """The latent space. Raises ModelError if it is not the one of the partition."""
+        """The latent encoder and decoder. Raises ModelError if it changed since partitioning."""
         return store.load_latent(self.folder / store.LATENT, self.manifest.encoder)
 
     @cached_property
     def shape(self) -> tuple[int, ...]:
-        """The shape of one latent. Stored latents have it, so training needs no autoencoder."""
+        """The shape of one latent, read from the cache if possible to avoid loading the encoder."""
         stored = self._stored_latents(LATENTS)
         return self.latent.shape if stored is None else stored.shape[1:]
 
     @cached_property
     def data(self) -> Data:
-        """The data. Raises TaskError if they are not the data that were partitioned."""
+        """The training data. Raises TaskError if they have changed since partitioning."""
         data = read_data(self.settings, self.folder)
         manifest.check(self.manifest, data)
         return data
 
     @cached_property
     def text(self) -> dict[str, Any]:
-        """The sizes of the captions, as the option `text` for networks; empty without captions."""
+        """The network option `text` with the caption embedding sizes; empty without captions."""
         if not self.manifest.text:
             return {}
         if isinstance(self._captions, Captions):
@@ -207,7 +207,7 @@ def open_partition(folder: Path) -> Partition:
 
 
 def has_reusable_results(folder: Path, settings: Settings) -> bool:
-    """Return whether `folder` has results of slow steps on the same data that can be reused."""
+    """Return whether an interrupted partition left reusable latents or captions in `folder`."""
     slow = []
     if settings.data.text:
         slow.append(caption_file.RECORD)
@@ -222,7 +222,7 @@ def has_reusable_results(folder: Path, settings: Settings) -> bool:
 
 
 def reuse_results(folder: Path, old_folder: Path, settings: Settings) -> None:
-    """Reuse in `folder` the results of slow steps in `old_folder`, if both have the same data."""
+    """Link cached images, latents and captions from `old_folder`, if it has the same data."""
     if reading.read_settings(old_folder).data == settings.data:
         for slow in (
             old_folder / decoding.FILE,
@@ -307,7 +307,7 @@ def partition(
         "shape": data.shape,
         "classes": data.classes,
         "latent": latent_name,
-        "features": settings.partition.features if _sees_features(settings, data) else "",
+        "features": settings.partition.features if _needs_features(settings, data) else "",
         "method": settings.partition.method,
         "label_counts": _label_counts(data, arrays),
         "names": data.names,
@@ -396,7 +396,7 @@ def _validation_share(settings: Settings, data: Data) -> float:
     return VALIDATION if data.test is None and len(data) >= FEW else 0.0
 
 
-def _sees_features(settings: Settings, data: Data) -> bool:
+def _needs_features(settings: Settings, data: Data) -> bool:
     """Return whether features are needed: to cluster the data, or to find near-duplicates."""
     return settings.partition.method == "features" or _validation_share(settings, data) > 0
 
@@ -412,17 +412,17 @@ def _divide_samples(
     """Divide the samples and return the arrays of the manifest."""
     table = settings.partition
     share = _validation_share(settings, data)
-    arrays = {} if table.method == "features" else _divide_by_label_or_chance(settings, data)
+    arrays = {} if table.method == "features" else _divide_by_label_or_randomly(settings, data)
     arrays["held_out"] = np.zeros(len(data), bool)
-    if _sees_features(settings, data):
+    if _needs_features(settings, data):
         tell(f"computing the features {table.features}")
 
-        def fitted() -> Latent:
+        def fit_feature_pca() -> Latent:
             own = latent.fit_latent_space(table.features, data)
             store.save_latent(folder / FEATURES, own)
             return own
 
-        model = latent.make_feature_model(table.features, encoder, fitted)
+        model = latent.make_feature_model(table.features, encoder, fit_feature_pca)
         if latents is not None and table.features in ("latent", encoder.kind):
             rows = latents.reshape(len(data), -1)
         else:
@@ -436,13 +436,13 @@ def _divide_samples(
             arrays["held_out"] = clusters.choose_held_out(alike, share, settings.seed)
         tell("clustering")
         if table.method == "features":
-            arrays |= _by_features(settings, rows, arrays["held_out"])
+            arrays |= _divide_by_features(settings, rows, arrays["held_out"])
         cache.remove_rows(folder / ROWS)
     checks.check_division(arrays, table.experts, share, tell)
     return arrays
 
 
-def _divide_by_label_or_chance(settings: Settings, data: Data) -> Arrays:
+def _divide_by_label_or_randomly(settings: Settings, data: Data) -> Arrays:
     """Divide the samples by label, or at random."""
     experts = settings.partition.experts
     if settings.partition.method == "random":
@@ -459,7 +459,9 @@ def _divide_by_label_or_chance(settings: Settings, data: Data) -> Arrays:
     return {"clusters": found.astype(np.int32), "labels": labels.astype(np.int64)}
 
 
-def _by_features(settings: Settings, rows: NDArray[np.float32], held: NDArray[Any]) -> Arrays:
+def _divide_by_features(
+    settings: Settings, rows: NDArray[np.float32], held: NDArray[Any]
+) -> Arrays:
     """Divide the samples by clustering their features, `rows`."""
     table = settings.partition
     fine = clusters.find_fine_centroids(rows, table.fine, settings.seed)

@@ -134,7 +134,7 @@ def divide_by_shares(count: int, shares: Sequence[float]) -> list[int]:
 
 
 def _images_in_grid(grid: Image.Image, shape: Sequence[int]) -> list[Image.Image]:
-    """Return the images of a grid that `pictures.png` has made of samples with this `shape`."""
+    """Cut a preview grid back into its images. `shape` is the shape of one sample."""
     scale = math.ceil(SEEN / shape[-2])
     height = shape[-2] * scale
     width = shape[-1] * scale

@@ -1,4 +1,4 @@
-"""`Shelf`: experts that stay on disk until they are used. `lazily` returns the same as a list."""
+"""Keep experts on disk until they are used."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Opens the single models next to an ensemble: the dense model and the student."""
+"""Load an ensemble's stand-alone models: the dense baseline and the distilled student."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def open_single_model(folder: Path, name: str, device: str = "cpu") -> nn.Module
 
 
 def as_velocity(module: nn.Module, prediction: Prediction) -> nn.Module:
-    """Return a network, whose output is a `prediction`, as a velocity on the linear path."""
+    """Wrap a network that predicts noise, data or v so that it returns flow-matching velocities."""
     return module if prediction == Prediction() else AsVelocity(module, prediction)
 
 

@@ -39,7 +39,7 @@ def describe_network(
     outputs: int | None,
     more_options: dict[str, Any],
 ) -> Record:
-    """Return the record of the network that `table` asks for, before training.
+    """Return the architecture, shapes and options of the network that the settings `table` define.
 
     `more_options` are options that depend on the data, such as the size of captions.
     """
@@ -124,7 +124,7 @@ def fit_options(found: Pretrained, shape: tuple[int, ...], classes: int) -> dict
 
 
 def _latent_scale(start: str) -> float:
-    """Return the value in the pretrained model's data that a latent of 1 stands for.
+    """Return the factor that converts the ensemble's latents to the pretrained model's scale.
 
     Latents of an autoencoder of diffusers have the scale that its models were trained with. Other
     latents are data that are divided by a number, which is in the ensemble's folder.
@@ -153,7 +153,7 @@ def _build_pretrained(record: Record, start: str) -> nn.Module:
         module = record.build()
     tensors = load_state(path / WEIGHTS)
     kept = pretrained.fitting_tensors(tensors, module)
-    module.load_state_dict(kept | _label_tables(tensors, module, kept), strict=False)
+    module.load_state_dict(kept | _new_class_embeddings(tensors, module, kept), strict=False)
     if record.options.get("empty_caption"):
         module.load_state_dict(load_file(path / pretrained.EMPTY_CAPTION), strict=False)
     if record.options.get("lora"):
@@ -162,10 +162,10 @@ def _build_pretrained(record: Record, start: str) -> nn.Module:
     return module
 
 
-def _label_tables(
+def _new_class_embeddings(
     tensors: Mapping[str, Tensor], module: nn.Module, kept: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
-    """Return the embeddings of classes that are not those of the pretrained model.
+    """Return initial values for the class embeddings that the pretrained weights do not cover.
 
     Each starts as "no class" of that model, and at 0 if it knows no classes.
     """

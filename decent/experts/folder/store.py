@@ -70,7 +70,7 @@ __all__ += ["save_latent"]
 
 
 def save(folder: Path, module: nn.Module, description: Record) -> Record:
-    """Write `module` and its record, each completely or not at all.
+    """Write a network's weights and its config.json to `folder`, each atomically.
 
     Returns the record with the digest of the tensors, which is the same for the same tensors.
     """
@@ -145,12 +145,12 @@ def _load_base_model_tensors(folder: Path, digest: str, module: nn.Module) -> di
 
 
 def save_latent(folder: Path, latent: Latent) -> Record:
-    """Write a latent space to `folder`, like `save`."""
+    """Write the tensors and config.json of a latent encoder to `folder`."""
     return save(folder, latent, Record(latent.network, latent.data_shape, options=latent.options))
 
 
 def load_latent(folder: Path, digest: str = "") -> Latent:
-    """Return the latent space in `folder`, like `load`."""
+    """Load the latent encoder in `folder`. Raises ModelError if it does not match `digest`."""
     module, found = load(folder, digest=digest or None)
     if not isinstance(module, Latent):
         raise ModelError(f"{folder} has the network {found.network!r}, not a latent space")
@@ -167,7 +167,7 @@ def lazily(
     """
     taken: OrderedDict[int, nn.Module] = OrderedDict()
 
-    def ask(k: int, x: Tensor, t: Tensor, condition: Tensor | None = None) -> Tensor:
+    def call_expert(k: int, x: Tensor, t: Tensor, condition: Tensor | None = None) -> Tensor:
         if k not in taken:
             while len(taken) >= keep:
                 taken.popitem(last=False)
@@ -176,7 +176,7 @@ def lazily(
         answer: Tensor = taken[k](*inputs_on_device(device, x, t, condition))
         return answer
 
-    return [partial(ask, k) for k in range(len(loaders))]
+    return [partial(call_expert, k) for k in range(len(loaders))]
 
 
 # the whole ensemble
@@ -184,7 +184,7 @@ def lazily(
 
 @dataclass(frozen=True)
 class Pipeline:
-    """Everything that is needed to draw samples."""
+    """A loaded ensemble: the experts, router, latent space and settings that sampling needs."""
 
     experts: Sequence[Model]
     """velocities on the linear path, whatever the networks predict"""
@@ -237,7 +237,9 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
             remedy=f"train the experts: `decent experts train {folder}`",
         )
     for name, found in records.items():
-        _check_part(folder, name, found, encoder, divided, next(iter(records.values())).classes)
+        _check_network_fits(
+            folder, name, found, encoder, divided, next(iter(records.values())).classes
+        )
     loaders: list[Callable[[], nn.Module]] = [
         partial(
             _load_as_velocity,
@@ -250,7 +252,7 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
     return Pipeline(
         experts=lazily(loaders, device=device)
         if lazy
-        else _load_all(folder, names, records, device),
+        else _load_experts(folder, names, records, device),
         router=load(folder / ROUTER, device)[0] if ROUTER in records else None,
         manifest=divided,
         settings=settings.read_settings(folder),
@@ -259,10 +261,10 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
     )
 
 
-def _load_all(
+def _load_experts(
     folder: Path, names: Sequence[str], records: dict[str, Record], device: str
 ) -> list[nn.Module]:
-    """Load the experts `names`. If they are adapters, the model below them is loaded once."""
+    """Load the experts `names`. LoRA experts share one copy of their base model."""
     first = records[names[0]]
     modules = [load(folder / names[0], device, first.digest)[0]]
     for name in names[1:]:
@@ -281,7 +283,7 @@ def _with_adapters(module: nn.Module, folder: Path, found: Record) -> nn.Module:
     with _explaining_damage(folder):
         tensors = _read_tensors(folder, found, None)
         if tensors.keys() - {"no_caption"} != learnable(made).keys() - {"no_caption"}:
-            raise ValueError("it has other adapters than the first expert")
+            raise ValueError("this expert's LoRA layers differ from the first expert's")
         made.load_state_dict(tensors, strict=False)
     return made
 
@@ -291,15 +293,14 @@ def _load_as_velocity(folder: Path, device: str, digest: str | None) -> nn.Modul
 
 
 def _as_velocity(module: nn.Module, found: Record) -> nn.Module:
-    """Return an expert as a velocity on the linear path."""
+    """Wrap an expert, if needed, so that it returns flow-matching velocities."""
     return module if found.prediction == Prediction() else AsVelocity(module, found.prediction)
 
 
-def _check_part(
+def _check_network_fits(
     folder: Path, name: str, record: Record, encoder: Latent, divided: Manifest, classes: int
 ) -> None:
-    """Check that a network belongs to this partition. Another network could run, but would be
-    wrong."""
+    """Raise ModelError unless the network was trained under this name, on this data partition."""
     outputs = divided.experts if name == ROUTER else None
     place = f"{name} of {divided.arrays}"
     for what, given, expected, remedy in (

@@ -139,7 +139,7 @@ class Pace:
             self._rates[name] = (step - before) / (now_s - before_s)
 
     def _left_s(self, statuses: Sequence[Status]) -> float:
-        """Return the seconds until all are trained, if as many as now are trained at a time."""
+        """Estimate the seconds until all networks are trained, at the current parallelism."""
         usual = fmean(self._rates.values())
         free_s = []  # when each of the present trainings ends
         waiting_s = []  # how long each of the others will take

@@ -53,7 +53,7 @@ def train(
     """Train the networks `names` of the ensemble in `folder`, `parallel` at a time.
 
     Skips networks that are trained, unless `again` is set. If `device` lists several devices, the
-    trainings are spread over them. `options` are those of `run_of`. Returns the final statuses.
+    trainings are spread over them. `options` go to `training_config`. Returns the final statuses.
 
     Raises InputError if a device does not exist, before anything starts; and if a training could
     not begin because of its input, after all others have ended.
@@ -95,7 +95,7 @@ def _remove_unfinished(folder: Path, name: str) -> None:
 
 
 class _Training:
-    """The training of one network, which runs in a thread. `options` are those of `run_of`."""
+    """The training of one network, in a thread. `options` are passed to `training_config`."""
 
     def __init__(self, folder: Path, name: str, options: dict[str, Any]) -> None:
         self._folder = folder

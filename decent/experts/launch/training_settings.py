@@ -35,7 +35,7 @@ class TrainingSettings(Strict, frozen=True):
 
 
 def settings_file(folder: Path, name: str) -> Path:
-    """Return the file for the network `name` of the ensemble in `folder`."""
+    """Return the file that records the settings with which the training of `name` began."""
     return folder / "training" / f"{name}.json"
 
 

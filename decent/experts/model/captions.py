@@ -1,4 +1,4 @@
-"""Captions as conditions: one tensor [1 + T, W] for each, in a batch [N, 1 + T, W].
+"""The layout of caption embeddings: a pooled vector and T tokens, batched as [N, 1 + T, W].
 
     row 0          the pooled vector, or the mean of the tokens if the encoder pools nothing
     rows 1 … T     the tokens
@@ -36,7 +36,7 @@ class Sizes(NamedTuple):
 
     @property
     def row(self) -> int:
-        """W, the length of a row."""
+        """The padded embedding width W: the larger of the token width and the pooled width."""
         return max(self.width, self.pooled)
 
 
@@ -55,7 +55,7 @@ class Encoded(NamedTuple):
         return Sizes(most, self.tokens[0].shape[1], pooled)
 
     def rows(self) -> list[Tensor]:
-        """Return the rows [1 + t, W] of each caption, in half precision on the CPU."""
+        """Return each caption's pooled vector and tokens as one float16 CPU tensor [1 + t, W]."""
         width = self.sizes().row
         found = []
         for number, tokens in enumerate(self.tokens):

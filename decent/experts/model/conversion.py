@@ -50,14 +50,14 @@ LEAST_SIGNAL = 0.005
 
 
 class Factors(NamedTuple):
-    """X = x·x̃ + o·output, or the same for ε."""
+    """The coefficients of the noised input (`x`) and the model's output (`o`) in a linear sum."""
 
     x: Tensor
     o: Tensor
 
 
 class Conversion(nn.Module):
-    """Calls a model with its own inputs, and returns velocities.
+    """Adapts a pretrained model's timesteps, scale and prediction to flow-matching velocities.
 
     `schedule` has options of diffusers' `DDPMScheduler`. It is empty if the model predicts
     velocities. `scale` is s: a latent of 1 is this value in the model's data.
@@ -119,11 +119,11 @@ class Conversion(nn.Module):
         return (noise.o - data.o / self.scale) ** -2
 
     def _noise_angle(self, t: Tensor) -> Tensor:
-        """Return the angle of (α, σ) at t."""
+        """Return the noise level at time t as the angle atan(noise scale σ / signal scale α)."""
         return torch.atan2(t, (1 - t) / self.scale)
 
     def _timesteps_at_angle(self, angle: Tensor) -> Tensor:
-        """Return the timesteps [N] at which (α, σ) have this angle, within the schedule."""
+        """Interpolate the scheduler's timesteps [N] for noise levels given as atan(σ/α)."""
         self.angles = angles = self.angles.to(angle.device)
         angle = angle.float()
         above = torch.searchsorted(angles, angle).clamp(1, len(angles) - 1)
@@ -131,7 +131,7 @@ class Conversion(nn.Module):
         return above - 1 + ((angle - low) / (high - low)).clamp(0, 1)
 
     def _data_and_noise_factors(self, t: Tensor) -> tuple[Factors, Factors]:
-        """Return how X and ε follow from the state and the output."""
+        """Return the coefficients that recover data and noise from the model's input and output."""
         zero, one = torch.zeros_like(t), torch.ones_like(t)
         if self.kind == "velocity":
             sigma = t / ((1 - t) / self.scale + t)

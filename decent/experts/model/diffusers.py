@@ -40,7 +40,7 @@ ADAPTED = ("to_q", "to_k", "to_v", "to_out.0", "add_q_proj", "add_k_proj", "add_
 
 
 class Diffusers(nn.Module):
-    """(x [N, C, H, W], t [N], condition or None) → velocity [N, C, H, W].
+    """Wraps a diffusers model as an expert: (x [N, C, H, W], t [N], condition) → velocity.
 
     The condition is labels int64 [N] if there are `classes`. With `text`, it is captions [N, 1 + T,
     W]: row 0 is the pooled vector, rows 1 … T are the tokens, and each is padded with zeros to the
@@ -157,12 +157,12 @@ class Diffusers(nn.Module):
             ratio = sides[:, :1] / sides[:, 1:]
             given["added_cond_kwargs"] = {"resolution": sides, "aspect_ratio": ratio}
 
-        def ask(own_x: Tensor, timestep: Tensor) -> Tensor:
+        def call_model(own_x: Tensor, timestep: Tensor) -> Tensor:
             inputs = {self.image_name: own_x, "timestep": timestep, **given}
             answer: Tensor = self.model(return_dict=False, **inputs)[0]
             return answer[:, : x.shape[1]]
 
-        velocity: Tensor = self.conversion(ask, x, t)
+        velocity: Tensor = self.conversion(call_model, x, t)
         return velocity
 
     def loss_weight(self, t: Tensor) -> Tensor:
@@ -170,7 +170,7 @@ class Diffusers(nn.Module):
         return self.conversion.loss_weight(t)
 
     def _label_inputs(self, t: Tensor, condition: Tensor | None) -> dict[str, Any]:
-        """Return the model's inputs for labels [N]; −1 and None become the last row."""
+        """Return the model's inputs for class labels [N]; −1 and None mean "no class"."""
         labels = torch.full_like(t, -1, dtype=torch.int64) if condition is None else condition
         labels = labels.masked_fill(labels < 0, self.classes)
         given: dict[str, Any] = {"class_labels": labels} if self.takes_labels else {}
@@ -280,8 +280,7 @@ def caption_sizes(text: int | Mapping[str, int]) -> dict[str, int]:
 
 
 def text_sizes(kind: Any, config: Mapping[str, Any], text: Mapping[str, int]) -> dict[str, int]:
-    """Return the keys of the class `kind` that set the size of captions, given the other keys of
-    its configuration."""
+    """Return the config entries that fit the model class `kind` to the caption embedding sizes."""
     defaults = inspect.signature(kind.__init__).parameters
     complete = {name: each.default for name, each in defaults.items()} | dict(config)
     pooled = text["pooled"] or text["width"]

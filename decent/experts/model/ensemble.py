@@ -128,7 +128,7 @@ class Ensemble(nn.Module):
     def following(
         self, trajectories: Trajectories, steps: EulerSteps | None = None
     ) -> Iterator[None]:
-        """Use `trajectories` in all calls inside the block, one for each row.
+        """Use the per-sample routing state in `trajectories` for all calls inside the block.
 
         With `steps`, each answer is the mean velocity over these steps.
         """
@@ -175,7 +175,7 @@ class Ensemble(nn.Module):
         if count == 0:
             raise ConfigError("an ensemble needs at least one expert, but there are no experts")
         if shares not in (None, count):
-            raise ConfigError(f"there are {shares} shares π for {count} experts")
+            raise ConfigError(f"there are {shares} shares π for {count} experts: pi needs one each")
         if self.router is None and (self.log_pi is None or self.strategy.routed):
             raise ConfigError(
                 "an ensemble without a router needs the shares π and a strategy without router",
@@ -185,7 +185,7 @@ class Ensemble(nn.Module):
     def _router_logits(
         self, x: Tensor, t: Tensor, condition: Tensor | None, trajectories: Trajectories
     ) -> tuple[Tensor, bool]:
-        """Return logits [N, K] without masks, and whether they are just log π."""
+        """Return the unmasked routing logits [N, K], and whether they are just the log prior."""
         first = t[: len(trajectories.rows)]
         prior = self.strategy.prior(first, trajectories, condition is not None)
         if self.router is None or (prior and self.log_pi is not None):
@@ -208,14 +208,14 @@ class Ensemble(nn.Module):
         """Return the strategy's weights [N, K], with lost experts masked."""
         count = len(trajectories.rows)
         if self.lost:
-            self._check_live(logits[:count], t[:count])
+            self._check_remaining_weight(logits[:count], t[:count])
             lost = torch.tensor(list(self.lost), device=logits.device)
             logits = logits.index_fill(-1, lost, -torch.inf)
         if halves:
             logits = logits.reshape(2, count, -1)
         return self.strategy(logits, t[:count], trajectories).reshape(-1, logits.shape[-1])
 
-    def _check_live(self, logits: Tensor, t: Tensor) -> None:
+    def _check_remaining_weight(self, logits: Tensor, t: Tensor) -> None:
         """Check that the remaining experts have enough weight.
 
         Along trajectories, this is checked for each row at its start, where p(k | x_1, 1, c) are
@@ -261,7 +261,7 @@ class Ensemble(nn.Module):
         trajectories: Trajectories,
         prior: bool,
     ) -> None:
-        """Note the lost experts, and mark the rows that depended on them."""
+        """Record unreachable experts, and mark the samples that depended on them for a restart."""
         for k, error in lost.items():
             self.lost[k] = f"at t = {t.max().item():.3f}: {error}"
         committed = torch.isin(trajectories.kept(), torch.tensor(list(lost)))
@@ -277,7 +277,7 @@ def find_ensemble(model: Model) -> Ensemble | None:
 
 
 def _weighted_sum(x: Tensor, weights: Tensor, answers: dict[int, Answer]) -> Tensor:
-    """Return Σ_k w_k u_k, summed in the order of the experts."""
+    """Return the weighted sum of the experts' velocities, added in a fixed order."""
     mixed = torch.zeros_like(x)
     for k, (rows, answer) in sorted(answers.items()):
         mixed.index_add_(0, rows, broadcast_times(weights[rows, k], x) * answer.to(x))

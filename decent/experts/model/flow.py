@@ -50,7 +50,7 @@ TIMES = 'choose "uniform", "logit_normal" or "logit_normal:MEAN:STD" with STD > 
 
 @dataclass(frozen=True)
 class Path:
-    """α and σ as functions of the time t, their derivatives, and the time for a ratio σ/α."""
+    """A noise schedule x_t = α(t)·data + σ(t)·noise, with its derivatives and its inverse."""
 
     name: str
     alpha: TimeFunction
@@ -91,7 +91,7 @@ def add_noise(path: Path, x0: Tensor, noise: Tensor, t: Tensor) -> Tensor:
 
 
 def velocity(path: Path, x0: Tensor, noise: Tensor, t: Tensor) -> Tensor:
-    """Return u_t(x_t | x₀) = α' x₀ + σ' ε."""
+    """Return the flow-matching target: the time derivative α' x₀ + σ' ε of the noised sample."""
     return (
         broadcast_times(path.alpha_rate(t), x0) * x0
         + broadcast_times(path.sigma_rate(t), x0) * noise
@@ -165,7 +165,7 @@ def _signal_and_noise_norm(path: Path, t: Tensor) -> Tensor:
 def _data_and_noise(
     kind: str, path: Path, x: Tensor, t: Tensor, output: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Return x₀ and ε, given the prediction `output` at x, t."""
+    """Recover the clean data and the noise from a network's `output` at x, t."""
     alpha, sigma = path.alpha(t), path.sigma(t)
     a, b = {
         "velocity": (path.alpha_rate(t), path.sigma_rate(t)),
@@ -195,7 +195,7 @@ def expert_loss(model: Model, x: Tensor, labels: Tensor | None, table: TrainingT
 
 
 def _flow_loss(model: Model, inputs: Inputs, target: Tensor) -> Tensor:
-    """Return the mean squared error of the velocities, with the model's own weights if it has any.
+    """Return the mean squared error of the velocities, with the model's loss weighting if any.
 
     A network may have a method `loss_weight(t)` that returns a factor for each time. It does not
     change which flow is learned, only how much each time counts.
@@ -217,7 +217,7 @@ def student_loss(
     table: TrainingTable,
     experts: Sequence[Model],
 ) -> Tensor:
-    """Return the loss of a single student of all experts, which are on the student's device.
+    """Return the loss that distils `experts` into `model`. All must be on the same device.
 
     `clusters` [N] are the experts whose output is the target of each sample.
     """

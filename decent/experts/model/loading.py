@@ -29,7 +29,7 @@ VARIANTS = (None, "fp16", "bf16")
 
 
 def import_diffusers() -> Any:
-    """Return the library. Raises ConfigError if it is not installed."""
+    """Import diffusers. Raises ConfigError if it is not installed."""
     return import_extra("diffusers", "an expert of a pretrained model")
 
 
@@ -77,12 +77,14 @@ def _load_folder(name: str, dtype: torch.dtype, **parts: nn.Module) -> Any:
 
 
 def _load_single_file(file: Path, dtype: torch.dtype) -> Any:
-    """Load a file, which lacks configurations and tokenizers. They come from the folder of the same
-    name, or from the model on the hub that diffusers recognises in the file. That also gives
-    models with a transformer their other parts, as their files seldom have any."""
+    """Load a pipeline from a single-file checkpoint.
+
+    Configurations and tokenizers come from the folder of the same name, or from the model on the
+    hub that diffusers recognises in the file. For a transformer, so do all other components.
+    """
     if file.suffix != ".safetensors":
         raise ConfigError(
-            f"the base {file} is no .safetensors file, and decent opens no pickles",
+            f"the base model {file} is not a .safetensors file, and decent opens no pickles",
             remedy="download the model as safetensors",
         )
     library = import_diffusers()
@@ -117,7 +119,7 @@ def _read_index(name: str) -> tuple[Any, dict[str, Any]]:
     for part, value in index.items():
         is_part = isinstance(value, list) and not part.startswith("_")
         if is_part and (value[0] not in LIBRARIES or any(Path(name, part).glob("*.py"))):
-            raise ConfigError(f"the {part} of {name} has code of its own, which is never run")
+            raise ConfigError(f"the {part} of {name} needs custom code, which decent does not run")
     return getattr(library, kind), index
 
 

@@ -104,14 +104,14 @@ class Conditioning(nn.Module):
         return F.silu(known)
 
     def _embedding_rows(self, t: Tensor, condition: Tensor | None) -> Tensor:
-        """Return rows of the embedding; −1 and None become the last row."""
+        """Return indices into the class embedding; −1 and None select the "no class" row."""
         if condition is None:
             return torch.full(t.shape, self.classes, dtype=torch.int64, device=t.device)
         return condition.masked_fill(condition < 0, self.classes)
 
 
 def _caption_vectors(t: Tensor, condition: Tensor | None, size: int) -> Tensor:
-    """Return a vector [N, size] for each caption; 0 for −1 and None, which no caption has."""
+    """Return each caption's pooled embedding [N, size]; zeros for a missing caption."""
     if condition is None:
         return t.new_zeros(len(t), size)
     vectors = condition
@@ -132,7 +132,7 @@ def example_condition(classes: int, text: Text = 0) -> Tensor | None:
 
 
 def skip_and_output_scale(t: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
-    """Return c and 1/s at t [N], with the dimensions that are needed to multiply x [N, …]."""
+    """Return the preconditioning's skip and output scales at t [N], broadcastable to x [N, …]."""
     t = t.view(-1, *[1] * (x.dim() - 1))
     inverse = torch.rsqrt((1 - t) ** 2 + t**2)
     return (2 * t - 1) * inverse**2, inverse

@@ -81,7 +81,7 @@ def is_pretrained(start: str) -> bool:
 
 
 def find_model(start: str) -> Pretrained:
-    """Return the model that `start` names. Its weights are not read.
+    """Read the configuration, not the weights, of the diffusers model named by `start`.
 
     Raises ConfigError if there is none, or if it is another kind of model.
     """
@@ -155,7 +155,7 @@ def _explain_missing(start: str, folder: Path) -> ConfigError:
 
 
 def read_schedule(found: Pretrained) -> dict[str, Any]:
-    """Return the options `schedule` of a network that uses this model.
+    """Return the model's noise schedule as `DDPMScheduler` options; empty for flow matching.
 
     Raises ConfigError if its scheduler is of a kind that cannot be converted.
     """
@@ -234,8 +234,7 @@ def copy_model(start: str, folder: Path) -> None:
 
 
 def fitting_tensors(tensors: dict[str, Tensor], module: nn.Module) -> dict[str, Tensor]:
-    """Return those `tensors` of a pretrained model that fit the network `module`, by the names that
-    they have there."""
+    """Return the pretrained `tensors` whose shapes match `module`, under its state-dict keys."""
     kept = {}
     for name, own in module.state_dict().items():
         plain = name.removeprefix("model.").replace(".base_layer.", ".")  # peft wraps layers

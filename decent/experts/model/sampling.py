@@ -103,7 +103,7 @@ def sample(
         if each is not None and len(each) != len(x):
             raise ConfigError(f"{name} has {len(each)} values for {len(x)} samples")
     numbers = range(len(x)) if numbers is None else numbers
-    run = _Run(model, steps, method, guidance, shift)
+    run = _SamplingRun(model, steps, method, guidance, shift)
     parts = torch.split(torch.arange(len(x)), size)
     for number, rows in enumerate(parts):
         trajectories = Trajectories.of(seed, [numbers[row] for row in rows.tolist()])
@@ -128,7 +128,7 @@ def sample(
     return Samples(x, settings | {"shape": list(x.shape)} | run.metadata())
 
 
-class _Run:
+class _SamplingRun:
     """State and counts that all batches of one call of `sample` share."""
 
     def __init__(
@@ -158,7 +158,7 @@ class _Run:
     def integrate(
         self, x: Tensor, condition: Tensor | None, trajectories: Trajectories, on_step: Progress
     ) -> Tensor:
-        """Return data for the noise x."""
+        """Integrate from the noise x to samples, restarting those whose expert was lost."""
         calls = self.steps
         if self.expert_steps:
             calls //= self.expert_steps.steps
@@ -186,7 +186,7 @@ class _Run:
         return x
 
     def metadata(self) -> dict[str, Any]:
-        """Return what was counted, and the state of the ensemble."""
+        """Return sampling statistics: model calls, active and lost experts, restarted samples."""
         metadata: dict[str, Any] = {"evaluations": self.evaluations}
         if self.ensemble is None:
             return metadata
@@ -258,12 +258,12 @@ def make_solver(
             remedy="choose euler, heun, adaptive or adaptive:tolerance",
         )
 
-    def fixed(field: Field, x: Tensor, steps: int, on_step: Progress) -> Tensor:
+    def solve_fixed_steps(field: Field, x: Tensor, steps: int, on_step: Progress) -> Tensor:
         return _integrate_fixed_steps(
             shifted_times(steps, shift), field, x, on_step, once=method == "euler"
         )
 
-    return fixed
+    return solve_fixed_steps
 
 
 def shifted_times(steps: int, shift: float) -> list[float]:
@@ -323,7 +323,7 @@ def _integrate_adaptively(
 def _bogacki_shampine(
     field: Field, x: Tensor, t: Tensor, h: Tensor, first: Tensor, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return x at t − h, the slope there, and the error of each row."""
+    """Take one Runge–Kutta 3(2) step. Return x at t − h, the slope there, and each row's error."""
     step = -broadcast_times(h, x)
     second = field(x + step / 2 * first, (t - h / 2).to(x.dtype))
     third = field(x + step * 3 / 4 * second, (t - 3 / 4 * h).to(x.dtype))
@@ -365,14 +365,14 @@ def log_likelihood(
     if divergence == "hutchinson":
         signs = Trajectories.of(seed, range(len(x))).normal(x.shape[1:]).sign().to(x)
 
-    def rates(state: Tensor, t: Tensor) -> Tensor:
+    def state_derivative(state: Tensor, t: Tensor) -> Tensor:
         own = state[:, :dims].reshape(x.shape)
         u, divergence = _with_divergence(model, own, t, condition, signs)
         return torch.cat([u.flatten(1), divergence[:, None]], 1)
 
     times = [start + (1 - start) * i / steps for i in range(steps + 1)]
     state = torch.cat([x.flatten(1), torch.zeros_like(x.flatten(1)[:, :1])], 1)
-    state = _integrate_fixed_steps(times, rates, state, lambda step, steps: None)
+    state = _integrate_fixed_steps(times, state_derivative, state, lambda step, steps: None)
     normal = -0.5 * (state[:, :dims].square() + math.log(2 * math.pi)).sum(1)
     return normal + state[:, dims]
 
@@ -388,7 +388,7 @@ def bits_per_dimension(log_likelihood: Tensor, dims: int, width: float = 1.0) ->
 def _with_divergence(
     model: Model, x: Tensor, t: Tensor, condition: Tensor | None, signs: Tensor | None
 ) -> tuple[Tensor, Tensor]:
-    """Return u [N, *S] and ∇·u [N].
+    """Return the model's velocity [N, *S] and its divergence [N].
 
     Rows do not depend on each other, so one derivative serves all of them.
     """

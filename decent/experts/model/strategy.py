@@ -1,5 +1,4 @@
-"""Strategies choose which experts are asked for each row, and weight them: p(k | x_t, t, c) or a
-part of it.
+"""Routing strategies: choose the experts for each sample and weight them, from router logits.
 
 A strategy takes the router's logits [N, K] and returns weights [N, K] whose rows sum to 1. With p
 the softmax of the logits:
@@ -45,7 +44,7 @@ LEAST = -1e30
 
 @dataclass(frozen=True)
 class Trajectories:
-    """The state that trajectories keep between steps: a random stream and a cluster for each.
+    """The state of each sample between denoising steps: its random generator and its cluster.
 
     Trajectory i of a run has the stream (seed, i), in whatever batch it is.
     """
@@ -62,7 +61,7 @@ class Trajectories:
 
     @classmethod
     def of(cls, seed: int, numbers: Sequence[int]) -> Trajectories:
-        """Return new trajectories with these `numbers`."""
+        """Return fresh state for the samples with the indices `numbers`, seeded by `seed`."""
         count = len(numbers)
 
         @cache
@@ -78,34 +77,33 @@ class Trajectories:
         )
 
     def select(self, rows: Tensor) -> Trajectories:
-        """Return the trajectories `rows`, a mask or indices, which share streams and memory with
-        these."""
+        """Return a view of the samples `rows` (a mask or indices) that shares their state."""
         return replace(self, rows=self.rows[rows.cpu()])
 
     def uniform(self, n: int) -> Tensor:
         """Draw [N, n] float64 values, uniform in [0, 1)."""
-        return self._draw_uniform_numbers((n,), lambda own: own.random(n))
+        return self._draw_per_trajectory((n,), lambda own: own.random(n))
 
     def normal(self, shape: Sequence[int]) -> Tensor:
         """Draw [N, *shape] float64 values, standard normal."""
-        return self._draw_uniform_numbers(shape, lambda own: own.standard_normal(tuple(shape)))
+        return self._draw_per_trajectory(shape, lambda own: own.standard_normal(tuple(shape)))
 
-    def _draw_uniform_numbers(
+    def _draw_per_trajectory(
         self, shape: Sequence[int], draw: Callable[[np.random.Generator], np.ndarray[Any, Any]]
     ) -> Tensor:
         drawn = [draw(self.streams(row)) for row in self.rows.tolist()]
         return torch.from_numpy(np.array(drawn).reshape(len(drawn), *shape))
 
     def kept(self) -> Tensor:
-        """Return the clusters [N] of the selected rows."""
+        """Return the cluster [N] that each sample is pinned to; −1 for none."""
         return self.cluster[self.rows]
 
     def keep(self, cluster: Tensor) -> None:
-        """Store the clusters [N] of the selected rows."""
+        """Pin each sample to its `cluster` [N] for the remaining denoising steps."""
         self.cluster[self.rows] = cluster.cpu()
 
     def commit(self, rows: Tensor) -> None:
-        """Mark the `rows`, a mask, as dependent on an expert that is lost."""
+        """Mark the samples in the mask `rows` for a restart, because their expert was lost."""
         self.committed[self.rows] |= rows.cpu()
 
     def restart(self) -> None:
@@ -137,7 +135,7 @@ def _mask_of_indices(index: Tensor, like: Tensor) -> Tensor:
     return torch.zeros_like(like, dtype=torch.bool).scatter(-1, index.to(like.device), True)
 
 
-def _drawn_from(p: Tensor, uniform: Tensor) -> Tensor:
+def _sample_categorical(p: Tensor, uniform: Tensor) -> Tensor:
     """Return indices [N, n] drawn from p [N, K], given `uniform` numbers [N, n] in [0, 1)."""
     sums = p.cpu().double().cumsum(-1)
     drawn = torch.searchsorted(sums, uniform.cpu() * sums[:, -1:], right=True)
@@ -158,13 +156,13 @@ def _nucleus_mask(logits: Tensor, q: float) -> Tensor:
 
 
 def _ancestral_mask(logits: Tensor, trajectories: Trajectories) -> Tensor:
-    """Return a mask of the cluster that each row keeps. Rows without one draw it."""
+    """Return a one-hot mask of each sample's fixed expert, drawn from `logits` if it has none."""
     kept = trajectories.kept().to(logits.device)
     is_lost = torch.isneginf(logits.gather(-1, kept.clamp(min=0)[:, None]))[:, 0]
     new = (kept < 0) | is_lost
     if new.any():
         fresh = trajectories.select(new)
-        fresh.keep(_drawn_from(probabilities(logits[new]), fresh.uniform(1))[:, 0])
+        fresh.keep(_sample_categorical(probabilities(logits[new]), fresh.uniform(1))[:, 0])
     return _mask_of_indices(trajectories.kept()[:, None], logits)
 
 
@@ -197,7 +195,7 @@ NUMBERS = {"top_k": int, "nucleus": float, "threshold": float, "sample": int, "t
 
 
 class Choice(NamedTuple):
-    """One strategy, and the time above which it applies."""
+    """One routing rule, such as top_k:2, and the diffusion time above which it applies."""
 
     name: str
     number: Any = None
@@ -205,7 +203,7 @@ class Choice(NamedTuple):
 
     @property
     def routed(self) -> bool:
-        """True if it needs p(k | x_t, t, c) from a router, False if log π is enough."""
+        """True if the rule needs a router, False if the prior over the clusters is enough."""
         return self.name not in ("ancestral", "oracle")
 
     def weights(self, logits: Tensor, trajectories: Trajectories) -> Tensor:
@@ -214,7 +212,7 @@ class Choice(NamedTuple):
         if self.name != "sample":
             return renormalise(logits, SELECTIONS[self.name](first, self.number, trajectories))
         p = probabilities(first)
-        drawn = _drawn_from(p, trajectories.uniform(self.number))
+        drawn = _sample_categorical(p, trajectories.uniform(self.number))
         share = torch.full_like(drawn, 1 / self.number, dtype=p.dtype)
         weights = torch.zeros_like(p).scatter_add(-1, drawn, share)
         if logits.dim() == 2:
@@ -222,7 +220,7 @@ class Choice(NamedTuple):
         return torch.stack([weights, renormalise(logits, weights > 0)[1]])
 
     def prior(self, t: Tensor, trajectories: Trajectories, conditional: bool) -> bool:
-        """Return whether π can replace p(k | x_t, t, c) at this step."""
+        """Return whether this step can use the prior over the clusters and skip the router."""
         start = not conditional and bool((t >= START).all())
         return not self.routed and (start or bool((trajectories.kept() >= 0).all()))
 
@@ -237,8 +235,7 @@ class Choice(NamedTuple):
 
 @dataclass(frozen=True)
 class Strategy:
-    """Computes weights [N, K] from logits [N, K] at times t [N], by the first choice that applies
-    at t.
+    """Turns router logits [N, K] into expert weights [N, K], by rules that may depend on time.
 
     Logits may also be [2, N, K], the conditional and the unconditional half of guidance. Then the
     first half chooses the experts, and each half is weighted by its own logits over them. An expert
@@ -269,7 +266,7 @@ class Strategy:
         return weights
 
     def prior(self, t: Tensor, trajectories: Trajectories, conditional: bool) -> bool:
-        """Return whether π can replace p(k | x_t, t, c) at this step."""
+        """Return whether this step can use the prior over the clusters and skip the router."""
         if not self.choices:
             return not self.routed
         shares = self._choices_with_rows(t)
@@ -281,7 +278,7 @@ class Strategy:
         return ", ".join(map(str, self.choices)) or type(self).__name__
 
     def _choices_with_rows(self, t: Tensor) -> list[tuple[Choice, Tensor]]:
-        """Return the choices that apply, each with a mask of its rows."""
+        """Return the routing rules that apply at the times t, each with a mask of its samples."""
         shares = []
         left = torch.ones_like(t, dtype=torch.bool)
         for choice in self.choices:

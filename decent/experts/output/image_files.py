@@ -92,7 +92,7 @@ class ImageFolder:
                 )
 
     def write_metadata(self, rows: Sequence[Mapping[str, str]]) -> None:
-        """Write what is known about each image, such as {"label": "cat"}, the first one first."""
+        """Write metadata.jsonl, with one row such as {"label": "cat"} for each image in order."""
         lines = [
             json.dumps({"file_name": _file_name(number), **row}, ensure_ascii=False) + "\n"
             for number, row in enumerate(rows)

@@ -42,12 +42,12 @@ def render_clusters(manifest: Mapping[str, Any]) -> RenderableType:
 
 
 def ensemble(manifest: Mapping[str, Any]) -> RenderableType:
-    """Return the parts of the data, and the ensemble's `modules`."""
+    """Render an ensemble as two tables: its cluster sizes, and its networks."""
     return Group(render_clusters(manifest), "", render_modules(manifest["modules"]))
 
 
 def render_modules(entries: Sequence[Entry]) -> RenderableType:
-    """Return a row for each module: its network, and its training."""
+    """Render a table of networks with their architecture, steps, loss, time and cost."""
     table = make_table("module", "network", "steps", "loss", "seconds", "multiply-adds", "digest")
     for entry in entries:
         if entry["digest"] is None:

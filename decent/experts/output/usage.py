@@ -29,7 +29,7 @@ class Usage:
     def _record_leading_expert(
         self, t: Tensor, weights: Tensor, trajectories: Trajectories
     ) -> None:
-        """Record the leading expert of each row, for its time and all later parts."""
+        """Record each sample's highest-weighted expert, for the current and all later time bins."""
         samples = torch.tensor(trajectories.numbers)[trajectories.rows]
         leaders = weights.argmax(1, keepdim=True).cpu()
         part = ((1 - t) * PARTS).long().cpu()

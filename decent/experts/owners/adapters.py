@@ -1,4 +1,4 @@
-"""An expert's folder: a LoRA adapter as diffusers saves it, and a card that says what it is for.
+"""Read and write an expert's folder: a LoRA adapter in diffusers' format, and its metadata.
 
     pytorch_lora_weights.safetensors     `load_lora_weights` of diffusers reads it
     expert.json                          the base, and the captions that the owner has published
@@ -33,11 +33,11 @@ WEIGHTS = DIFFUSERS_ADAPTER
 SETTINGS = "lora_adapter_metadata"
 """the key under which diffusers stores rank and α in the file's header"""
 CONVOLUTIONS = ("conv1", "conv2")
-"""are adapted too in a model without texts, which has little attention"""
+"""layers that also get adapters in an unconditional model, which has few attention layers"""
 
 
 class Card(msgspec.Struct, frozen=True):
-    """What is known of an expert."""
+    """An expert's metadata (expert.json): its base model, number of pictures and captions."""
 
     base: str = ""
     """the name or folder of the pretrained model; empty if that is unknown"""
@@ -50,41 +50,43 @@ class Card(msgspec.Struct, frozen=True):
 
 
 def find_weights(path: Path) -> Path:
-    """Return the file of an adapter, given that or its folder. Raises ModelError without one."""
+    """Return the safetensors file of the adapter at `path`, a file or folder. Raises ModelError."""
     if path.is_file() and path.suffix == ".safetensors":
         return path
     found = [path / WEIGHTS] if (path / WEIGHTS).is_file() else sorted(path.glob("*.safetensors"))
     if len(found) != 1:
         what = "several safetensors files" if found else f"no {WEIGHTS}"
         raise ModelError(
-            f"{path} has {what}" if path.is_dir() else f"{path} is no folder of an expert",
+            f"{path} has {what}" if path.is_dir() else f"{path} is not an expert's folder",
             remedy="give a folder of `decent experts learn`, or a LoRA file in safetensors",
         )
     return found[0]
 
 
 def read_card(path: Path) -> Card:
-    """Return the card of the expert in `path`, or what the README of diffusers' scripts says."""
+    """Read an expert's metadata from expert.json, or else from the README.md in its folder."""
     if (path / CARD).is_file():
         card: Card = read_stored(path / CARD, "owners", Card)
         return card
     readme = path / "README.md"
     text = readme.read_text("utf-8", "replace") if readme.is_file() else ""
 
-    def field(name: str) -> str:
+    def readme_field(name: str) -> str:
         found = re.search(rf"^{name}: *['\"]?(.*?)['\"]? *$", text, re.MULTILINE)
         return found[1] if found else ""
 
-    return Card(field("base_model"), captions=[*filter(None, [field("instance_prompt")])])
+    return Card(
+        readme_field("base_model"), captions=[*filter(None, [readme_field("instance_prompt")])]
+    )
 
 
 def write_card(folder: Path, card: Card) -> None:
-    """Write the card of the expert in `folder`."""
+    """Write an expert's metadata to expert.json in `folder`."""
     write_stored(folder / CARD, msgspec.to_builtins(card))
 
 
 def merge_cards(folders: Sequence[Path]) -> Card:
-    """Return the card of the merge of some experts. Raises ModelError if their bases differ."""
+    """Combine the metadata of several experts. Raises ModelError if their base models differ."""
     cards = [*map(read_card, folders)]
     first = cards[0]
     for folder, card in zip(folders, cards, strict=True):
@@ -92,35 +94,35 @@ def merge_cards(folders: Sequence[Path]) -> Card:
             raise ModelError(
                 f"{folder} was trained on {printable(card.base)}, whose weights are not those of "
                 f"the base of {folders[0]}",
-                remedy="merge only experts of one base",
+                remedy="merge only experts of the same base model",
             )
     captions = dict.fromkeys(caption for card in cards for caption in card.captions)
     return Card(first.base, first.fingerprint, sum(card.pictures for card in cards), [*captions])
 
 
 def check_base(name: str, card: Card, base: Base) -> None:
-    """Raise ModelError if the expert `name` was trained on another model; warn if nobody knows."""
+    """Raise ModelError if the expert was trained on another base model. Warn if it names none."""
     if card.fingerprint:
         is_same = are_same_weights(card.fingerprint, base.fingerprint)
     else:
-        is_same = not card.base or _last_part(card.base) == _last_part(base.name)
+        is_same = not card.base or _model_basename(card.base) == _model_basename(base.name)
     if not is_same:
         raise ModelError(
             f"{name} was trained on {printable(card.base)}, whose weights are not those of "
             f"{base.name}",
-            remedy="combine only experts of one base",
+            remedy="combine only experts of the same base model",
         )
     if not card.base:
-        message = f"{name} does not name its base; it is taken to be {base.name}"
+        message = f"{name} does not name its base model; assuming {base.name}"
         warnings.warn(message, InputWarning, stacklevel=2)
 
 
-def _last_part(name: str) -> str:
+def _model_basename(name: str) -> str:
     return re.split(r"[/\\]", name.rstrip("/\\"))[-1].lower()
 
 
 def add_new(base: Base, rank: int) -> None:
-    """Give the denoiser an adapter to train, in float32. It changes nothing yet."""
+    """Add a trainable float32 LoRA adapter to the denoiser. Its output starts at zero."""
     import_extra("peft", "an expert's adapter", "diffusers")
     add_adapters(base.denoiser, rank, ADAPTED if base.has_text else (*ADAPTED, *CONVOLUTIONS))
     for parameter in base.denoiser.parameters():
@@ -129,7 +131,7 @@ def add_new(base: Base, rank: int) -> None:
 
 
 def save_trained(base: Base, folder: Path, card: Card) -> None:
-    """Write the adapter of `add_new` and its card to `folder`."""
+    """Write the denoiser's trained LoRA weights and the expert's metadata to `folder`."""
     tensors = {
         f"{base.part}.{name.replace('.default.', '.')}": each.detach().cpu().contiguous()
         for name, each in base.denoiser.named_parameters()
@@ -140,7 +142,7 @@ def save_trained(base: Base, folder: Path, card: Card) -> None:
 
 
 def load(base: Base, file: Path, name: str) -> None:
-    """Add the adapter in `file` to the denoiser. Raises ModelError if it is not one for it."""
+    """Load the LoRA adapter in `file` into the denoiser. Raises ModelError if it does not fit."""
     library = import_extra("diffusers", str(file))
     import_extra("peft", str(file), "diffusers")
     denoiser = base.denoiser
@@ -152,7 +154,7 @@ def load(base: Base, file: Path, name: str) -> None:
         with safe_open(file, "pt") as opened:
             settings = json.loads((opened.metadata() or {}).get(SETTINGS, "null"))
         scales = dora.scales_as_adapter(stored)
-        tensors, alphas = _translate(base, stored)
+        tensors, alphas = _to_diffusers_format(base, stored)
         own = {key for key in tensors if key.startswith(f"{base.part}.")}
         _check_layers(base, own)
         with warnings.catch_warnings():
@@ -161,7 +163,7 @@ def load(base: Base, file: Path, name: str) -> None:
                 tensors, base.part, adapter_name=name, network_alphas=alphas, metadata=settings
             )
         if scales:
-            _set_gains(base, name, _translate(base, scales)[0])
+            _apply_dora_scales(base, name, _to_diffusers_format(base, scales)[0])
     denoiser.requires_grad_(False).eval()
     others = sorted({key.partition(".")[0] for key in tensors.keys() - own})
     if others:
@@ -171,8 +173,8 @@ def load(base: Base, file: Path, name: str) -> None:
         warnings.warn(message, InputWarning, stacklevel=2)
 
 
-def _set_gains(base: Base, name: str, scales: dict[str, Any]) -> None:
-    """Make the adapter `name` a DoRA. The `scales` are those of `dora.scales_as_adapter`."""
+def _apply_dora_scales(base: Base, name: str, scales: dict[str, Any]) -> None:
+    """Turn the LoRA adapter `name` into a DoRA, with the magnitude vectors in `scales`."""
     for key, scale in scales.items():
         if key.startswith(f"{base.part}.") and scale.any():
             layer, factor = _split_key(base, key)
@@ -180,8 +182,8 @@ def _set_gains(base: Base, name: str, scales: dict[str, Any]) -> None:
             dora.set_gain(base.denoiser.get_submodule(layer), name, scale, is_for_inputs)
 
 
-def _translate(base: Base, tensors: dict[str, Any]) -> tuple[dict[str, Any], Any]:
-    """Return the tensors of an adapter by diffusers' names, and their α."""
+def _to_diffusers_format(base: Base, tensors: dict[str, Any]) -> tuple[dict[str, Any], Any]:
+    """Rename an adapter's tensors to diffusers' format. Return them and their LoRA alphas."""
     if not base.has_text:
         return tensors, None
     options = {"return_alphas": True} if "Flux" in type(base.pipeline).__name__ else {}
@@ -200,11 +202,11 @@ def _split_key(base: Base, key: str) -> tuple[str, str]:
 
 
 def _check_layers(base: Base, keys: set[str]) -> None:
-    """Raise ValueError unless these tensors are factors for layers of the denoiser."""
+    """Raise ValueError unless every key names a LoRA matrix for a layer of the denoiser."""
     if not keys:
         raise ValueError(f"it has no adapter for a {base.part}")
     layers = {name for name, _ in base.denoiser.named_modules()}
     for key in sorted(keys):
         layer, factor = _split_key(base, key)
         if not factor or layer not in layers:
-            raise ValueError(f"the base has no layer for its tensor {printable(key)}")
+            raise ValueError(f"the base model has no layer for the LoRA tensor {printable(key)}")

@@ -1,4 +1,4 @@
-"""A pretrained pipeline of diffusers, and how its denoiser was trained."""
+"""Wrap a pretrained diffusers pipeline: encode pictures, add noise, denoise and sample."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from decent.model.devices import find_device, inference_dtype
 SHARED_INPUTS = ("img_ids", "txt_ids")
 """inputs of a denoiser that have no row for each picture"""
 LUMINANCE = 0.299, 0.587, 0.114
-"""of red, green and blue, as in Pillow"""
+"""weights of red, green and blue in a grey value, as in Pillow"""
 FINGERPRINT = 256
-"""weights that tell models apart"""
+"""the most weights that are sampled to identify a model"""
 Inputs = dict[str, Any]
 """the arguments of a denoiser by name, except the noised latents and the timestep"""
 Denoise = Callable[[Tensor, Tensor, Inputs], Tensor]
@@ -29,7 +29,7 @@ Denoise = Callable[[Tensor, Tensor, Inputs], Tensor]
 
 
 class Size(NamedTuple):
-    """The pixels of a picture."""
+    """The width and height of a picture in pixels."""
 
     width: int
     height: int
@@ -43,16 +43,16 @@ class Noised(NamedTuple):
     target: Tensor
 
 
-class _Called(Exception):
-    """Ends a pipeline at the first call of its denoiser. Its argument is the `Inputs`."""
+class _InputsCaptured(Exception):
+    """Raised to stop a pipeline at its first denoiser call. It carries that call's inputs."""
 
 
-def _stop(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
-    raise _Called(map_inputs(Tensor.cpu, inputs, shared=True))
+def _capture_inputs(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
+    raise _InputsCaptured(map_inputs(Tensor.cpu, inputs, shared=True))
 
 
 class Base:
-    """The pipeline in the folder or file `name`, or with this name on the hub, on a device.
+    """The pretrained diffusers pipeline that experts adapt, from a folder, a file or the hub.
 
     `precision` is that of its weights: "float32", "bfloat16", "float16", or "auto" for the device's
     best. "4bit" is like "auto", with a quantised denoiser. Raises ConfigError like `load_pipeline`.
@@ -86,7 +86,7 @@ class Base:
 
     @property
     def side(self) -> int:
-        """The pixels of each side of the square pictures that the model was trained on."""
+        """The side length in pixels of the square pictures that the model was trained on."""
         size = (
             getattr(self.pipeline, "default_sample_size", None) or self.denoiser.config.sample_size
         )
@@ -94,7 +94,7 @@ class Base:
 
     @property
     def multiple(self) -> int:
-        """The pixels of which the sides of a picture must be multiples."""
+        """The number by which a picture's width and height must be divisible."""
         levels = len(self.denoiser.config.get("block_out_channels", ()))
         halved = 2 ** (levels - 1) if levels else 2  # by a UNet, or into patches
         return math.lcm(8 if self.has_text else 1, self._factor * halved)
@@ -124,7 +124,7 @@ class Base:
         return scaled.cpu()
 
     def random_timesteps(self, count: int) -> Tensor:
-        """Draw timesteps for training: uniformly, or for flows logit-normal with their shift."""
+        """Sample training timesteps: uniform, or shifted logit-normal for flow matching."""
         if self._schedule is not None:
             return torch.randint(len(self._schedule), (count,)).float()
         shift = self._own_scheduler.config.get("shift") or 1.0
@@ -132,7 +132,7 @@ class Base:
         return 1000 * float(shift) * t / (1 + (float(shift) - 1) * t)
 
     def add_noise(self, latents: Tensor, timesteps: Tensor, noise: Tensor) -> Noised:
-        """Return `latents` with this noise at these timesteps."""
+        """Add `noise` to `latents` at `timesteps`. Return the result and the training target."""
         schedule = self._schedule
         if schedule is None:
             t = timesteps[:, None, None, None] / 1000
@@ -147,13 +147,13 @@ class Base:
         return Noised(x, timesteps, targets[schedule.config.prediction_type])
 
     def share_of_noise(self, timesteps: Tensor) -> Tensor:
-        """Return timesteps as times from 0, the data, to 1."""
+        """Scale timesteps to the range from 0 (clean data) to 1 (pure noise)."""
         return timesteps / (1000 if self._schedule is None else len(self._schedule))
 
     # the denoiser
 
     def denoise(self, x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
-        """Call the denoiser, with whichever adapters are active. This is a `Denoise`."""
+        """Return the denoiser's prediction for the noised latents x, with the active adapters."""
         given = map_inputs(lambda each: each.to(self.device), inputs, shared=True)
         own = x.to(self.device, self.dtype)
         timesteps = timesteps.to(self.device)
@@ -165,9 +165,11 @@ class Base:
         [answer] = forward(
             self.denoiser, **{name: own}, timestep=timesteps, **given, return_dict=False
         )
-        return self._unpacked(answer, Size(x.shape[3] * self._factor, x.shape[2] * self._factor))
+        return self._unpack_flux_latents(
+            answer, Size(x.shape[3] * self._factor, x.shape[2] * self._factor)
+        )
 
-    def _unpacked(self, x: Tensor, size: Size) -> Tensor:
+    def _unpack_flux_latents(self, x: Tensor, size: Size) -> Tensor:
         if not self._is_packed:
             return x
         unpacked: Tensor = self.pipeline._unpack_latents(x, size.height, size.width, self._factor)
@@ -185,13 +187,13 @@ class Base:
             timesteps = torch.as_tensor(inputs.pop("timestep")).float().expand(len(x))
             as_tuple = not inputs.pop("return_dict", True)
             timesteps = 1000 * timesteps if self._is_packed else timesteps
-            answer = denoise(self._unpacked(x, size), timesteps, inputs).to(x)
+            answer = denoise(self._unpack_flux_latents(x, size), timesteps, inputs).to(x)
             if self._is_packed:
                 answer = self.pipeline._pack_latents(answer, *answer.shape)
-            return (answer,) if as_tuple else _Output(answer)
+            return (answer,) if as_tuple else _DenoiserOutput(answer)
 
         # If parts are moved to the device when they are used, that happens around `_old_forward`.
-        is_moved = hasattr(denoiser, "_hf_hook") and denoise is not _stop
+        is_moved = hasattr(denoiser, "_hf_hook") and denoise is not _capture_inputs
         name = "_old_forward" if is_moved else "forward"
         before = vars(denoiser).get(name)
         vars(denoiser)[name] = forward
@@ -203,13 +205,13 @@ class Base:
                 vars(denoiser)[name] = before
 
     def inputs_for(self, caption: str, size: Size) -> Inputs:
-        """Return what the pipeline gives its denoiser for one picture, without guidance."""
+        """Return the denoiser's conditioning arguments, such as text embeddings, for a caption."""
         found: Inputs = {}
         if self.has_text:
             try:
                 with torch.random.fork_rng([]):
-                    self.draw(_stop, 1, caption, size, steps=2, guidance=1.0)
-            except _Called as called:
+                    self.draw(_capture_inputs, 1, caption, size, steps=2, guidance=1.0)
+            except _InputsCaptured as called:
                 [found] = called.args
         return found
 
@@ -237,7 +239,7 @@ class Base:
         generator: torch.Generator | None = None,
         decoded: bool = True,
     ) -> Tensor:
-        """Return pictures [count, 3, H, W] from −1 to 1, or unless `decoded` their latents.
+        """Generate pictures [count, 3, H, W] in [−1, 1], or their latents if not `decoded`.
 
         What is not given is the pipeline's default. `ddim` replaces its scheduler by that of DDIM.
         """
@@ -261,22 +263,22 @@ class Base:
         if (
             not self.has_text
         ):  # its pipeline would compute the steps in the precision of the weights
-            pipeline = type(pipeline)(_InFloat32(self.denoiser), pipeline.scheduler)
+            pipeline = type(pipeline)(_Float32Wrapper(self.denoiser), pipeline.scheduler)
         pipeline.set_progress_bar_config(disable=True)
         with self._denoising_with(denoise, size):
             drawn = pipeline(**options).images
         if isinstance(drawn, Tensor):
-            return self._unpacked(drawn, size).float().cpu()
+            return self._unpack_flux_latents(drawn, size).float().cpu()
         pictures = torch.from_numpy(drawn).permute(0, 3, 1, 2).float() * 2 - 1
         return pictures.expand(-1, 3, -1, -1) if decoded else pictures
 
 
-class _Output(NamedTuple):
+class _DenoiserOutput(NamedTuple):
     sample: Tensor
 
 
-class _InFloat32(torch.nn.Module):
-    """Stands for a `model`, and claims to have float32."""
+class _Float32Wrapper(torch.nn.Module):
+    """Wraps a model and reports float32 as its dtype, so that a pipeline samples in float32."""
 
     dtype = torch.float32
 
@@ -291,7 +293,7 @@ class _InFloat32(torch.nn.Module):
 
 
 def map_inputs(function: Callable[[Tensor], Any], inputs: Inputs, shared: bool = False) -> Inputs:
-    """Apply `function` to the tensors that have a row for each picture; with `shared`, to all."""
+    """Apply `function` to the batched tensors in `inputs`; with `shared`, to unbatched ones too."""
     mapped = {}
     for name, value in inputs.items():
         if isinstance(value, dict):
@@ -303,7 +305,7 @@ def map_inputs(function: Callable[[Tensor], Any], inputs: Inputs, shared: bool =
 
 
 def join_inputs(rows: list[Inputs]) -> Inputs:
-    """Return the inputs of several pictures of one size as those of one batch."""
+    """Concatenate the denoiser inputs of several pictures of equal size into one batch."""
     joined = {}
     for name, value in rows[0].items():
         if isinstance(value, dict):

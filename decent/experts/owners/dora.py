@@ -1,4 +1,4 @@
-"""Adapters with a `dora_scale`, as LyCORIS writes them for kohya's scripts. diffusers drops it.
+"""Support DoRA adapters in the LyCORIS (kohya) format, whose `dora_scale` diffusers ignores.
 
 Such a layer has the weights W′ = m · (W + BA) / ‖W + BA‖, with one m and one norm for each output,
 or for each input (Liu et al., arXiv 2402.09353). So it is a LoRA whose outputs, or inputs, are
@@ -19,14 +19,14 @@ GAINS = "dora_gains"
 
 
 class Gain(NamedTuple):
-    """Factors in the shape of one sample's features."""
+    """The per-channel factors by which a DoRA layer multiplies its inputs or its outputs."""
 
     factors: Tensor
     is_for_inputs: bool
 
 
 def scales_as_adapter(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return a LoRA of rank 1 in kohya's format that has each m as one factor, and 0 as the other.
+    """Pack DoRA's magnitude vectors as a rank-1 LoRA in kohya's format; the other matrix is 0.
 
     So diffusers can translate the names of the layers, and split those that it has as several.
     """
@@ -45,7 +45,7 @@ def scales_as_adapter(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 @torch.no_grad()
 def set_gain(layer: Any, adapter: str, scale: Tensor, is_for_inputs: bool) -> None:
-    """Give the `adapter` of a layer of peft its m."""
+    """Compute a DoRA adapter's factors from its magnitudes `scale`, and store them in `layer`."""
     from peft.utils.integrations import dequantize_module_weight
 
     weight = dequantize_module_weight(layer.base_layer).float() + layer.get_delta_weight(adapter)

@@ -1,4 +1,4 @@
-"""Draw any number of pictures from owners' experts, some at a time."""
+"""Generate pictures in batches from a mixture of LoRA experts."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from decent.runtime.shared.waiting import format_duration
 
 
 class Drawn(NamedTuple):
-    """The `pictures` [N, 3, H, W] with these `numbers`, and for each the expert that has done the
-    most."""
+    """A batch of generated pictures [N, 3, H, W], with the index and the main expert of each."""
 
     numbers: range
     pictures: Tensor
@@ -27,7 +26,7 @@ class Drawn(NamedTuple):
 def draw_batches(
     mixture: Mixture, strategy: str, count: int, at_once: int, seed: int, tell: Tell, **options: Any
 ) -> Iterator[Drawn]:
-    """Yield `count` pictures. The `options` are those of `Base.draw`."""
+    """Generate `count` pictures in batches of `at_once`. `options` are passed to `Base.draw`."""
     generator = torch.Generator().manual_seed(seed)
     steps: list[Tensor] = []
     begun_s = time.perf_counter()

@@ -1,4 +1,4 @@
-"""The folder of an ensemble of owners' experts.
+"""Create, change and open a folder with several LoRA experts and their router.
 
     ensemble.json         the base, and the names of the experts
     router.safetensors
@@ -42,7 +42,7 @@ EXPERTS = "experts"
 NEW = ".new"
 EXAMPLES = "examples.safetensors"
 VALUES = 2**18
-"""of the pictures that are drawn at the same time, unless one has more"""
+"""the most pixels in a batch of generated pictures, unless a single picture has more"""
 
 
 class Index(msgspec.Struct, frozen=True):
@@ -56,7 +56,7 @@ class Index(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class RouterLesson:
-    """Each expert draws so many `examples`, in `drawing_steps`. The router trains for `steps`."""
+    """Router training settings: examples per expert, their denoising steps, and training steps."""
 
     examples: int = 32
     drawing_steps: int = 20
@@ -64,29 +64,29 @@ class RouterLesson:
 
 
 def is_owners_folder(folder: Path) -> bool:
-    """Return whether `folder` has an ensemble of owners' experts, or a single one of them."""
+    """Return whether `folder` holds a LoRA expert, or an ensemble of LoRA experts."""
     return any((folder / name).is_file() for name in (FILE, f"{NEW}/{FILE}", CARD, WEIGHTS))
 
 
 def read_index(folder: Path) -> Index:
     """Return the index of an ensemble; an empty one if there is none yet."""
     if (folder / NEW / FILE).is_file():
-        _put_in_place(folder)
-    return _read_own_index(folder)
+        _commit_staged_files(folder)
+    return _read_index_file(folder)
 
 
-def _read_own_index(folder: Path) -> Index:
+def _read_index_file(folder: Path) -> Index:
     if not (folder / FILE).is_file():
         return Index("", [])
     index: Index = read_stored(folder / FILE, "owners", Index)
     for name in index.experts:
         if name in ("", "..") or Path(name).name != name:
-            raise ModelError(f"{folder / FILE} names the expert {name!r}, which is no folder in it")
+            raise ModelError(f"{folder / FILE} is invalid: the expert {name!r} is not a subfolder")
     return index
 
 
 def name_of_base(folder: Path, experts: Sequence[Path] = ()) -> str:
-    """Return the base that an ensemble, or else an expert, names and this machine can load."""
+    """Return the base model's path or hub name, as recorded by the ensemble or by an expert."""
     cards = [adapters.read_card(each) for each in (folder, *experts)]
     names = [*filter(None, [read_index(folder).base, *(card.base for card in cards)])]
     for name in names:
@@ -94,10 +94,10 @@ def name_of_base(folder: Path, experts: Sequence[Path] = ()) -> str:
             return name
     if names:
         raise ConfigError(
-            f"the base is {printable(names[0])}, which this machine does not have",
+            f"the base model {printable(names[0])} does not exist on this machine",
             remedy="give your copy of that model with --base",
         )
-    raise ConfigError("no expert names its base", remedy="give it with --base")
+    raise ConfigError("no expert records its base model", remedy="give it with --base")
 
 
 def batch_size(size: Size) -> int:
@@ -129,8 +129,8 @@ def combine(
             if path != folder / EXPERTS / name:
                 path = _copy_expert(path, new / EXPERTS / name, base)
             if len(experts) > 1:
-                show = partial(_show_drawing, tell, name)
-                examples.append(_examples_of(mixture, number, path, lesson, show))
+                show = partial(_report_progress, tell, name)
+                examples.append(_router_examples(mixture, number, path, lesson, show))
         router = train_router(base, examples, lesson.steps, tell) if examples else None
         digest = ""
         if router is not None:
@@ -140,22 +140,22 @@ def combine(
         shutil.rmtree(new, ignore_errors=True)
         raise
     write_stored(new / FILE, msgspec.to_builtins(Index(base.name, [*experts], digest)))
-    _put_in_place(folder)
+    _commit_staged_files(folder)
     return Mixture(base, mixture.names, mixture.shares, router)
 
 
-def _put_in_place(folder: Path) -> None:
-    """Carry out the change in `NEW`. This can be repeated if it was interrupted."""
+def _commit_staged_files(folder: Path) -> None:
+    """Move the files staged in .new/ into `folder`. Safe to repeat after an interruption."""
     new = folder / NEW
     if any(map(Path.is_symlink, (new, new / EXPERTS, folder / EXPERTS))):  # it may be anyone's
         raise ModelError(f"{folder} has a link in place of a folder", remedy="copy its content")
-    index = _read_own_index(new)
+    index = _read_index_file(new)
     (folder / EXPERTS).mkdir(exist_ok=True)
     for name in index.experts:
         if (new / EXPERTS / name).is_dir():
             shutil.rmtree(folder / EXPERTS / name, ignore_errors=True)
             files.replace(new / EXPERTS / name, folder / EXPERTS / name)
-    for name in {*_read_own_index(folder).experts} - {*index.experts}:
+    for name in {*_read_index_file(folder).experts} - {*index.experts}:
         shutil.rmtree(folder / EXPERTS / name, ignore_errors=True)
     if not index.router:
         (folder / ROUTER).unlink(missing_ok=True)
@@ -166,7 +166,7 @@ def _put_in_place(folder: Path) -> None:
 
 
 def open_mixture(folder: Path, base: Base) -> Mixture:
-    """Return the ensemble in `folder`, or the single expert there, on this base."""
+    """Load the ensemble or single expert in `folder` on top of the pretrained model `base`."""
     index = read_index(folder)
     experts = {name: folder / EXPERTS / name for name in index.experts}
     mixture = _load_experts(base, experts or {folder.resolve().name: folder})
@@ -174,7 +174,7 @@ def open_mixture(folder: Path, base: Base) -> Mixture:
         return mixture
     with ModelError.about(folder / ROUTER, remedy=f"run `decent experts combine -o {folder}`"):
         if digests.compute_digest(folder / ROUTER) != index.router:
-            raise ValueError("it is not the router of these experts")
+            raise ValueError("the router does not match the digest in ensemble.json")
         tensors = load_file(folder / ROUTER)
         sizes = tensors["first.weight"].shape[1], tensors["caption.weight"].shape[1]
         router = Router(*sizes, len(experts)).eval().requires_grad_(False)
@@ -195,7 +195,9 @@ def _choose_experts(folder: Path, added: Sequence[Path], removed: Sequence[str])
         if new.setdefault(name, path) is not path:
             raise ConfigError(f"{new[name]} and {path} have the same name", remedy="rename one")
     if not experts | new:
-        raise ConfigError(f"{folder} would have no experts", remedy="give the folders of some")
+        raise ConfigError(
+            f"{folder} would have no experts", remedy="give at least one expert's folder"
+        )
     return experts | new
 
 
@@ -221,18 +223,18 @@ def _copy_expert(path: Path, target: Path, base: Base) -> Path:
     return target
 
 
-def _show_drawing(tell: Tell, name: str, done: int, total: int) -> None:
+def _report_progress(tell: Tell, name: str, done: int, total: int) -> None:
     tell(f"{name} draws examples for the router: {done} of {total}")
 
 
-def _examples_of(
+def _router_examples(
     mixture: Mixture,
     expert: int,
     folder: Path,
     lesson: RouterLesson,
     show: Callable[[int, int], None],
 ) -> Examples:
-    """Return the examples in an expert's folder. It draws them first if there are too few."""
+    """Return an expert's cached samples for training the router. Generate them if too few exist."""
     file = folder / EXAMPLES
     if file.is_file():
         with ModelError.about(file, remedy="remove this file"):

@@ -1,4 +1,4 @@
-"""Train an owner's expert: an adapter of the base, on that owner's pictures.
+"""Train one person's expert: a LoRA adapter of a pretrained model, on their own pictures.
 
 Under `decent launch`, the workers train one adapter together instead.
 """
@@ -32,8 +32,11 @@ NO_CAPTION = 0.1
 
 @dataclass(frozen=True)
 class Lesson:
-    """How an expert is trained. `side` is 0 for that of the base. Pictures without a caption get
-    the first of the `captions`, which are published."""
+    """The hyperparameters for training a LoRA expert.
+
+    A `side` of 0 means the base model's resolution. Pictures without a caption get the first of the
+    `captions`, which are published.
+    """
 
     steps: int = 1000
     batch_size: int = 4
@@ -46,8 +49,10 @@ class Lesson:
 
 
 def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignore_message) -> None:
-    """Train an expert on the pictures in `source`, and write it to the folder `out`. Only the
-    denoiser of `base` is left afterwards. An interrupted training resumes."""
+    """Train a LoRA expert on the pictures in `source`, and write it to the folder `out`.
+
+    An interrupted training resumes. The text encoders and the autoencoder of `base` are freed.
+    """
     caption = next(iter(lesson.captions), "")
     buckets = read_pictures(source, base, lesson.side or base.side, caption, tell)
     inputs = _encode_captions(base, buckets, tell)
@@ -56,7 +61,7 @@ def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignor
     adapters.add_new(base, lesson.rank)
     if lesson.gradient_checkpointing:
         base.denoiser.enable_gradient_checkpointing()
-    adapter = _trained_part(base.denoiser)
+    adapter = _trainable_module(base.denoiser)
     optimizer = torch.optim.AdamW(adapter.parameters(), lesson.lr, weight_decay=0.0)
     pictures = sum(len(each.latents) for each in buckets)
     facts = asdict(lesson) | {"base": base.name, "pictures": pictures}
@@ -80,7 +85,7 @@ def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignor
 def _encode_captions(
     base: Base, buckets: Sequence[Bucket], tell: Tell
 ) -> dict[tuple[Size, str], Inputs]:
-    """Return the denoiser's inputs for each size and caption; each line of a caption is one."""
+    """Precompute the denoiser's conditioning for each picture size and each line of a caption."""
     needed = {
         (bucket.size, line)
         for bucket in buckets
@@ -124,7 +129,10 @@ def _train(
     done: int,
     tell: Tell,
 ) -> Iterator[int]:
-    """Take the steps that are not `done`. After each, yield the number of all so far."""
+    """Train the adapter from step `done` on, and yield the step count after each step.
+
+    `Trainer` cannot do this: it has no loss scaling, which float16 needs.
+    """
     recipe = Recipe(steps=lesson.steps, warmup=lesson.steps // 10, decay=0.5)
     is_mixed = base.dtype != torch.float32
     scaler = torch.amp.GradScaler(base.device.type, enabled=base.dtype == torch.float16)
@@ -157,9 +165,8 @@ def _train(
             yield step + 1
 
 
-def _trained_part(denoiser: nn.Module) -> nn.Module:
-    """Return a module with only the trained parameters, by their names. The base need not be
-    exchanged or saved."""
+def _trainable_module(denoiser: nn.Module) -> nn.Module:
+    """Return a module with only the trainable parameters, so frozen ones are not sent or saved."""
     adapter = nn.Module()
     for name, parameter in denoiser.named_parameters():
         if not parameter.requires_grad:

@@ -18,10 +18,10 @@ from decent.experts.owners.dora import GAINS, Gain
 
 @contextmanager
 def using_adapters(denoiser: nn.Module, rows: Mapping[str, int]) -> Iterator[None]:
-    """Let each adapter work on its number of `rows` of a batch, in this order. Not for training."""
+    """Split each batch among adapters, in order: `rows` has their row counts. Inference only."""
     layers = [each for each in denoiser.modules() if hasattr(each, "lora_A")]
     for layer in layers:
-        vars(layer)["forward"] = partial(_forward, layer, rows)
+        vars(layer)["forward"] = partial(_forward_with_adapters, layer, rows)
     try:
         yield
     finally:
@@ -29,35 +29,35 @@ def using_adapters(denoiser: nn.Module, rows: Mapping[str, int]) -> Iterator[Non
             del vars(layer)["forward"]
 
 
-def _forward(layer: Any, rows: Mapping[str, int], x: Tensor) -> Tensor:
+def _forward_with_adapters(layer: Any, rows: Mapping[str, int], x: Tensor) -> Tensor:
     y: Tensor = layer.base_layer(x)
     start = 0
     for name, count in rows.items():
         own = slice(start, start + count)
         start += count
         if name in vars(layer).get(GAINS, ()):
-            y[own] = _with_gain(layer, name, vars(layer)[GAINS][name], x[own], y[own])
+            y[own] = _dora_output(layer, name, vars(layer)[GAINS][name], x[own], y[own])
         elif name in layer.lora_A and name not in layer.lora_variant:
-            y[own].add_(_change(layer, name, x[own]), alpha=layer.scaling[name])
+            y[own].add_(_lora_output(layer, name, x[own]), alpha=layer.scaling[name])
         elif name in layer.r:  # such as peft's own DoRA
             layer._active_adapter = [name]  # set_adapter would also unfreeze it
             y[own] = type(layer).forward(layer, x[own])
     return y
 
 
-def _change(layer: Any, name: str, x: Tensor) -> Tensor:
+def _lora_output(layer: Any, name: str, x: Tensor) -> Tensor:
     down = layer.lora_A[name]
     change: Tensor = layer.lora_B[name](down(x.to(down.weight.dtype)))
     return change
 
 
-def _with_gain(layer: Any, name: str, gain: Gain, x: Tensor, y: Tensor) -> Tensor:
-    """Return the output of a DoRA for `x`. That of the base layer is `y`."""
+def _dora_output(layer: Any, name: str, gain: Gain, x: Tensor, y: Tensor) -> Tensor:
+    """Return a DoRA layer's output for `x`, given the output `y` of its base layer."""
     factors = gain.factors.to(x.device)
     if gain.is_for_inputs:
         x = (x * factors).to(x.dtype)
         y = layer.base_layer(x)
-    y = y.add(_change(layer, name, x), alpha=layer.scaling[name])
+    y = y.add(_lora_output(layer, name, x), alpha=layer.scaling[name])
     if gain.is_for_inputs:
         return y
     own: Tensor | None = layer.base_layer.bias

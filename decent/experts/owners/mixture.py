@@ -1,4 +1,4 @@
-"""Several adapters of one base as one denoiser.
+"""Combine several LoRA adapters of one pretrained model into one denoiser.
 
 Noise, velocities and data are linear in each other at a given state. So the mean of the experts'
 predictions, weighted by the router, is the prediction for the pictures of all owners, whichever of
@@ -34,8 +34,10 @@ def adapter_name(number: int) -> str:
 
 @dataclass(frozen=True)
 class Mixture:
-    """The experts `names`, whose adapters the `base` has, with their `shares` of all pictures. A
-    single expert has no `router`."""
+    """LoRA experts loaded into one base model, and the router that chooses among them.
+
+    `shares` are their fractions of all training pictures. A single expert has no `router`.
+    """
 
     base: Base
     names: Sequence[str]
@@ -54,7 +56,7 @@ class Mixture:
             return self.base.denoise(x, timesteps, inputs)
 
     def logits(self, x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
-        """Return for each row the logits of the experts whose picture it may become."""
+        """Return the routing logits [N, experts]: the router's output plus the log prior."""
         prior = self.shares.log().expand(len(x), -1)
         if self.router is None:
             return prior
@@ -68,10 +70,13 @@ class Mixture:
         how: str = STRATEGY,
         on_step: Callable[[Tensor], object] = lambda weights: None,
     ) -> Denoise:
-        """Return the mixture for some pictures. `on_step` gets the weights of each step."""
+        """Return a denoising function that mixes the experts by the routing strategy `how`.
+
+        `on_step` is called with the experts' weights at each step.
+        """
         choose = strategy("top_k:1" if how == STRATEGY else how)
         if any(word in how for word in ("travel", "oracle")):
-            raise ConfigError(f"the strategy {how!r} is not for owners' experts")
+            raise ConfigError(f"owners' LoRA experts do not support the strategy {how!r}")
         count = len(trajectories.rows)
         lots = torch.zeros(count, len(self.names))
         if how == STRATEGY:
@@ -87,7 +92,7 @@ class Mixture:
             mixed = torch.zeros_like(x, dtype=torch.float32)
             for pairs in torch.split(weights.T.nonzero(), len(x)):  # no batch is larger than x
                 experts, rows = pairs.unbind(1)
-                own = map_inputs(_rows(rows), inputs)
+                own = map_inputs(_row_selector(rows), inputs)
                 answer = self._denoise_rows(experts.tolist(), x[rows], timesteps[rows.cpu()], own)
                 shares = weights[rows, experts][:, None, None, None]
                 mixed.index_add_(0, rows, shares.float() * answer.to(mixed))
@@ -96,5 +101,5 @@ class Mixture:
         return denoise
 
 
-def _rows(rows: Tensor) -> Callable[[Tensor], Any]:
+def _row_selector(rows: Tensor) -> Callable[[Tensor], Any]:
     return lambda tensor: tensor[rows.to(tensor.device)]

@@ -1,4 +1,4 @@
-"""An owner's pictures as latents, in buckets of equal shape so that little is cut off."""
+"""Encode training pictures as latents, in aspect-ratio buckets so that little is cropped."""
 
 from __future__ import annotations
 
@@ -30,8 +30,7 @@ class Bucket:
 
 
 def bucket_sizes(side: int, multiple: int) -> list[Size]:
-    """Return the sizes with at most `side`² pixels, and nearly so many, whose sides are multiples
-    of `multiple`."""
+    """Return aspect-ratio buckets of up to `side`² pixels, with sides divisible by `multiple`."""
     sizes = set()
     for short in range(multiple, side + 1, multiple):
         long = side**2 // short // multiple * multiple
@@ -41,7 +40,7 @@ def bucket_sizes(side: int, multiple: int) -> list[Size]:
 
 
 def nearest_size(sizes: list[Size], width: int, height: int) -> Size:
-    """Return the size to which a picture can be scaled with the least cut off."""
+    """Return the size whose aspect ratio is closest to `width` / `height`."""
     return min(sizes, key=lambda each: abs(math.log(each.width / each.height * height / width)))
 
 
@@ -56,7 +55,7 @@ def read_pictures(source: str, base: Base, side: int, caption: str, tell: Tell) 
     name = f"./{source}" if Path(source).is_dir() and "/" not in source else source
     items = find_source_images(name, {}, tell)
     if items is None:
-        raise TaskError(f"{source} is no folder or archive of pictures", remedy="check the path")
+        raise TaskError(f"{source} is not a picture folder or archive", remedy="check the path")
     fit = partial(nearest_size, bucket_sizes(side, base.multiple))
     buckets: dict[Size, Bucket] = {}
     for item, pixels in decode_all((each for each in items if not each.test), source, fit, tell):

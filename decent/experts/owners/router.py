@@ -1,4 +1,7 @@
-"""The router of owners' experts, which learns from pictures that the experts have drawn."""
+"""The router of LoRA experts, which is trained on pictures that the experts generate.
+
+Unlike the routers in `model.networks`, it takes latents of any height and width.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +33,14 @@ NO_CAPTION = 0.3
 
 
 class Examples(NamedTuple):
-    """What one expert has drawn: `latents` [n, C, H, W], and the vectors of their `captions`."""
+    """One expert's generated `latents` [n, C, H, W], and the embeddings of their `captions`."""
 
     latents: Tensor
     captions: Tensor
 
 
 def caption_vectors(inputs: Inputs, count: int) -> Tensor:
-    """Return a vector for the caption of each row; without texts, the number 0."""
+    """Return each row's normalised mean text embedding; zeros for a model without text input."""
     tokens = inputs.get("encoder_hidden_states")
     if tokens is None:
         return torch.zeros(count, 1)
@@ -46,8 +49,10 @@ def caption_vectors(inputs: Inputs, count: int) -> Tensor:
 
 
 class Router(nn.Module):
-    """(noised latents [N, C, H, W], t [N] from 0 to 1, captions [N, E]) → logits [N, experts], for
-    experts with equal shares."""
+    """A small CNN that predicts which expert a noised latent belongs to, under a uniform prior.
+
+    (latents [N, C, H, W], t [N] from 0 to 1, captions [N, E]) → logits [N, experts]
+    """
 
     def __init__(self, channels: int, caption_size: int, experts: int) -> None:
         super().__init__()
@@ -71,7 +76,7 @@ class Router(nn.Module):
 
 
 def train_router(base: Base, examples: Sequence[Examples], steps: int, tell: Tell) -> Router:
-    """Return a router that tells from a noised latent which expert has drawn it."""
+    """Train a router to predict from a noised latent which expert generated it."""
     with torch.random.fork_rng([]):
         torch.manual_seed(0)
         latents, captions = examples[0]
@@ -82,7 +87,9 @@ def train_router(base: Base, examples: Sequence[Examples], steps: int, tell: Tel
             tell(f"training the router: step {step + 1} of {steps}")
             experts = torch.randint(len(examples), (BATCH,))
             rows = [(examples[k], int(torch.randint(len(examples[k][0]), ()))) for k in experts]
-            latents = _distort(torch.stack([each.latents[row] for each, row in rows]).float())
+            latents = _augment_latents(
+                torch.stack([each.latents[row] for each, row in rows]).float()
+            )
             captions = torch.stack([each.captions[row] for each, row in rows])
             captions *= torch.rand(BATCH, 1) >= NO_CAPTION
             timesteps = 1000 * torch.rand(BATCH) if base.is_flow else base.random_timesteps(BATCH)
@@ -95,9 +102,8 @@ def train_router(base: Base, examples: Sequence[Examples], steps: int, tell: Tel
     return router.eval().requires_grad_(False)
 
 
-def _distort(latents: Tensor) -> Tensor:
-    """Mirror, move and stretch latents [N, C, H, W] at random. The examples are few, and only
-    similar to the owners' pictures."""
+def _augment_latents(latents: Tensor) -> Tensor:
+    """Augment latents [N, C, H, W] with random flips and affine maps, as the examples are few."""
     maps = torch.eye(2, 3) + DISTORTION * torch.randn(len(latents), 2, 3)
     maps[:, 0] *= torch.randn(len(latents), 1).sign()
     places = affine_grid(maps, [*latents.shape], align_corners=False)

@@ -1,4 +1,4 @@
-"""The state of an owner's unfinished training, from which the same command resumes."""
+"""The checkpoint from which an interrupted `decent experts learn` resumes."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ EVERY_S = 60.0
 
 
 class Unfinished:
-    """Saves an `optimizer` and its parameters in `folder`. `facts` are what must be the same to
-    resume, by the names that an error gives them."""
+    """Saves and restores a checkpoint of an `optimizer` and its parameters in `folder`.
+
+    `facts` are the settings that must be unchanged to resume.
+    """
 
     def __init__(
         self, folder: Path, optimizer: torch.optim.Optimizer, facts: dict[str, Any]
@@ -46,7 +48,7 @@ class Unfinished:
                 if facts.get(name) != value:
                     raise ConfigError(
                         f"{self._file.parent} was begun with {name} {facts.get(name)}, not {value}",
-                        remedy=f"repeat the first command, or {remedy}",
+                        remedy=f"repeat the original command, or {remedy}",
                     )
             tensors = load_file(self._file)
             state = self._optimizer.state_dict()
@@ -59,7 +61,7 @@ class Unfinished:
             return int(tensors["steps"])
 
     def save_if_due(self, steps: int) -> None:
-        """Save the state after so many `steps`, unless that was done a short time ago."""
+        """Save a checkpoint at step `steps`, unless one was saved a short time ago."""
         if time.perf_counter() - self._saved_s < EVERY_S:
             return
         tensors = {"steps": torch.tensor(steps), "random": torch.get_rng_state()}

@@ -124,7 +124,7 @@ def _expert_digest(path: Path, hosts: Hosts, k: int, records: Mapping[str, Recor
     if len(digests) > 1:
         raise ConfigError(
             f"{path}: expert {k} has {len(digests)} digests, {', '.join(sorted(digests))}",
-            remedy="keep the one of its weights, which `decent experts serve` prints",
+            remedy="keep only the digest that `decent experts serve` prints",
         )
     return digests.pop()
 

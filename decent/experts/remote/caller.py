@@ -154,7 +154,7 @@ class ExpertHost:
         await self._changed.wait()
 
     def _set_problem(self, problem: str, is_permanent: bool = False) -> None:
-        """Note why the host cannot be asked, or that it can if `problem` is empty."""
+        """Record why the host is unavailable and fail its requests. "" marks it as available."""
         self.problem = problem
         self.is_permanent = is_permanent
         self._changed.set()
@@ -214,7 +214,7 @@ class Experts(list["RemoteExpert"]):
 
     @property
     def absent(self) -> dict[str, str]:
-        """The addresses that cannot be asked now, and why."""
+        """The addresses of the hosts that are unavailable, each with the reason."""
         return {host.address: host.problem for host in self.hosts if host.problem}
 
     def __enter__(self) -> Self:
@@ -304,7 +304,7 @@ class RemoteExpert:
         """
         if not 1 <= len(x) <= protocol.ROWS:
             raise ConfigError(
-                f"{len(x)} rows for a remote expert, which takes 1 to {protocol.ROWS}",
+                f"cannot send {len(x)} rows to a remote expert, which takes 1 to {protocol.ROWS}",
                 remedy="draw fewer samples at a time",
             )
         tensors = {"x": x, "t": t.to(x)}
@@ -369,7 +369,7 @@ def number_captions(condition: Tensor) -> tuple[dict[str, Tensor], Tensor]:
         numbers[row] = places.setdefault(digest, len(places))
     if len(captions) > protocol.CAPTIONS:
         raise ConfigError(
-            f"{len(captions)} texts for a remote expert, which takes {protocol.CAPTIONS} at a time",
+            f"{len(captions)} texts exceed a remote expert's limit of {protocol.CAPTIONS}",
             remedy="draw fewer samples at a time",
         )
     return captions, numbers

@@ -57,7 +57,7 @@ Tensors = Mapping[str, Tensor]
 class Message(
     msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="kind", tag=str.lower
 ):
-    """`seq` is the request that the message belongs to; 0 stands for the connection itself."""
+    """The base of all messages. `seq` is the request's id, or 0 for the connection itself."""
 
     seq: Count = 0
 
@@ -73,7 +73,7 @@ class Welcome(Message, frozen=True, kw_only=True):
 
 
 class Velocity(Message, frozen=True, kw_only=True):
-    """Asks for the velocity of rows, each at its own time, by one expert with given weights.
+    """A request that one expert, identified by number and digest, predict a batch's velocities.
 
     With several steps, it asks for the mean velocity over them (`ensemble.EulerSteps`).
     """
@@ -89,13 +89,13 @@ Digests = Annotated[tuple[Name, ...], msgspec.Meta(max_length=CAPTIONS)]
 
 
 class Captioned(Velocity, frozen=True, kw_only=True):
-    """Asks for a velocity under captions, which are given by their digests."""
+    """A velocity request conditioned on caption embeddings, which are named by their digests."""
 
     captions: Digests
 
 
 class Missing(Message, frozen=True, kw_only=True):
-    """Asks the caller for captions, and to repeat the request after them."""
+    """The server's reply that it lacks some captions: the caller sends them and retries."""
 
     captions: Digests
 
@@ -105,11 +105,11 @@ class Caption(Message, frozen=True):
 
 
 class Answer(Message, frozen=True):
-    """The velocities, as the tensor `u`."""
+    """The server's reply to a request, with the predicted velocities as the tensor `u`."""
 
 
 class Refuse(Message, frozen=True, kw_only=True):
-    """The reason why there is no answer."""
+    """The server's reply that it rejects a request, with the reason."""
 
     reason: Annotated[str, msgspec.Meta(max_length=2000)]
 

@@ -73,7 +73,7 @@ Frames = list[Any]
 
 
 class Served(NamedTuple):
-    """An expert that is served: its velocity on the linear path, and facts from its record."""
+    """An expert that the server offers: its model, weight digest and input shapes."""
 
     model: Model
     digest: str
@@ -103,7 +103,7 @@ class Counts:
 
 @dataclass
 class ClientQueue:
-    """The work on one client's requests, and messages that it has not read."""
+    """One client's pending requests and unsent replies."""
 
     work: deque[tuple[int, Iterator[None]]] = field(default_factory=deque)
     """for each request its rows, and an iterator that does one slice of work at a time"""
@@ -118,7 +118,7 @@ class ClientQueue:
 
 
 class CaptionStore:
-    """Captions by their digests: the last ones that were used, up to `limit` bytes."""
+    """An LRU cache of caption embeddings by digest, of at most `limit` bytes."""
 
     def __init__(self, limit: int = CAPTION_BYTES) -> None:
         self._limit = limit
@@ -136,11 +136,11 @@ class CaptionStore:
             self._bytes -= self._captions.popitem(last=False)[1].nbytes
 
     def missing(self, digests: Sequence[str]) -> tuple[str, ...]:
-        """Return those of `digests` that are not here."""
+        """Return the `digests` that are not in the cache."""
         return tuple(digest for digest in digests if digest not in self._captions)
 
     def table(self, digests: Sequence[str], shape: tuple[int, ...]) -> Tensor:
-        """Return the captions `digests`, and as the last row one that was left out."""
+        """Stack the cached embeddings for `digests`, plus a last row of −1 for "no caption"."""
         for digest in digests:
             self._captions.move_to_end(digest)
         known = [self._captions[digest].float() for digest in digests]
@@ -234,7 +234,7 @@ class Server:
             x, t, condition = check_request(message, tensors, self.experts)
             queue = self.queues.setdefault(client, ClientQueue())
             if queue.rows and queue.rows + len(x) > protocol.WAITING:
-                raise PeerError(f"more than {protocol.WAITING} of your rows would wait")
+                raise PeerError(f"queue full: more than {protocol.WAITING} of your rows would wait")
             queue.work.append((len(x), self._answer_request(client, message, x, t, condition)))
         except PeerError as error:
             self._refuse_request(client, message, str(error))
@@ -244,7 +244,7 @@ class Server:
     ) -> Iterator[None]:
         """Work on a request slice by slice, and send the answer at the end."""
         steps = EulerSteps(request.steps, request.h, request.guidance)
-        ask = partial(self._ask, request.expert)
+        ask = partial(self._run_expert, request.expert)
         parts = list[Tensor]()
         done = 0
         try:
@@ -276,7 +276,7 @@ class Server:
         self._send(client, Answer(request.seq), {"u": torch.cat(parts)})
 
     @torch.inference_mode()
-    def _ask(self, k: int, x: Tensor, t: Tensor, condition: Tensor | None) -> Tensor:
+    def _run_expert(self, k: int, x: Tensor, t: Tensor, condition: Tensor | None) -> Tensor:
         """Return expert k's velocity, with the type and device of x.
 
         The time that it takes adjusts the number of rows in a slice.
@@ -328,7 +328,9 @@ def check_request(
             f"expert {request.expert} has the digest {expert.digest} here, not {request.digest}"
         )
     if tensors.keys() - {"condition"} != {"x", "t"}:
-        raise PeerError(f"tensors {sorted(tensors)} instead of x, t, and optionally condition")
+        raise PeerError(
+            f"the request has tensors {sorted(tensors)} instead of x, t, and optionally condition"
+        )
     x = tensors["x"]
     t = tensors["t"]
     condition = tensors.get("condition")
@@ -343,12 +345,12 @@ def check_request(
     if t.shape != rows or t.dtype != x.dtype:
         raise PeerError(f"t is {t.dtype} {tuple(t.shape)}, which does not fit x, {x.dtype} {shape}")
     if not ((t - (request.steps - 1) * request.h > -0.01) & (t <= 1)).all():
-        raise PeerError("a time is outside 0 … 1")
+        raise PeerError("invalid request: a time is outside 0 … 1")
     if not math.isfinite(request.guidance):
         raise PeerError(f"guidance = {request.guidance} is not finite")
     if isinstance(request, Captioned) != bool(expert.caption) and condition is not None:
         needed = "captions" if expert.caption else "labels"
-        raise PeerError(f"expert {request.expert} takes {needed}")
+        raise PeerError(f"expert {request.expert} takes {needed} as its condition")
     if condition is not None:
         if condition.shape != rows or condition.dtype != torch.int64:
             raise PeerError(
@@ -361,7 +363,7 @@ def check_request(
             known = len(request.captions)
             what = "caption's number"
         if not ((condition >= -1) & (condition < known)).all():
-            raise PeerError(f"a {what} is outside −1 … {known - 1}")
+            raise PeerError(f"invalid request: a {what} is outside −1 … {known - 1}")
     return x, t, condition
 
 
@@ -370,7 +372,7 @@ def check_caption(tensors: Mapping[str, Tensor], shapes: Collection[tuple[int, .
     `shapes`."""
     caption = tensors.get("caption")
     if caption is None or caption.dtype not in FLOATS or len(tensors) != 1:
-        raise PeerError(f"tensors {sorted(tensors)} instead of one caption")
+        raise PeerError(f"the message has tensors {sorted(tensors)} instead of one caption")
     if tuple(caption.shape) not in shapes or not caption.dim():
         raise PeerError(f"a caption has the shape {tuple(caption.shape)}, which no expert takes")
     if not caption.isfinite().all():

@@ -210,13 +210,12 @@ def _seconds_to_call(model: Model, x: Tensor, condition: Tensor | None) -> float
 
 
 def _has_loss(name: str) -> bool:
-    """Return whether the strategy called `name` has a paired loss."""
+    """Return whether the strategy routes anew at each step, so that its loss can be measured."""
     return all(choice.routed for choice in strategy(name).choices)
 
 
 def _check_strategies(strategies: Sequence[str], bits: int, drawn: bool) -> None:
-    """Check that the strategies have a paired loss, unless samples are drawn, and a density if
-    `bits` is above 0."""
+    """Raise ConfigError for a routing strategy that the requested metrics cannot evaluate."""
     for text in strategies:
         if not drawn and not _has_loss(text):
             raise ConfigError(
@@ -277,7 +276,7 @@ def held_out_samples(
 
 
 def router_report(folder: Path, device: str = "cpu") -> dict[str, Any]:
-    """Evaluate the router in `folder`: its error at t = 1, and a row for each part of [0, 1].
+    """Measure the router's error on pure noise, and its calibration at each noise level.
 
     The result is stored in the router's folder as calibration.json.
     """
@@ -332,8 +331,7 @@ def _router_logits(router: Model, x: Tensor, t: Tensor, labels: Tensor | None) -
 def calibration(
     router: Model, x: Tensor, clusters: Tensor, labels: Tensor | None = None, bins: int = 10
 ) -> list[dict[str, float]]:
-    """Measure how accurate and how confident `router` is in equal parts of [0, 1], from `low` to
-    `high`.
+    """Measure the router's accuracy, cross-entropy and entropy in `bins` ranges of noise levels.
 
     x [n, *Z] are samples that it was not trained on; the noise is the same each time. If the router
     is calibrated, the entropy of its softmax, in nats, equals the cross-entropy.
@@ -355,7 +353,7 @@ def calibration(
 
 
 def entropy_in_nats(pi: Sequence[float]) -> float:
-    """Return the entropy of π, which is the cross-entropy of a router that knows only π."""
+    """Return the entropy of the cluster prior `pi`: the loss of a router that ignores its input."""
     return -sum(share * math.log(share) for share in pi if share > 0)
 
 

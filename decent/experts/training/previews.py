@@ -209,7 +209,7 @@ def _draw_grid(
 
 
 def _preview_conditions(conditions: Any, seed: int) -> Tensor | None:
-    """Return `IMAGES` of the `conditions`, always the same ones; None if there are none."""
+    """Pick a fixed set of labels or captions for the preview grid; None if there are none."""
     if conditions is None:
         return None
     rows = stream(seed, "previews").integers(len(conditions), size=IMAGES)

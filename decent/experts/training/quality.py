@@ -88,7 +88,7 @@ class SampleQuality:
         )
 
     def describe(self) -> dict[str, Any]:
-        """Return what was compared, and the distance of perfect samples."""
+        """Return the feature model, the sample count, and the distance between two real sets."""
         return {"features": self.features, "drawn": self.count, "floor": self.floor}
 
     def _features_of(self, x: Tensor) -> Tensor:
@@ -97,7 +97,7 @@ class SampleQuality:
 
 
 def _default_features(count: int, dimensions: int) -> str:
-    """Return the name of the default features for `count` samples with so many `dimensions`."""
+    """Return "pca:N", with as many components as `count` samples of this size can support."""
     return f"pca:{max(min(COMPONENTS, count // SAMPLES_PER_COMPONENT, dimensions), 1)}"
 
 

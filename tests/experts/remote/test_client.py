@@ -114,7 +114,7 @@ def test_a_refused_request_does_not_affect_the_next(file: Path) -> None:
 def test_invalid_inputs_are_errors_of_the_caller(file: Path) -> None:
     with running_server(served(0)) as server, connect(hosts(file, at(server)), 1) as experts:
         x = torch.zeros(protocol.ROWS + 1, *SHAPE)
-        with pytest.raises(ConfigError, match="rows for a remote expert"):
+        with pytest.raises(ConfigError, match="rows to a remote expert"):
             experts[0].submit(x, x[:, 0])
 
 

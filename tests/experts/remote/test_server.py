@@ -88,7 +88,7 @@ def test_requests_beyond_the_limit_of_the_queue_are_refused() -> None:
     wire.until(b"greedy", 2)
     refused = [each for _, each in wire.said[b"greedy"] if isinstance(each, Refuse)]
     assert [each.seq for each in refused] == [3, 4, 5]
-    assert refused[0].reason == "more than 32768 of your rows would wait"
+    assert refused[0].reason == "queue full: more than 32768 of your rows would wait"
 
 
 def test_a_caller_that_does_not_read_is_disconnected() -> None:
@@ -122,6 +122,6 @@ def test_an_answer_has_the_type_of_the_request() -> None:
     island = Server(served(0, model=Module()), Wire())  # type: ignore[arg-type]
     x = torch.randn(4, 3)
     for dtype in (torch.float16, torch.float32, torch.float64):
-        answer = island._ask(0, x.to(dtype), x[:, 0].to(dtype), None)
+        answer = island._run_expert(0, x.to(dtype), x[:, 0].to(dtype), None)
         assert answer.dtype == dtype
         torch.testing.assert_close(answer, Module()(x, x[:, 0]).to(dtype), rtol=0, atol=5e-3)
