@@ -39,7 +39,7 @@ except ImportError:
 
 
 class Gossip(Evaluations, Callback):
-    """A callback with the options of `decent.Gossip`.
+    """A Lightning callback that averages the model with peers; takes `decent.Gossip`'s options.
 
     `gossip` is the `decent.Gossip` of this worker, and None before training begins.
     """

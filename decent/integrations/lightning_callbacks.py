@@ -1,4 +1,4 @@
-"""Parts of the callbacks for Lightning. They import neither of its two packages."""
+"""Helpers for the Lightning callbacks; they import neither lightning nor pytorch_lightning."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Evaluations:
 
 
 def skip_epochs(trainer: Any, epochs: int) -> None:
-    """Let the Trainer count so many further epochs as complete."""
+    """Advance the Trainer's count of completed epochs by `epochs`."""
     progress = trainer.fit_loop.epoch_progress
     for _ in range(epochs):  # Lightning 2.4 has no `increment_by`
         progress.increment_ready()

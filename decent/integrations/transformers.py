@@ -141,7 +141,7 @@ class Evaluations(TrainerCallback):
 
 
 class Gossip(Evaluations):
-    """A callback with the options of `decent.Gossip`.
+    """A Trainer callback that averages the model with peers; takes `decent.Gossip`'s options.
 
     `gossip` is the `decent.Gossip` of this worker, and None before training begins.
     """
@@ -226,7 +226,7 @@ class Gossip(Evaluations):
         self._skip_read_batches(loader, epochs, batches)
 
     def _skip_read_batches(self, loader: Any, epochs: int, batches: int) -> None:
-        """Let the loader begin after so many epochs, and batches of the next one."""
+        """Let the loader resume after `epochs` whole epochs and `batches` further batches."""
         sampler = getattr(loader.batch_sampler, "sampler", None)
         size = getattr(loader.batch_sampler, "batch_size", None)
         if isinstance(loader.dataset, IterableDataset) or sampler is None or not size:
@@ -265,7 +265,7 @@ class Gossip(Evaluations):
 
 
 def skip_steps(args: Any, state: Any, control: Any, skipped: int) -> None:
-    """Let the Trainer continue so many steps later, and do now what was due in between."""
+    """Advance the Trainer by `skipped` steps, and log, evaluate or save if that was due in them."""
     before = state.global_step
     state.global_step += skipped
     trainer = _running_trainer()

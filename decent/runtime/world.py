@@ -43,7 +43,7 @@ class Phase:
 
 @dataclass(frozen=True)
 class World:
-    """Worker `me` of `n`, and how it is connected to the rest of the run."""
+    """The context of this process in a run: its worker id `me` of `n`, folder and configuration."""
 
     me: int = 0
     n: int = 0
@@ -115,7 +115,7 @@ class World:
         )
 
     def asked_to_finish(self) -> bool:
-        """Return the same for `decent finish`."""
+        """Return whether `decent finish` has asked to end the run. Each request counts once."""
         return self.folder is not None and _take_request(
             RunFolder(self.folder).worker(self.me).finish
         )
@@ -132,7 +132,8 @@ class World:
         if self.folder is not None and self.phases:
             if self.is_training:
                 raise ConfigError(
-                    f"a second Gossip in worker {self.me} of a run, before the first has ended",
+                    f"cannot create a second Gossip in worker {self.me} of a run before the first "
+                    "has ended",
                     remedy="to train several models in turn, call merge() and close() of the first "
                     "one; to train them together, put them into one nn.ModuleDict",
                 )
@@ -182,7 +183,7 @@ def set_current(world: World | None) -> None:
 
 
 def here() -> World:
-    """Return the place of this process in its run, also before any `Gossip` is created.
+    """Return this process's worker id and run context, also before any `Gossip` is created.
 
     It is worker `me` of `n`. `folder` is the run's folder, or None if `decent launch` has not
     started this process.
@@ -214,8 +215,7 @@ def _process_group() -> tuple[int, int] | None:
 def resolve(
     world: World | None, topology: Topology | None, steps: int | None
 ) -> tuple[World, Topology]:
-    """Return the `World` and the topology of a new Gossip of `steps` steps, which may be given or
-    not.
+    """Return the `World` and the topology for a new Gossip, with defaults for those not given.
 
     Raises ConfigError for a run of several workers that was not launched.
     """

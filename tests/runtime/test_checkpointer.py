@@ -181,7 +181,7 @@ def run(folder: Path, span: Span | None = None, **other: Any) -> None:
             r"parameter weight of shape \[1, 3\], float32; it is now weight",
         ),
         ({"optimizer": torch.optim.Adam}, ConfigError, "optimizer SGD; it is now Adam"),
-        ({"kept": S.OneCycleLR}, ModelError, r"keep\(scheduler=…\) cannot take"),
+        ({"kept": S.OneCycleLR}, ModelError, r"keep\(scheduler=…\) cannot be restored"),
     ],
 )
 def test_a_changed_script_is_refused_with_the_difference(

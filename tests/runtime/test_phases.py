@@ -86,5 +86,5 @@ def test_a_worker_shows_that_it_is_alive_until_it_trains_again(
 
     world.phases[0].ended = True
     monkeypatch.setattr(phases, "time", Clock(act))
-    phases._keep_showing(world, path)
+    phases._write_heartbeats(world, path)
     assert len(seen) == len({*seen}) == 9

@@ -32,7 +32,7 @@ def attach(script: Script, module: ModuleType) -> None:
 
 
 class _Hooks:
-    """Has the replacements for methods of Accelerate. Each gets the original first."""
+    """Wrappers for methods of Accelerate. Each gets the original method as its first argument."""
 
     def __init__(self, script: Script) -> None:
         self._script = script

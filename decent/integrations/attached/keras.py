@@ -19,7 +19,9 @@ def attach(script: Script, module: ModuleType) -> None:
     kind = module.TorchOptimizer
     around(kind, "apply", partial(_apply, script))
     rate = kind.learning_rate
-    kind.learning_rate = rate.getter(lambda optimizer: _scaled(rate.fget(optimizer), optimizer))
+    kind.learning_rate = rate.getter(
+        lambda optimizer: _scaled_rate(rate.fget(optimizer), optimizer)
+    )
 
 
 def _apply(
@@ -31,7 +33,9 @@ def _apply(
         _observe_models(script)
         if not optimizer.built:
             optimizer.build(variables)
-        kind = type(type(optimizer).__name__, (_Steps,), {})  # the name says if it is like Adam
+        kind = type(
+            type(optimizer).__name__, (_KerasOptimizer,), {}
+        )  # the name says if it is like Adam
         vars(optimizer)["decent_steps"] = kind(optimizer, variables)
     steps = optimizer.decent_steps
     steps.apply = partial(original, optimizer, grads, variables)
@@ -50,14 +54,14 @@ def _observe_models(script: Script) -> None:
         around(sys.modules["keras"].Model, name, partial(look, name != "evaluate"))
 
 
-def _scaled(rate: Any, optimizer: Any) -> Any:
+def _scaled_rate(rate: Any, optimizer: Any) -> Any:
     steps = vars(optimizer).get("decent_steps")
     factor = 1.0 if steps is None else steps.param_groups[0]["lr"]
     return rate if factor == 1 else rate * factor
 
 
-class _Steps(Optimizer):
-    """Stands for an `optimizer` of Keras. Its learning rate is a factor for that one's."""
+class _KerasOptimizer(Optimizer):
+    """A torch optimizer that wraps one of Keras. Its `lr` multiplies the Keras learning rate."""
 
     apply: Callable[[], None]
 

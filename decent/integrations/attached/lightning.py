@@ -29,7 +29,7 @@ def attach(script: Script, module: ModuleType) -> None:
         return
     is_fabric = module.__name__.endswith(".fabric")
     kind = module.Fabric if is_fabric else module.Trainer
-    around(kind, "__init__", partial(_create, script))
+    around(kind, "__init__", partial(_init_single_process, script))
     for name, value in NOT_MAIN.items():
         replace_for_others(script, kind, name, value)
     if not is_main():
@@ -41,7 +41,9 @@ def attach(script: Script, module: ModuleType) -> None:
         around(kind, "fit", partial(_fit, script, package))
 
 
-def _create(script: Script, original: Callable[..., None], *arguments: Any, **options: Any) -> None:
+def _init_single_process(
+    script: Script, original: Callable[..., None], *arguments: Any, **options: Any
+) -> None:
     """Create a Trainer or a Fabric for a single process."""
     if not script.is_observed:
         return original(*arguments, **options)
@@ -88,7 +90,7 @@ def _fit(
 
 
 class _Steps(callbacks.Evaluations):
-    """The methods of a callback, which also leaves out the batches of other workers."""
+    """Lightning callback methods that track the training, and skip other workers' batches."""
 
     def __init__(self, script: Script) -> None:
         self._script = script
@@ -120,8 +122,10 @@ class _Steps(callbacks.Evaluations):
             training.gradient_factor = 0.0
 
     def train_on(self, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        """Return the output for a batch. That of another worker repeats the one before, without a
-        connection to the model, because callbacks may read it."""
+        """Run the training step on this worker's batches, and skip it for those of other workers.
+
+        For a skipped batch, return the previous output, detached, because callbacks may read it.
+        """
         if self._is_own:
             self._output = original(*arguments, **options)
             return self._output

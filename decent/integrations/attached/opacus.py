@@ -19,10 +19,12 @@ from decent.runtime.attached.script import Script
 
 def attach(script: Script, module: ModuleType) -> None:
     """Observe each `DPOptimizer` of this module."""
-    around(module.DPOptimizer, "__init__", partial(_create, script))
+    around(module.DPOptimizer, "__init__", partial(_init_private_optimizer, script))
 
 
-def _create(script: Script, original: Callable[..., None], *arguments: Any, **options: Any) -> None:
+def _init_private_optimizer(
+    script: Script, original: Callable[..., None], *arguments: Any, **options: Any
+) -> None:
     original(*arguments, **options)
     script.has_privacy = True
     torch.seed()

@@ -45,7 +45,7 @@ def _train(
     present.insert(1, steps)  # after the one that says what is due, and before all others
     if not is_main():
         trainer.args.save_strategy = type(trainer.args.save_strategy)("no")
-    checkpoint = _checkpoint_here(resume_from_checkpoint, trainer.args.output_dir)
+    checkpoint = _local_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
     with (
         replaced(trainer, "get_batch_samples", steps.get_batches),
         replaced(trainer, "training_step", steps.train_on),
@@ -56,7 +56,7 @@ def _train(
             script.framework = Framework()
 
 
-def _checkpoint_here(checkpoint: Any, folder: str) -> Any:
+def _local_checkpoint(checkpoint: Any, folder: str) -> Any:
     """Return the `checkpoint` to resume from, or None if only other machines may have it."""
     world = here()
     if not checkpoint or len(world.here) in (0, world.n):

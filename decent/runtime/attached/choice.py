@@ -25,8 +25,11 @@ class Way(Enum):
 
 
 class Choice(NamedTuple):
-    """A worker takes at `least` so many of a step's `items`. If nothing is divided, that is
-    `because` of something, and there is a `remedy`."""
+    """How the workers divide each step: in which `way`, and into how many `items`.
+
+    A worker takes at least `least` items. If nothing is divided, `because` is the reason, and
+    `remedy` the advice for the user.
+    """
 
     way: Way
     items: int = 1
@@ -35,7 +38,7 @@ class Choice(NamedTuple):
     remedy: str = FEWER_STEPS
 
     def describe(self, workers: int) -> str:
-        """Return what the first lines of a run say."""
+        """Explain to the user how the steps are divided, or why they are not."""
         if self.way is not Way.NOTHING:
             return f"every worker makes every step, and they divide {self.way.value} ({self.items})"
         return (
@@ -46,7 +49,7 @@ class Choice(NamedTuple):
 
 
 def whole(because: str, remedy: str = FEWER_STEPS) -> Choice:
-    """Return the choice to divide nothing."""
+    """Return the `Choice` that every worker takes whole batches, for the reason `because`."""
     return Choice(Way.NOTHING, because=because, remedy=remedy)
 
 
@@ -58,7 +61,7 @@ def choose(
     workers: int,
     prefers_batch: bool = False,
 ) -> Choice:
-    """Return the choice for a step with batches of these `sources`.
+    """Decide whether workers split each batch, the accumulated batches, or nothing.
 
     A framework can leave out some of the step's `accumulated` batches; with `prefers_batch`, only
     those of a single loader, and only if batches are too small. `compared` is the result of
@@ -88,5 +91,5 @@ def _choose_for_batch(
     if size in compared or 2 * size in compared:
         return whole("the loss compares the samples of a batch with each other")
     if has_batch_norm and size < 2 * LEAST_FOR_NORM:
-        return whole(f"a part of {size} samples is too small for batch norm")
+        return whole(f"a part of a batch of {size} samples is too small for batch norm")
     return Choice(Way.BATCH, size, LEAST_FOR_NORM if has_batch_norm else 1)

@@ -53,7 +53,7 @@ def _is_below(path: str, folders: Any) -> bool:
 
 
 class OwnFiles:
-    """Redirects the files of this process once `begin` was called.
+    """Redirects the files that this process writes to a private folder, once `begin` was called.
 
     `wait` is called before the script writes, or learns that a file of its project is missing.
     """
@@ -69,7 +69,7 @@ class OwnFiles:
         self._removed: set[str] = set()
 
     def begin(self, run: Path, hidden: Path, is_main: bool) -> None:
-        """Use the folder `hidden`: from now on, or in the main process only when it is told to."""
+        """Start redirecting writes to the folder `hidden`; in the main process, only on request."""
         self._root = str(hidden.absolute())
         self._is_main = is_main
         caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.search(name)]
@@ -80,13 +80,16 @@ class OwnFiles:
         self._is_on = not is_main
 
     def hide_writes(self, is_replaying: bool) -> None:
-        """Note whether the script repeats steps, whose files exist already."""
+        """Redirect the main process's writes while it repeats steps whose files exist already."""
         if self._root and self._is_main:
             self._is_on = is_replaying
 
     def end(self, me: int | None) -> None:
-        """Remove the hidden files. If the script knows its number `me`, those with that in their
-        name move to where it has asked, unless something is there."""
+        """Stop redirecting, and delete the redirected files.
+
+        If the script knows its rank `me`, files with that number in their name move to the path
+        that it asked for, unless that exists.
+        """
         if not self._root:
             return
         self._is_on = False
@@ -120,15 +123,15 @@ class OwnFiles:
         is_setting = name != real and name.startswith(f"{os.sep}.")  # such as ~/.config
         return None if is_setting or SHARED.search(name) else real
 
-    def _hidden(self, real: str) -> str:
+    def _hidden_path(self, real: str) -> str:
         return os.path.join(self._root, real.replace(":", "", os.name == "nt").lstrip(os.sep))
 
     def for_reading(self, path: Any) -> Any:
-        """Return where the script finds `path`."""
+        """Return the path to read: the redirected copy of `path` if there is one, else `path`."""
         real = self._absolute(path)
         if real is None:
             return path
-        hidden = self._hidden(real)
+        hidden = self._hidden_path(real)
         if _is_below(real, self._removed):
             return hidden
         if _exists(hidden):
@@ -139,7 +142,7 @@ class OwnFiles:
         return path
 
     def for_writing(self, path: Any, is_temporary: bool = False, keeps: bool = False) -> Any:
-        """Return where the script writes `path`. With `keeps`, that has its content so far."""
+        """Return the path that a write to `path` goes to. `keeps` copies the old content there."""
         real = self._absolute(path)
         if real is None:
             return path
@@ -149,15 +152,15 @@ class OwnFiles:
             self._temporary.add(real)
             return path
         self._wait()
-        hidden = self._hidden(real)
+        hidden = self._hidden_path(real)
         os.makedirs(os.path.dirname(hidden), exist_ok=True)
         if keeps and not _exists(hidden) and not _is_below(real, self._removed):
-            with self._off(), suppress(OSError):
+            with self._without_redirection(), suppress(OSError):
                 (shutil.copytree if os.path.isdir(real) else shutil.copy)(real, hidden)
         return hidden
 
     @contextmanager
-    def _off(self) -> Iterator[None]:
+    def _without_redirection(self) -> Iterator[None]:
         self._is_on = False
         try:
             yield
@@ -173,20 +176,22 @@ class OwnFiles:
         for name in ("stat", "lstat", "access", "readlink", "chdir", "listxattr", "getxattr"):
             self._replace(os, name, self._read)
         for name in ("chmod", "utime", "setxattr"):
-            self._replace(os, name, self._change)
+            self._replace(os, name, self._change_metadata)
         for name in ("remove", "unlink", "rmdir"):
             self._replace(os, name, self._remove)
         for name in ("rename", "replace"):
             self._replace(os, name, self._rename, "src")
         for name in ("link", "symlink"):
-            self._replace(os, name, self._write_second, "src")
+            self._replace(os, name, self._redirect_destination, "src")
         self._replace(os, "mkdir", self._make_folder)
         self._replace(os, "listdir", self._list)
         self._replace(os, "scandir", self._scan)
         self._replace(shutil, "rmtree", self._remove)
-        self._replace(torch, "save", self._write_second, "obj")
-        self._replace(torch.jit, "save", self._write_second, "m")
-        self._replace(safetensors.torch, "serialize_file", self._write_second, "tensor_dict")
+        self._replace(torch, "save", self._redirect_destination, "obj")
+        self._replace(torch.jit, "save", self._redirect_destination, "m")
+        self._replace(
+            safetensors.torch, "serialize_file", self._redirect_destination, "tensor_dict"
+        )
         self._replace(safetensors.torch, "safe_open", self._read, "filename")
         self._replace(safetensors, "safe_open", self._read, "filename")
 
@@ -233,19 +238,19 @@ class OwnFiles:
     def _read(self, original: Any, path: Any, *more: Any, **options: Any) -> Any:
         return original(self.for_reading(path), *more, **options)
 
-    def _write_second(self, original: Any, first: Any, *more: Any, **options: Any) -> Any:
+    def _redirect_destination(self, original: Any, first: Any, *more: Any, **options: Any) -> Any:
         if more:
             more = (self.for_writing(more[0]), *more[1:])
         for name in options.keys() & {"f", "dst", "filename"}:
             options[name] = self.for_writing(options[name])
         return original(first, *more, **options)
 
-    def _change(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
+    def _change_metadata(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
         real = self._absolute(path)
         if real is None:
             original(path, *more, **options)
-        elif _exists(self._hidden(real)):
-            original(self._hidden(real), *more, **options)
+        elif _exists(self._hidden_path(real)):
+            original(self._hidden_path(real), *more, **options)
         elif not _exists(real):
             raise FileNotFoundError(2, os.strerror(2), path)
 
@@ -261,8 +266,8 @@ class OwnFiles:
             self._temporary.discard(os.fspath(path))
             original(path, *more, **options)
             return
-        if _exists(self._hidden(real)):
-            original(self._hidden(real), *more, **options)
+        if _exists(self._hidden_path(real)):
+            original(self._hidden_path(real), *more, **options)
         self._removed.add(real)
 
     def _rename(self, original: Any, src: Any, dst: Any, **options: Any) -> None:
@@ -272,7 +277,7 @@ class OwnFiles:
         if source is src and target is dst:
             original(src, dst, **options)
             return
-        with self._off():
+        with self._without_redirection():
             shutil.move(source, target)  # which also works between file systems
         if real is not None:
             self._removed.add(real)
@@ -285,33 +290,33 @@ class OwnFiles:
 
     def _scan(self, original: Any, path: Any) -> Any:
         real = self._absolute(path)
-        if real is None or not (self._removed or _exists(self._hidden(real))):
+        if real is None or not (self._removed or _exists(self._hidden_path(real))):
             return original(path if real is None else self.for_reading(path))
         found = {}
         with original(self.for_reading(path)) as entries:
             for each in entries:
                 if os.path.join(real, each.name) not in self._removed:
                     found[each.name] = each
-        with suppress(OSError), original(self._hidden(real)) as entries:
+        with suppress(OSError), original(self._hidden_path(real)) as entries:
             for each in entries:
                 if not (each.name in found and each.is_dir()):
                     found[each.name] = each
-        return _Entries(iter(found.values()))
+        return _ScandirIterator(iter(found.values()))
 
 
-class _Entries:
+class _ScandirIterator:
     """An iterator over the entries of a folder, like that of `os.scandir`."""
 
     def __init__(self, entries: Iterator[Any]) -> None:
         self._entries = entries
 
-    def __iter__(self) -> _Entries:
+    def __iter__(self) -> _ScandirIterator:
         return self
 
     def __next__(self) -> Any:
         return next(self._entries)
 
-    def __enter__(self) -> _Entries:
+    def __enter__(self) -> _ScandirIterator:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -23,7 +23,10 @@ KEPT = "attached"
 
 
 class AttachedGossip(Gossip):
-    """Trains `model` from the script's own `first_step` on. Its peers first hear of this `part`."""
+    """The `Gossip` that decent creates for an unmodified script, at the script's `first_step`.
+
+    `part` is the share of each batch that it first announces to its peers.
+    """
 
     def __init__(
         self,
@@ -55,12 +58,12 @@ class AttachedGossip(Gossip):
 
     @property
     def peer_session(self) -> PeerSession | None:
-        """None if this worker has no peers."""
+        """The session that connects this worker to its peers; None if it has no peers."""
         return self._session if isinstance(self._session, PeerSession) else None
 
     @property
     def knows_all(self) -> bool:
-        """True if all workers follow one progress, and hear each other."""
+        """True if all workers share one step counter, and all are this worker's neighbours."""
         return self.peer_session is not None and self._state.progress.is_shared_with_all
 
     @property
@@ -80,7 +83,7 @@ class AttachedGossip(Gossip):
         return int(found.get("progress", {}).get("step", found["steps"])) if found else 0
 
     def keep_if_stored(self, **objects: Any) -> None:
-        """Do the same as `keep`, also if the checkpoint of an earlier release lacks an object."""
+        """Include `objects` in checkpoints, and restore those that the loaded checkpoint has."""
         found = self._state.checkpointer.found
         for name, each in objects.items():
             if found is not None:
@@ -97,7 +100,7 @@ class AttachedGossip(Gossip):
         self._state.rates.set_factor(lr_factor * self._state.group.lr_factor)
 
     def idle(self, step: int) -> None:
-        """Follow the common model, which is at this `step`, without a step of this worker."""
+        """Advance to `step` and take the peers' updates, without training at this worker."""
         self._state.has_stepped = True
         self._state.progress.begin(step, self._state.progress.own_steps)
         if time.perf_counter() > self._idle_s + REPORT_S:
@@ -107,7 +110,7 @@ class AttachedGossip(Gossip):
             self._control.leave_if_asked()
 
     def attend(self) -> None:
-        """Do what is due while this worker waits."""
+        """Report the status, and handle checkpoints and stop requests, while this worker waits."""
         self._state.progress.look_for_end()
         self._while_waiting()
 
@@ -122,7 +125,7 @@ class AttachedGossip(Gossip):
         return self._state.progress.target
 
     def ignore_first_batch(self) -> None:
-        """Do not warn if this is the same at all workers."""
+        """Turn off the warning that all workers have trained on the same first batch."""
         self._state.end_first_batch()
         self.note(first_batch="")
 
@@ -133,13 +136,13 @@ class AttachedGossip(Gossip):
         self._state.progress.data = fingerprint
 
     def tell(self, part: Part, batch_size: int) -> None:
-        """Tell the peers this worker's step, and its `part`."""
+        """Send the peers this worker's step, and its share of each batch."""
         self._state.progress.part = part
         self._state.progress.batch = batch_size
         self._state.progress.tell(at_once=True, always=True)
 
     def peers(self, wait_s: float | None) -> Mapping[int, Peer]:
-        """Return the living peers that have the same data, after waiting so long for news."""
+        """Return the living peers that have the same data, waiting at most `wait_s` for updates."""
         own = self._state.progress.data_told
         found = {}
         for worker, (is_dead, _, report) in self._state.progress.ask_for_peers(wait_s).items():
@@ -150,7 +153,7 @@ class AttachedGossip(Gossip):
         return found
 
     def is_past(self, worker: int, step: int) -> bool:
-        """Return whether a peer has made more than so many steps, or makes no further one."""
+        """Return whether the peer `worker` is beyond `step`, has ended, or is dead."""
         if worker not in self._state.progress.neighbours:
             return False
         is_dead, _, report = self._state.progress.neighbours[worker]
@@ -167,7 +170,7 @@ class AttachedGossip(Gossip):
     # what the user is told
 
     def show(self, sooner: Sooner | None) -> None:
-        """Put this into the live view and the summary."""
+        """Show the estimated speed-up over a single worker in the live view and the summary."""
         if sooner is not None:
             self._reporter.status["sooner"] = sooner
             self.note(sooner=sooner)

@@ -1,4 +1,4 @@
-"""Replace the few methods of torch through which a `Script` sees what it needs."""
+"""Patch torch, to observe a script's optimizers, losses, loaders and models."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from decent.runtime.attached.script import Script
 
 
 def around(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
-    """Replace a function of `owner`. The `replacement` gets it, and then its arguments."""
+    """Patch `owner.name`, so that a call runs `replacement(original, *arguments)`."""
     original = getattr(owner, name)
 
     @wraps(original)
@@ -30,7 +30,7 @@ def around(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
 
 @contextmanager
 def replaced(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
-    """Do the same with a method of one object, during the block."""
+    """Patch a method of one object during the block; `replacement` gets the original first."""
     own = vars(owner).get(name)
     around(owner, name, replacement)
     try:
@@ -63,8 +63,8 @@ def observe(script: Script) -> None:
     _observe_models(script)
     around(DataLoader, "__iter__", lambda _, loader: script.on_pass(loader))
     if distributed.is_available():
-        around(distributed, "init_process_group", partial(_group_of_one, script))
-        around(DistributedSampler, "__init__", partial(_sampler_of_all, script))
+        around(distributed, "init_process_group", partial(_init_single_process_group, script))
+        around(DistributedSampler, "__init__", partial(_init_unsharded_sampler, script))
 
 
 def _observe_optimizers(script: Script) -> None:
@@ -137,7 +137,7 @@ def _observe_models(script: Script) -> None:
 # A script that was written for torchrun does the job of one process.
 
 
-def _group_of_one(
+def _init_single_process_group(
     script: Script, original: Any, backend: Any = None, *arguments: Any, **options: Any
 ) -> Any:
     if not script.is_observed:
@@ -146,7 +146,7 @@ def _group_of_one(
     return original(backend, store=store, rank=0, world_size=1)
 
 
-def _sampler_of_all(
+def _init_unsharded_sampler(
     script: Script,
     original: Any,
     sampler: Any,

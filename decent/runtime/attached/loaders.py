@@ -47,7 +47,7 @@ class Steps(Protocol):
 
 @dataclass(eq=False)
 class Source:
-    """A loader, or the loaders that a script makes alike for each epoch."""
+    """What is known about one loader, or about equal loaders that are recreated in each epoch."""
 
     dataset: Any
     size: int = 0
@@ -65,7 +65,7 @@ class Source:
 
     @property
     def ahead(self) -> int:
-        """The batches that the script takes before it uses them."""
+        """The number of batches that the script fetches ahead of the step that uses them."""
         return max(0, self.first_step - self.per_step) if self.per_step else 0
 
 
@@ -90,36 +90,36 @@ class Loaders:
         self._passes: list[Pass] = []  # that are open, or have ended since the latest step
         self._sources: dict[tuple[object, ...], Source] = {}
         self._doubtful: list[Pass] = []  # which the next step has to confirm
-        self._relays = WeakKeyDictionary[Any, _Relay]()
+        self._proxies = WeakKeyDictionary[Any, _SamplerProxy]()
 
     def begin_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
-        """Return what the script iterates over."""
+        """Start an observed iteration over `loader`, and return its iterator."""
         sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
         key = id(loader.dataset), type(sampler), getattr(loader.batch_sampler, "batch_size", None)
         source = self._sources.get(key) or Source(loader.dataset)
-        relay = self._relays.setdefault(loader, _Relay())
+        proxy = self._proxies.setdefault(loader, _SamplerProxy())
         self._passes = [each for each in self._passes if each.is_open or each.is_pending]
-        began = Pass(self, loader, key, source, relay, len(self._passes))
+        began = Pass(self, loader, key, source, proxy, len(self._passes))
         self._passes.append(began)
-        return _Batches(began)
+        return _LoaderIterator(began)
 
     def is_watched(self, loader: DataLoader[Any]) -> bool:
-        """Return whether a pass that begins now has to go through `begin_pass`."""
-        return torch.is_grad_enabled() or (loader.persistent_workers and loader in self._relays)
+        """Return whether a new iteration over `loader` has to be observed."""
+        return torch.is_grad_enabled() or (loader.persistent_workers and loader in self._proxies)
 
     @property
     def is_in_pass(self) -> bool:
-        """True while the script trains on a pass."""
+        """True while the script is iterating over a training loader."""
         return any(each.trains and (each.is_open or each.is_pending) for each in self._passes)
 
     @property
     def has_begun_pass(self) -> bool:
-        """True if the script has a batch, and has made no step in any pass that is open."""
+        """True if the script has fetched a batch, but not stepped yet in any open iteration."""
         opened = [each for each in self._passes if each.is_open]
         return any(each.unused for each in opened) and not any(each.steps for each in opened)
 
     def trains_on(self, loader: Any) -> bool:
-        """Return whether the latest pass over `loader` trains."""
+        """Return whether the latest iteration over `loader` is used for training."""
         return next((each.trains for each in self._passes[::-1] if each.loader is loader), False)
 
     def forget(self) -> None:
@@ -156,7 +156,7 @@ class Loaders:
 
     @property
     def has_skipped_parts(self) -> bool:
-        """True if the script has made no step with parts of batches, and then one with a whole."""
+        """True if the script has skipped smaller batches, and then stepped on a whole one."""
         return any(each.was_refused and each.trains for each in self._passes)
 
 
@@ -169,7 +169,7 @@ class Pass:
         loader: Any,
         key: tuple[object, ...],
         source: Source,
-        relay: _Relay,
+        proxy: _SamplerProxy,
         number: int,
     ) -> None:
         steps = loaders.steps
@@ -189,7 +189,7 @@ class Pass:
         """whether no step has followed the first parts that it gave"""
         self._loaders = loaders
         self.loader = loader
-        self._relay = relay
+        self._proxy = proxy
         self._number = number
         self._numbers: Stream | None = None
         self._is_stream = isinstance(loader.dataset, IterableDataset)
@@ -208,22 +208,22 @@ class Pass:
     def _begin_loading(self) -> Any:
         """Return torch's iterator, which asks this pass for the samples of each batch."""
         loader = self.loader
-        self._relay.indices = self._indices
-        self._relay.sampler = self._sampler
+        self._proxy.indices = self._indices
+        self._proxy.sampler = self._sampler
         name = self._name
-        stand_in: Any = self._relay
+        stand_in: Any = self._proxy
         if self._is_stream:
             name = "collate_fn"
-            stand_in = self._relay.collating(loader)
+            stand_in = self._proxy.collating(loader)
         own = vars(loader)[name]
         vars(loader)[name] = stand_in
         try:
-            with self._common_numbers() if self._is_stream else nullcontext():
+            with self._common_random_state() if self._is_stream else nullcontext():
                 return self._loaders.iterate(loader)
         finally:
             vars(loader)[name] = own
 
-    def _common_numbers(self) -> AbstractContextManager[None]:
+    def _common_random_state(self) -> AbstractContextManager[None]:
         if self._numbers is None and self._loaders.numbers is not None:
             self._numbers = self._loaders.numbers(self.began_at, self._number)
         return nullcontext() if self._numbers is None else self._numbers.drawn_from()
@@ -285,7 +285,9 @@ class Pass:
 
     def _indices(self) -> Iterator[Any]:
         """Yield this worker's samples for each batch that the script has not got yet."""
-        for number, batch in enumerate(chain([*self._loading], self._choose()), self._given):
+        for number, batch in enumerate(
+            chain([*self._loading], self._sample_batches()), self._given
+        ):
             steps = self._loaders.steps
             if steps is not None and _size_of(batch) > 1:
                 own = self._bounds(number).of(len(batch), steps.least)
@@ -293,27 +295,29 @@ class Pass:
             else:
                 yield batch
 
-    def _choose(self) -> Iterator[Any]:
+    def _sample_batches(self) -> Iterator[Any]:
         """Yield the sampler's further batches, which are the same at all workers."""
         end = object()
         while True:
-            with self._common_numbers():
+            with self._common_random_state():
                 self._chosen = iter(self._sampler) if self._chosen is None else self._chosen
-                if (place := self._place_to_take()) is not None:
+                if (place := self._rank_for_reordering()) is not None:
                     is_endless = not isinstance(self._sampler, Sized)
-                    self._chosen = _other_batches(self._chosen, self._latest, is_endless, *place)
+                    self._chosen = _reorder_for_worker(
+                        self._chosen, self._latest, is_endless, *place
+                    )
                 batch = next(self._chosen, end)
             if batch is end:
                 return
             if not self.source.size:
-                self.source.has_groups = _size_of(batch) > 1 and _repeats_all(batch)
+                self.source.has_groups = _size_of(batch) > 1 and _repeats_every_sample(batch)
             self.source.size = max(self.source.size, _size_of(batch))
             self._latest = batch
             self._loading.append(batch)
             yield batch
 
-    def _place_to_take(self) -> tuple[int, int] | None:
-        """Return `Steps.place` when it is time to take other batches than the other workers."""
+    def _rank_for_reordering(self) -> tuple[int, int] | None:
+        """Return (rank, workers) once, when this worker has to reorder its batches; else None."""
         steps = self._loaders.steps
         if steps is None or not self.trains or self._is_reordered or steps.place[1] == 1:
             return None
@@ -322,11 +326,11 @@ class Pass:
 
     def _next_of_stream(self) -> Any:
         steps = self._loaders.steps
-        if (place := self._place_to_take()) is not None:
-            self.inner = _delayed(self.inner, DELAY * place[0])
+        if (place := self._rank_for_reordering()) is not None:
+            self.inner = _rotate_batches(self.inner, DELAY * place[0])
         self.source.size = self.loader.batch_size or 1
-        self._relay.set_part(self._bounds(self._given), steps.least if steps else 1)
-        with self._common_numbers():
+        self._proxy.set_part(self._bounds(self._given), steps.least if steps else 1)
+        with self._common_random_state():
             return next(self.inner)
 
     def close(self, is_complete: bool) -> None:
@@ -335,8 +339,8 @@ class Pass:
             return
         self.is_open = False
         self.inner = None
-        if self._relay.indices == self._indices:
-            self._relay.indices = None
+        if self._proxy.indices == self._indices:
+            self._proxy.indices = None
         self.is_abandoned = not is_complete and 0 < self.unused <= 2 and self._given <= 2
         is_used_up = not self.unused and not (is_complete and self.source.ahead)
         self.is_pending = self.trains and not is_used_up
@@ -344,13 +348,13 @@ class Pass:
             self._loaders.on_pass_end(is_complete)
 
 
-class _Batches:
+class _LoaderIterator:
     """The script's iterator over a loader. It closes the pass when the script drops it."""
 
     def __init__(self, watched: Pass) -> None:
         self._pass = watched
 
-    def __iter__(self) -> _Batches:
+    def __iter__(self) -> _LoaderIterator:
         return self
 
     def __next__(self) -> Any:
@@ -366,7 +370,7 @@ class _Batches:
         self._pass.close(is_complete=False)
 
 
-class _Relay:
+class _SamplerProxy:
     """Stands in for the sampler of one loader. Processes that load may outlive a pass, and keep it.
 
     A stream has no sampler. There the part is cut out before the samples are collated.
@@ -416,15 +420,18 @@ def _size_of(batch: Any) -> int:
     return len(batch) if isinstance(batch, list | range) or is_array else 1
 
 
-def _repeats_all(batch: Any) -> bool:
+def _repeats_every_sample(batch: Any) -> bool:
     return all(len([*run]) > 1 for _, run in groupby(map(repr, batch)))
 
 
-def _other_batches(
+def _reorder_for_worker(
     batches: Iterator[Any], latest: Any, is_endless: bool, me: int, workers: int
 ) -> Iterator[Any]:
-    """Yield the rest of a pass in another order for each worker. Equal batches stay together, also
-    with the `latest` one, and the last batch, which may be short, stays last."""
+    """Yield the remaining batches of an epoch, in a different order for each worker.
+
+    Equal batches stay together, also with the `latest` one. The last batch, which may be short,
+    stays last.
+    """
     runs = ([*run] for _, run in groupby(chain([latest], batches), repr))
     yield from next(runs)[1:]
     if is_endless:
@@ -435,7 +442,7 @@ def _other_batches(
     yield from chain.from_iterable([*rest[start:-1], *rest[:start], *rest[-1:]])
 
 
-def _delayed(batches: Iterator[Any], count: int) -> Iterator[Any]:
+def _rotate_batches(batches: Iterator[Any], count: int) -> Iterator[Any]:
     """Yield the first `count` batches last."""
     first = [*islice(batches, count)]
     yield from batches

@@ -32,9 +32,9 @@ def is_sum(loss: Tensor) -> bool:
 
 
 def compared_counts(loss: Tensor) -> set[int]:
-    """Return each n for which the loss compares each of n computed vectors with n others.
+    """Return the sizes n of the pairwise similarity or distance matrices in the graph of `loss`.
 
-    A contrastive loss does that with the samples of a batch.
+    A contrastive loss has one over the samples of a batch.
     """
     counts = set()
     for node in _nodes_of(loss):

@@ -1,4 +1,4 @@
-"""Let what a script does once happen once.
+"""Let only one worker do a script's one-time work, such as preparing data and uploading.
 
 The first worker of each machine is its *main process*. It prepares the data before the others look
 for them, and they can wait for it later. Only worker 0 uploads, and logs to a tracker's server.
@@ -56,7 +56,7 @@ class Turns:
             preparing.say(moment)
 
     def say_prepared(self) -> None:
-        """Tell the others that the script has its data, because it reads them now."""
+        """Tell the other workers of this machine that the script's data are prepared."""
         self._say(PREPARED)
 
     def say_ended(self) -> None:
@@ -81,8 +81,10 @@ class Turns:
                 preparing.wait_for(worker, ARRIVED)
 
     def wait_for_main(self, name: str, is_worth_it: Callable[[int], bool]) -> None:
-        """Wait until the main process has made as many calls with this `name`, or has ended, or
-        until `is_worth_it` says no of it."""
+        """Wait until the machine's main process has reached the barrier `name`, or has ended.
+
+        Give up as soon as `is_worth_it`, called with that worker's id, returns False.
+        """
         world = here()
         if world.folder is None or len(world.here or range(world.n)) == 1:
             return

@@ -1,4 +1,4 @@
-"""Give all workers the same model where their script looks at it, such as to test or save it.
+"""Give all workers the same model whenever their script evaluates or saves it.
 
 A worker's own model is nearly the common one. At a *meeting*, each worker sends what the others
 lack, waits for theirs, and takes the common model. It gets its unsent changes back before its next
@@ -35,7 +35,7 @@ WATCHED = 8
 
 
 class Meetings:
-    """The meetings of one worker, whose `optimizers` train `model`.
+    """Synchronises this worker's `model` with all peers before the script evaluates or saves it.
 
     `meanwhile` is called while it waits, and returns whether a peer has yet to reach its step.
     """
@@ -59,30 +59,30 @@ class Meetings:
         self._has_waited = False
         self._rest: Vector | None = None  # while the model is the common one
         self._anchors: list[tuple[dict[str, Any], Tensor]] = []
-        self._values = self._sample()
+        self._values = self._sample_parameters()
 
     @property
     def has_common_model(self) -> bool:
-        """True from a meeting until the next step."""
+        """True while the model holds the workers' common parameters, until the next step."""
         return self._rest is not None
 
-    def _sample(self) -> list[Tensor]:
+    def _sample_parameters(self) -> list[Tensor]:
         """Return some values of the model. They stay on its device, so nothing waits for a GPU."""
         watched = self._learnable[:: max(1, len(self._learnable) // WATCHED)]
         flat = [each.detach().reshape(-1) for each in watched]
         return [each[:: len(each) // 16 | 1].clone() for each in flat]
 
-    def _is_as_trained(self) -> bool:
+    def _is_model_unchanged(self) -> bool:
         """Return whether the script has left the parameters as the latest step has. It may have put
         others in their place, such as a running average."""
-        pairs = zip(self._sample(), self._values, strict=True)
+        pairs = zip(self._sample_parameters(), self._values, strict=True)
         return all(
             (now.dtype, now.device) == (then.dtype, then.device) and torch.equal(now, then)
             for now, then in pairs
         )
 
     def before_step(self) -> None:
-        """Give this worker its own changes back."""
+        """Restore the local changes that were set aside when the common model was loaded."""
         if self._rest is not None:
             self._session.give_back(self._rest)
         for state, anchor in self._anchors:
@@ -91,33 +91,35 @@ class Meetings:
         self._anchors = []
 
     def after_step(self, step: int) -> None:
-        """Note that the model is that of this step."""
+        """Record that `step` is done, and sample the parameters to detect later changes."""
         self._step = step
         self._is_flushed = False
         self._has_waited = False
-        self._values = self._sample()
+        self._values = self._sample_parameters()
 
     @property
     def _flush_s(self) -> float:
         return end_s(time.perf_counter() - self._began_s)
 
     def flush(self) -> None:
-        """Begin to send what the peers need for a meeting, without waiting."""
-        if not self._is_flushed and self._is_as_trained():
+        """Start sending this worker's unsent changes to the peers, without waiting."""
+        if not self._is_flushed and self._is_model_unchanged():
             self._is_flushed = True
             self._session.flush(self._flush_s)
-            self._values = self._sample()
+            self._values = self._sample_parameters()
 
     def meet(self, saves: bool, is_likely: bool) -> None:
-        """Take the common model if there is time for that. The script `saves` it next, or it
-        `is_likely` to test it, or it has only ended a pass."""
+        """Wait for the peers' changes and load the common model, if the time budget allows it.
+
+        The script `saves` the model next, or `is_likely` to test it, or has only ended a pass.
+        """
         start_s = time.perf_counter()
         is_rare = saves and not self._step - RARE_STEPS < self._saved_at < self._step
         if saves:
             self._saved_at = self._step
         credit_s = CREDIT_S + CREDIT_SHARE * (start_s - self._began_s)
         has_credit = self._spent_s < (credit_s if is_likely else PASS_SHARE * credit_s)
-        if self.has_common_model or not (has_credit or is_rare) or not self._is_as_trained():
+        if self.has_common_model or not (has_credit or is_rare) or not self._is_model_unchanged():
             return
         self.flush()
         for_peers_s = self._wait()
@@ -140,7 +142,7 @@ class Meetings:
         return reached_s - start_s
 
     def end(self) -> None:
-        """Prepare a merge that takes nothing from the model any more, which is the script's own."""
+        """Flush the last changes before the merge, and ignore later writes to the model."""
         if not self.has_common_model:
             self.flush()
         if self._is_flushed:

@@ -27,14 +27,14 @@ def parameters_of(optimizers: Iterable[Optimizer]) -> list[Tensor]:
 
 
 class Model:
-    """The modules that have the `learnable` tensors. The `known` ones are preferred."""
+    """The script's modules that own the `learnable` tensors; `known` ones are searched first."""
 
     def __init__(self, learnable: Sequence[Tensor], known: Sequence[nn.Module] = ()) -> None:
         self.learnable = [*learnable]
         self._ids = {id(each) for each in learnable}
-        self.modules, loose = _cover(learnable, known)
+        self.modules, loose = _find_owning_modules(learnable, known)
         if loose:
-            found, loose = _cover(loose, _outermost_modules(self._ids))
+            found, loose = _find_owning_modules(loose, _outermost_modules(self._ids))
             self.modules += found
         self._main = {
             id(each)
@@ -77,7 +77,8 @@ class Model:
             copies[id(module)] = copy
             vars(copy).update(vars(module))
             vars(copy)["_parameters"] = {
-                name: self._stand_in(each, copies) for name, each in module._parameters.items()
+                name: self._frozen_unless_trained(each, copies)
+                for name, each in module._parameters.items()
             }
             vars(copy)["_modules"] = {
                 name: None if each is None else self._outline_of(each, copies)
@@ -86,7 +87,7 @@ class Model:
         outline: nn.Module = copies[id(module)]
         return outline
 
-    def _stand_in(self, parameter: Any, copies: dict[int, Any]) -> Any:
+    def _frozen_unless_trained(self, parameter: Any, copies: dict[int, Any]) -> Any:
         """Return a parameter that no optimizer trains as a frozen one with the same memory."""
         if type(parameter) is not nn.Parameter or id(parameter) in self._ids:
             return parameter
@@ -94,7 +95,7 @@ class Model:
         return copies.setdefault(id(parameter), frozen)
 
 
-def _cover(
+def _find_owning_modules(
     tensors: Sequence[Tensor], modules: Iterable[nn.Module]
 ) -> tuple[list[nn.Module], list[Tensor]]:
     """Return modules that have these tensors, in their order, and the tensors that none has."""

@@ -27,7 +27,7 @@ CATCH_UP_S = 10.0
 
 
 class Bounds(NamedTuple):
-    """A part of a step's samples, between 0 and 1. `rounding` is the same at all workers."""
+    """A worker's slice of a batch, as fractions from 0 to 1. All workers use one `rounding`."""
 
     low: float = 0.0
     high: float = 1.0
@@ -38,7 +38,7 @@ class Bounds(NamedTuple):
         return self.high - self.low
 
     def of(self, count: int, least: int = 1) -> slice:
-        """Return this part of so many items. It has `least` of them, also if others have those."""
+        """Return this slice of `count` items, widened to `least` items even if slices overlap."""
         start, stop = (math.floor(each * count + self.rounding) for each in (self.low, self.high))
         stop = min(count, max(stop, start + least))
         return slice(max(0, min(start, stop - least)), stop)
@@ -49,7 +49,7 @@ NOTHING = Bounds(0.0, 0.0)
 
 
 class Peer(NamedTuple):
-    """A living worker with the same data, which has made so many steps of `step_s` each."""
+    """The progress of a living peer with the same data: its step, step time and batch share."""
 
     step: int
     step_s: float
@@ -62,7 +62,7 @@ class Peer(NamedTuple):
 
 
 def weight_at(claims: Sequence[Claim], step: int) -> float:
-    """Return the weight that these claims give a worker for the step after so many others."""
+    """Return a worker's relative share of the batch at `step`, from its announced `claims`."""
     due = [each for each in claims if each.step <= step]
     return (due or claims[:1] or [Claim(0, 0.0)])[-1].weight
 
@@ -84,7 +84,7 @@ def shares_of(weights: Mapping[int, float], least: float) -> dict[int, float]:
 
 
 class Parts:
-    """The parts of all workers as worker `me` sees them. It begins with these `claims`.
+    """Splits each batch among the workers by the weights that they announce (`claims`).
 
     The caller keeps the attributes up to date.
     """
@@ -103,11 +103,11 @@ class Parts:
         """the steps for which a loader may have chosen the samples already"""
 
     def bounds(self, step: int) -> Bounds:
-        """Return this worker's part of the step that comes after so many others."""
+        """Return this worker's slice of the batch at `step`, counted from 0."""
         weights = {self.me: weight_at(self.claims, step)}
         for worker, peer in self.peers.items():
             is_over = peer.has_ended and peer.step <= step
-            if not (is_over or self._is_far(self.step - peer.step, self.step_s)):
+            if not (is_over or self._is_large_lag(self.step - peer.step, self.step_s)):
                 weights[worker] = weight_at(peer.part.claims, step)
         shares = shares_of(weights, self.least)
         if self.me not in shares:
@@ -125,39 +125,48 @@ class Parts:
 
     @property
     def latest_start(self) -> int:
-        """The latest step at which a peer's claims begin."""
+        """The highest step among the peers' first announcements of a batch share."""
         claims = [each.part.claims for each in self.peers.values()]
         return max((each[0].step for each in claims if each), default=0)
 
     @property
     def lag(self) -> int:
-        """The steps that this worker lacks, beyond those by which reports may be off."""
+        """How many steps this worker is behind the leading peer, allowing for stale reports."""
         lead = self.lead
-        return 0 if lead is None else max(0, lead.step - self.step - self._slack(lead.step_s))
+        return (
+            0 if lead is None else max(0, lead.step - self.step - self._tolerated_lag(lead.step_s))
+        )
 
-    def _slack(self, step_s: float) -> int:
+    def _tolerated_lag(self, step_s: float) -> int:
         return max(SLACK_STEPS, math.ceil(SLACK_S / (step_s or self.step_s or SLACK_S)))
 
-    def _is_far(self, steps: int, step_s: float) -> bool:
+    def _is_large_lag(self, steps: int, step_s: float) -> bool:
         return steps > BEHIND_STEPS and steps * step_s > BEHIND_S
 
     def _is_far_behind(self, lead: Peer) -> bool:
-        """The shorter of the two workers' steps counts, because one may have included a pause."""
+        """Return whether this worker is too far behind `lead` to keep a share of the batch.
+
+        The shorter of the two workers' steps counts, because one may have included a pause.
+        """
         known_s = [each for each in (lead.step_s, self.step_s) if each]
-        return self._is_far(lead.step - self.step, min(known_s, default=0.0))
+        return self._is_large_lag(lead.step - self.step, min(known_s, default=0.0))
 
     def laggards(self, by: int | None = None) -> list[int]:
-        """Return the training peers that lack more than so many steps, but are not far behind.
-        By default that is as many as workers in step may differ by."""
-        by = self._slack(self.step_s) if by is None else by
+        """Return the training peers that are more than `by` steps behind, but not far behind.
+
+        By default, `by` is the usual difference between workers that keep up.
+        """
+        by = self._tolerated_lag(self.step_s) if by is None else by
         lags = {worker: self.step - peer.step for worker, peer in self.peers.items() if peer.trains}
         return [
-            each for each, lag in lags.items() if lag > by and not self._is_far(lag, self.step_s)
+            each
+            for each, lag in lags.items()
+            if lag > by and not self._is_large_lag(lag, self.step_s)
         ]
 
     @property
     def is_early(self) -> bool:
-        """True if this worker has no part yet, and has overtaken those that train."""
+        """True if this worker has no share of the batch yet, and is ahead of those that train."""
         others = [each.step for each in self.peers.values() if each.trains]
         return not weight_at(self.claims, self.step) and self.step > max(others, default=math.inf)
 
@@ -172,7 +181,7 @@ class Parts:
     # this worker's claims
 
     def withdraw_or_return(self, speed: float) -> None:
-        """Claim nothing if this worker is far behind, and a part again once it has caught up."""
+        """Give up this worker's batch share if it is far behind; take one once it has caught up."""
         lead = self.lead
         is_needed = not any(each.trains for each in self.peers.values())
         if self.claims[-1].weight:
@@ -182,8 +191,7 @@ class Parts:
             self.claim(self._fair_weight(speed), self.step if is_needed else None)
 
     def adapt(self, speed: float, tolerance: float) -> None:
-        """Claim the weight that suits this `speed`, unless the present one is within `tolerance`
-        of it."""
+        """Fit this worker's batch share to its `speed`, if it is off by more than `tolerance`."""
         latest = self.claims[-1]
         if not latest.weight or latest.step > self.step:
             return
@@ -196,9 +204,12 @@ class Parts:
         return speed / fmean([speed, *others]) if speed and all(others) else 1.0
 
     def claim(self, weight: float, step: int | None = None) -> None:
-        """Claim this weight from `step` on. By default, all workers hear of it in time."""
+        """Announce this worker's relative batch share from `step` on.
+
+        The default step is late enough for all peers to hear of it.
+        """
         if step is None:
             lead = self.lead or Peer(self.step, self.step_s, Part())
-            step = max(self.step, lead.step) + self._slack(lead.step_s) + self.ahead
+            step = max(self.step, lead.step) + self._tolerated_lag(lead.step_s) + self.ahead
         earlier = [each for each in self.claims if each.step < step]
         self.claims = (*earlier[1 - MAX_CLAIMS :], Claim(step, weight))

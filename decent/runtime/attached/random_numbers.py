@@ -19,7 +19,7 @@ from decent.schedule import stream
 
 
 class Stream:
-    """The numbers of Python, NumPy and torch on the CPU that follow from one `seed`."""
+    """A separate state of the CPU random generators of Python, NumPy and torch, from one `seed`."""
 
     def __init__(self, seed: int) -> None:
         self._states = (
@@ -52,18 +52,21 @@ class RandomNumbers:
         return int(stream(self._seed, *names).integers(2**32))
 
     def for_sampler(self, step: int, number: int) -> Stream:
-        """Return the numbers for a pass that begins at `step`, while `number` others are open."""
+        """Return the random stream for the sampler of an epoch that begins at `step`.
+
+        `number` is how many other iterations over loaders are open.
+        """
         return Stream(self._seed_for("sampler", step, number))
 
     def use_own(self, step: int) -> None:
-        """Let the script draw other numbers than at other workers, from this step on."""
+        """Seed the global random generators differently at each worker, from `step` on."""
         if not self._are_own:
             self._are_own = True
             seed = self._seed_for("worker", self._me, step)
             set_seeds(seed, seed, seed)
 
     def use_common(self, step: int) -> None:
-        """Let it draw the same numbers at all workers."""
+        """Seed the global random generators alike at all workers, from `step` on."""
         if self._are_own:
             self._are_own = False
             seed = self._seed_for("all", step)

@@ -39,7 +39,7 @@ FIRST_PARTS = 4
 
 
 class Script:
-    """The script of this process. `hooks` calls the methods `on_…`."""
+    """Observes the user's script; the patches in `hooks` call its `on_…` methods."""
 
     def __init__(self) -> None:
         self.is_observed = True
@@ -80,7 +80,7 @@ class Script:
         self._learnable[optimizer] = learnable
 
     def on_step(self, optimizer: Optimizer, step: Callable[[], Any], closure: Any) -> Any:
-        """Make a `step` of the optimizer, unless this worker hurries."""
+        """Run the optimizer's `step`, or skip it while this worker catches up with the run."""
         if not self._before_step(optimizer):
             return step()
         try:
@@ -99,7 +99,7 @@ class Script:
         """Return whether this step belongs to the training; begin one if it is time."""
         if not self._observes_process or self._stepping or optimizer not in self._learnable:
             return False
-        with self._inside():
+        with self._in_decent_code():
             if self._begins_training(optimizer):
                 self._begin(optimizer)
             training = self.training
@@ -180,12 +180,12 @@ class Script:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def after_step(self, optimizer: Optimizer) -> None:
-        """Count a step for the first optimizer of the training, or one that steps again before."""
+        """Count a training step. Several optimizers that step once each count as one step."""
         training = self.running
         if training is None or optimizer not in training.optimizers:
             return
         self.steps_made += 1
-        with self._inside():
+        with self._in_decent_code():
             if self._stepped and optimizer not in self._stepped:
                 self._stepped.append(optimizer)
                 training.on_other_step()
@@ -245,32 +245,32 @@ class Script:
         return batches
 
     def _on_pass_end(self, may_wait: bool) -> None:
-        if self.training is not None and self._is_script_of_training:
+        if self.training is not None and self._is_call_from_script:
             # A script that drops its iterator cannot be given an error. Its next step raises it.
-            with self._inside(), nullcontext() if may_wait else suppress(DecentError):
+            with self._in_decent_code(), nullcontext() if may_wait else suppress(DecentError):
                 self.training.on_pass_end(may_wait)
 
     def on_look(self, module: nn.Module | None, saves: bool) -> None:
-        """Note that the script tests or `saves` a module, or all that it trains."""
+        """Synchronise the model before the script evaluates or `saves` a `module` (None: all)."""
         training = self.training
-        if training is None or not self._is_script_of_training:
+        if training is None or not self._is_call_from_script:
             return
         if module is None or training.model.is_main_part(module):
-            with self._inside():
+            with self._in_decent_code():
                 training.look(saves)
 
     @property
     def _observes_process(self) -> bool:
-        """False in a process that was forked during a training. One that was before may train."""
+        """Whether this process is observed; not if it was forked during a training."""
         return self.is_observed and (self.running is None or os.getpid() == self._pid)
 
     @property
-    def _is_script_of_training(self) -> bool:
+    def _is_call_from_script(self) -> bool:
         is_own = os.getpid() == self._pid and threading.current_thread() is self._thread
         return is_own and self.is_observed and not (self._depth or self._stepping)
 
     @contextmanager
-    def _inside(self) -> Iterator[None]:
+    def _in_decent_code(self) -> Iterator[None]:
         self._depth += 1
         try:
             yield
@@ -280,7 +280,7 @@ class Script:
     # for frameworks
 
     def expect(self, framework: Framework) -> None:
-        """Take what a framework knows about the training that it begins."""
+        """End the current training, and store the `framework`'s settings for the next one."""
         self.merge()
         self.framework = framework
         if self.training is not None:
@@ -296,17 +296,17 @@ class Script:
     def merge(self) -> None:
         """End the training, and give the script the merged model."""
         if self.training is not None:
-            with self._inside():
+            with self._in_decent_code():
                 self.training.merge()
             self.files.hide_writes(False)
 
     def wait_for_main(self, name: str) -> None:
-        """Wait until the main process has made as many calls with this `name`."""
+        """Wait until the machine's main process has reached the barrier `name`."""
         training = self.training
         if training is None or training.is_merged:
             self.turns.wait_for_main(name, lambda worker: True)
         else:
-            with self._inside():
+            with self._in_decent_code():
                 training.flush()
                 self.turns.wait_for_main(name, training.may_wait_for)
 
@@ -323,7 +323,7 @@ class Script:
     # the end
 
     def on_own_gossip(self) -> None:
-        """Leave the script alone from now on."""
+        """Stop observing the script, because it creates a `Gossip` of its own."""
         if not self.has_own_gossip:
             self.has_own_gossip = True
             self.merge()
@@ -347,7 +347,7 @@ class Script:
         if self.training is None or has_failed or here().stop.asked or os.getpid() != self._pid:
             return
         self.turns.say_ended()
-        with self._inside():
+        with self._in_decent_code():
             self.training.leave_behind(self._kinds)
         self.files.end(here().me if here().asked_for_rank else None)
 

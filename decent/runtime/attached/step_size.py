@@ -32,7 +32,7 @@ EVERY = 8
 
 
 class StepSize:
-    """Measures `factor` for these `optimizers`, which are Adam or like it."""
+    """Estimates the learning-rate `factor` that makes up for a smaller batch under Adam."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.factor = 1.0
@@ -48,7 +48,7 @@ class StepSize:
         self._noise = 0.0
 
     def on_step(self, share: float) -> None:
-        """Take the gradients of a step with this share of the samples."""
+        """Update `factor` from the gradients of a step on the fraction `share` of the batch."""
         self._steps += 1
         self._weights = self._memory * self._weights + 1
         self._inverse_shares = self._memory * self._inverse_shares + 1 / share

@@ -22,7 +22,7 @@ TRIAL_AFTER_S = 8.0
 
 
 class Timing:
-    """Times the steps of one worker. The first one, which was whole, has taken `first_s`."""
+    """Times the steps of one worker. `first_s` is the time of its first step, on a whole batch."""
 
     def __init__(self, first_s: float, now_s: float) -> None:
         self.step_s = 0.0
@@ -75,14 +75,14 @@ class Timing:
     # against one worker alone
 
     def wants_trial(self, now_s: float) -> bool:
-        """Return whether it is time to make a whole step, and to call `on_trial`."""
+        """Return whether to time a step on a whole batch now, to estimate the speed alone."""
         if self._steps < self._trial_at or self.elapsed_s(now_s) < TRIAL_AFTER_S:
             return False
         self._trial_at = 4 * self._steps
         return True
 
     def on_trial(self, took_s: float, without_core_s: float) -> None:
-        """Note the time of a whole step. For some of it, other processes have had the core."""
+        """Record the time of a step on a whole batch, of which `without_core_s` was CPU wait."""
         alone_s = max(took_s / 4, took_s - without_core_s)
         self._whole_s = min(self._whole_s, alone_s) if self._is_whole_known else alone_s
         self._is_whole_known = True
@@ -91,7 +91,7 @@ class Timing:
 
     @property
     def alone_s(self) -> float:
-        """The time of a whole step. It is never more than in proportion to the samples."""
+        """The estimated time of a step on a whole batch, as this worker would take alone."""
         return min(self._whole_s, 1 / self.speed) if self.speed else self._whole_s
 
     def sooner(self, now_s: float) -> Sooner | None:

@@ -41,8 +41,8 @@ WAIT_SHARE = 0.5
 ROUGH, FINE = 0.25, 0.08
 """by how much a worker's weight may be off, at first and once the speeds are well known"""
 SAVED_BEFORE = (
-    "the script has saved each worker's own model, because workers meet for that only with the "
-    "default averaging. The merged model is in the run folder"
+    "the script has saved each worker's own model, because only the default averaging "
+    "synchronises the models before a save. The merged model is in the run folder"
 )
 ENDED_IN_REPLAY = (
     "the script has ended while it repeated the steps before its checkpoint, perhaps by early "
@@ -71,7 +71,7 @@ class Framework:
 
 @dataclass
 class Stored:
-    """What a checkpoint has about a `Training`."""
+    """The learning rates, and the reason for undivided batches, as stored in a checkpoint."""
 
     rates: list[float] = field(default_factory=list)
     whole_because: str = ""
@@ -130,7 +130,7 @@ class Training:
         first_s = arrived_s - (self._loaders.first_batch_s or arrived_s)
         is_late = world.rejoins and not world.phases
         claims = [Claim(0, 0.0) if is_late else Claim(first_step or 0, 1.0)]
-        with _own_settings(self.optimizers), unfrozen(self.model.learnable):
+        with _keeping_hyperparameters(self.optimizers), unfrozen(self.model.learnable):
             self.gossip = gossip = AttachedGossip(
                 self.model.outline,
                 self.optimizers,
@@ -178,7 +178,7 @@ class Training:
 
     @property
     def way(self) -> Way | None:
-        """What is divided; None until that is chosen."""
+        """How workers divide a step: by samples, by batches or not at all; None if undecided."""
         return None if self.choice is None else self.choice.way
 
     def _bounds(self, step: int) -> Bounds:
@@ -218,7 +218,7 @@ class Training:
 
     @property
     def place(self) -> tuple[int, int]:
-        """This worker's number among so many that take whole batches of other samples."""
+        """(rank, workers) if each worker reads different whole batches; otherwise (0, 1)."""
         takes_other_samples = self.way is Way.NOTHING and not self.has_privacy
         return (self._world.me, self._world.n) if takes_other_samples else (0, 1)
 
@@ -256,11 +256,11 @@ class Training:
         self.gradient_factor = 1.0
         self._is_saved = False
         has_pass_ended = self._loaders.on_step()
-        self._choose()
+        self._choose_division()
         if self.step == self._resumes_at:
             self._restore_rates()
         if share:
-            self._stored.rates = [float(group["lr"]) for group in _groups(self.optimizers)]
+            self._stored.rates = [float(group["lr"]) for group in _param_groups(self.optimizers)]
             self.gossip.count(self.step, loss, self._lr_factor(share))
         else:
             self.gossip.idle(max(self.step, self._resumes_at, self._lead_step()))
@@ -300,13 +300,13 @@ class Training:
             self._without_core_s = time_without_core_s()
 
     def _restore_rates(self) -> None:
-        """Take the learning rates of the checkpoint. A scheduler may have followed its tests."""
-        for group, rate in zip(_groups(self.optimizers), self._stored.rates, strict=False):
+        """Restore the checkpoint's learning rates, which may depend on earlier evaluations."""
+        for group, rate in zip(_param_groups(self.optimizers), self._stored.rates, strict=False):
             if isinstance(group["lr"], float):
                 group["lr"] = rate
 
-    def _choose(self) -> None:
-        """Choose what is divided after the first step, or give that up."""
+    def _choose_division(self) -> None:
+        """Decide how the workers divide each step, or fall back to whole batches if that fails."""
         sources = self._loaders.training
         if sources:
             per_step = max(1, sources[0].per_step or sources[0].first_step)
@@ -377,15 +377,15 @@ class Training:
         return self._step_size.factor * self._lr_ratio()
 
     def _lr_ratio(self) -> float:
-        """Return what gives a worker that trains behind the others their learning rate."""
+        """Return the factor that lowers a lagging worker's learning rate to the leading peer's."""
         lead = self._parts.lead
         own = self._stored.rates[0]
         if self.way is Way.NOTHING and lead is not None and self._lead_step() and self._parts.lag:
             return min(1.0, lead.part.rate / own) if own else 1.0
         return 1.0
 
-    def _exchange_news(self, at_once: bool = False) -> None:
-        """Tell the peers this worker's part, and take theirs."""
+    def _exchange_progress(self, at_once: bool = False) -> None:
+        """Send this worker's step and batch share to the peers, and fetch theirs."""
         now_s = time.perf_counter()
         if not self.gossip.peer_session or not (at_once or now_s > self._told_s + TELL_S):
             return
@@ -412,8 +412,8 @@ class Training:
                 self._skips_to = max(self._skips_to, self._lead_step())
 
     def _follow_peers(self) -> None:
-        """Hear from the peers, and wait or hurry to stay at their step."""
-        self._exchange_news()
+        """Exchange progress with the peers, and wait or skip ahead to stay at their step."""
+        self._exchange_progress()
         has_deadline = self._world.config.work.until is not None
         if self.framework.can_skip and (self.way is Way.NOTHING or has_deadline):
             self._skips_to = max(self._skips_to, self.gossip.target)
@@ -425,7 +425,7 @@ class Training:
             while not self.gossip.is_stopped and self._has_to_wait(time.perf_counter() < until_s):
                 time.sleep(min(POLL_S, max(0.001, self._timing.step_s / 4)))
                 self.gossip.attend()
-                self._exchange_news()
+                self._exchange_progress()
 
     def _has_to_wait(self, has_time: bool) -> bool:
         """Return whether this worker is too far ahead. It always waits for the first worker of its
@@ -440,7 +440,7 @@ class Training:
         """Return whether another worker can still reach this point of the script. A loop that waits
         for it calls this repeatedly."""
         self.gossip.attend()
-        self._exchange_news()
+        self._exchange_progress()
         return not (self.gossip.knows_all and self.gossip.is_past(worker, self.step))
 
     @contextmanager
@@ -453,7 +453,7 @@ class Training:
         self._stepped_s += waited_s
 
     def _while_meeting(self) -> bool:
-        self._exchange_news()
+        self._exchange_progress()
         self.gossip.attend()
         return bool(self._parts.laggards(0)) and not self.gossip.is_stopped
 
@@ -465,15 +465,15 @@ class Training:
         return not (self.gossip.has_ended or is_behind or self._world.stop.asked)
 
     def flush(self) -> None:
-        """Send the peers what they need for a meeting at this step."""
+        """Send the peers this worker's unsent changes, so that all can load the same model."""
         if self._meetings is not None and self._may_meet:
             with self._waiting():
-                self._exchange_news(at_once=not self._has_just_told)
+                self._exchange_progress(at_once=not self._has_just_reported)
                 self._meetings.flush()
 
     @property
-    def _has_just_told(self) -> bool:
-        """True if the latest news are recent enough. Only they say where a hurrying worker is."""
+    def _has_just_reported(self) -> bool:
+        """True if progress was sent to the peers a moment ago; never while catching up."""
         return time.perf_counter() < self._told_s + POLL_S and not self.hurries
 
     def look(self, saves: bool, is_likely: bool = True) -> None:
@@ -481,7 +481,7 @@ class Training:
         self._is_saved |= saves
         if self._meetings is not None and self._may_meet:
             with self._waiting():
-                self._exchange_news(at_once=not self._has_just_told)
+                self._exchange_progress(at_once=not self._has_just_reported)
                 self._meetings.meet(saves, is_likely)
 
     def _is_too_late(self) -> bool:
@@ -508,8 +508,10 @@ class Training:
             print(f"worker {self._world.me}: the script has the merged model from here on")
 
     def leave_behind(self, kinds: Sequence[tuple[torch.dtype, torch.device]]) -> None:
-        """Merge, because the script has gone on to other things. The model stays as the script has
-        left it; its parameters had these types and devices."""
+        """Take part in the merge, but leave the script's model unchanged.
+
+        `kinds` are the dtypes and devices that its parameters had during training.
+        """
         if self.is_merged or self.gossip.has_ended:
             return
         if self.is_replaying:
@@ -517,7 +519,7 @@ class Training:
         learnable = self.model.learnable
         own = [each.data for each in learnable]
         if self._meetings is not None:
-            self._exchange_news(at_once=True)
+            self._exchange_progress(at_once=True)
             self._meetings.end()
         elif self._is_saved and self.gossip.peer_session is not None:
             self.gossip.warn(SAVED_BEFORE)
@@ -536,17 +538,17 @@ class Training:
         self.gossip.close()
 
 
-def _groups(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
+def _param_groups(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
     return [group for optimizer in optimizers for group in optimizer.param_groups]
 
 
 @contextmanager
-def _own_settings(optimizers: Sequence[Optimizer]) -> Iterator[None]:
+def _keeping_hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[None]:
     """Keep the settings of the optimizers, such as their rates, while a checkpoint is restored. The
     script's schedulers begin at its first step."""
-    before = [dict(group) for group in _groups(optimizers)]
+    before = [dict(group) for group in _param_groups(optimizers)]
     yield
-    for group, settings in zip(_groups(optimizers), before, strict=True):
+    for group, settings in zip(_param_groups(optimizers), before, strict=True):
         for name in settings.keys() & {"lr", "momentum", "betas"}:
             if not isinstance(settings[name], Tensor):
                 group[name] = settings[name]

@@ -29,7 +29,10 @@ MAX_DEFERRED = 256
 
 
 class DriftTask:
-    """Updates the slots of `worker`, one chunk at a time, and publishes a new residual."""
+    """Applies pending momentum to parameter chunks that no exchange has touched for a while.
+
+    It also publishes the residual that training adds to the gradients.
+    """
 
     def __init__(self, worker: Worker, shared: SharedState) -> None:
         self._worker = worker
@@ -41,7 +44,7 @@ class DriftTask:
         """the local time of the next update"""
 
     def poll(self) -> None:
-        """Update what is due."""
+        """Update the stale parameter chunks if it is time, and the residual if it has changed."""
         worker = self._worker
         slots = worker.slots
         now_s = worker.context.now_s

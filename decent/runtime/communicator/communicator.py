@@ -118,7 +118,7 @@ class Communicator:
     # input and output, which `recording` writes down and `replay` replaces
 
     def _connected(self) -> tuple[Network, ChunkLock, int]:
-        """Return the network, the lock of the shared state, and the epoch of this process."""
+        """Return the network, the shared state's lock, and this process's incarnation number."""
         endpoints = Endpoints(Path(self.spec.folder), self.spec.topology, self.spec.phase)
         epoch = self.records.epoch(endpoints.find(self.spec.me).epoch)
         network = Network(self.spec, self.shared, endpoints, epoch, self.now)
@@ -231,11 +231,11 @@ class Communicator:
             elif message["do"] == "progress":
                 self._take_progress(message)
             elif message["do"] == "peers":
-                self._show_peers()
+                self._send_peer_progress()
             elif message["do"] == "finish":
                 self.worker.run_progress.finish = True
             elif message["do"] == "common":
-                self.worker.deferred.run("common", self._show_common, self.now())
+                self.worker.deferred.run("common", self._send_common_model, self.now())
             elif message["do"] == "flush":
                 self._note_new_steps()
                 self._continuous.sender.flush(message["within_s"])
@@ -266,7 +266,7 @@ class Communicator:
         if message["at_once"]:
             self.worker.membership.send_progress()
 
-    def _show_peers(self) -> None:
+    def _send_peer_progress(self) -> None:
         progress = self.worker.run_progress
         peers = {
             me: (peer.state == "dead", peer.epoch, progress.reports.get(me))
@@ -279,7 +279,7 @@ class Communicator:
         assert isinstance(self.worker.means, ContinuousMeans)
         return self.worker.means
 
-    def _show_common(self) -> None:
+    def _send_common_model(self) -> None:
         self._tell(common=self._continuous.common_model().data)
 
     def _checkpoint(self) -> None:
@@ -329,11 +329,11 @@ class Communicator:
             self.records.flush()
             for finding in self._findings():
                 finding.tell(self.worker)
-            self._name_left_out()
-            self._mention_drift()
+            self._log_excluded_workers()
+            self._log_drift_correction()
 
-    def _name_left_out(self) -> None:
-        """Write to the log, once for each worker, that means leave out its changes."""
+    def _log_excluded_workers(self) -> None:
+        """Log, once for each worker, that its updates are left out of the average as outliers."""
         for worker in sorted(self.worker.context.stats.left_out.keys() - self._named):
             self._named.add(worker)
             print(
@@ -342,8 +342,8 @@ class Communicator:
                 flush=True,
             )
 
-    def _mention_drift(self) -> None:
-        """Write to the log, once, that drift is corrected."""
+    def _log_drift_correction(self) -> None:
+        """Log once that the correction for workers with dissimilar data has been turned on."""
         if self.worker.context.stats.drift_rounds and not self._has_mentioned_drift:
             self._has_mentioned_drift = True
             print(

@@ -55,7 +55,7 @@ class CommunicatorFiles:
         self._writer = BackgroundWriter()
 
     def epoch(self, former: int) -> int:
-        """Return the epoch of this process, given that of the worker's `former` one.
+        """Return this process's incarnation number, given that of the worker's `former` process.
 
         A worker that resumes together with all others keeps the epoch in its checkpoint. Otherwise
         the epoch is new, and higher than the former one even if the clock was set back.
@@ -82,7 +82,7 @@ class CommunicatorFiles:
         self._writer.wait()
 
     def _read_checkpoint(self, span: Span, steps: int) -> Tree:
-        """Return the communicator's part of a checkpoint taken after so many local steps."""
+        """Load the communicator's checkpoint, and check that it was taken at local step `steps`."""
         tree = self._checkpoints.tree(span)
         taken_at = tree["clock"]["steps"]
         if taken_at != steps:

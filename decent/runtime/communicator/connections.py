@@ -32,7 +32,7 @@ REPEATS = 6
 """after so many payloads in vain, some 20 s, another connection is tried, even if signs of life
 arrive"""
 MORE_REPEATS = 2
-"""the same for the next connection"""
+"""further lost payloads after which the next connection is given up too"""
 RELAY_S = 300.0
 """how long a relay may be gone before silent peers behind it count as dead"""
 BUSY_S = 120.0
@@ -43,8 +43,10 @@ WAIT = Route("")
 
 
 class Finding(NamedTuple):
-    """News about a `peer` that no message has brought: there is a new connection to it, it is gone
-    for the reason `why`, or `silence_s` of its silence have a harmless cause."""
+    """A connection event: a `peer` was connected, is gone, or is silent for a harmless reason.
+
+    `why` says why it is gone. `silence_s` is the time that does not count towards its timeout.
+    """
 
     peer: int
     what: Literal["connected", "gone", "excused"]
@@ -52,7 +54,7 @@ class Finding(NamedTuple):
     silence_s: float = 0.0
 
     def tell(self, worker: Worker) -> None:
-        """Let `worker` act on this finding."""
+        """Pass this connection event to the membership protocol of `worker`."""
         if self.what == "connected":  # a peer that counts as dead gets no other message
             worker.membership.greet(worker.peers[self.peer])
         elif self.what == "gone":
@@ -107,7 +109,7 @@ class Connections:
         return self._findings
 
     def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
-        """End a peer that will not come, or that was removed. Return whether it is."""
+        """Give up a peer that will never start or was removed. Return whether it is gone."""
         is_awaited = peer.state == "expected" or not (peer.greeted or peer.state == "dead")
         is_remote = bool(self._spec.here) and peer.id not in self._spec.here
         if not (is_awaited or is_remote):
@@ -130,7 +132,7 @@ class Connections:
             search = self._searches[peer.id]
             search.heard(now_s)
             if peer.round_trip.repeats >= REPEATS:
-                return self._avoid_link(worker, peer, now_s)
+                return self._switch_to_relay(worker, peer, now_s)
             return search.start_again(now_s) and self.dial(worker, peer.id, now_s)
         excuse = Finding(peer.id, "excused", silence_s=min(passed_s, 2 * CHECK_S))
         if self._is_busy(peer):
@@ -149,9 +151,11 @@ class Connections:
             return False
         return not self._endpoints.find_proxy() and is_running(self._endpoints.find(peer.id).pid)
 
-    def _avoid_link(self, worker: Worker, peer: Peer, now_s: float) -> bool:
-        """Connect through a relay, because signs of life pass between two workers, but no payloads.
-        Return whether there is one."""
+    def _switch_to_relay(self, worker: Worker, peer: Peer, now_s: float) -> bool:
+        """Switch to a relay, because heartbeats reach `peer` but payloads do not.
+
+        Return whether a new connection was made.
+        """
         peer.round_trip.repeats = REPEATS - MORE_REPEATS
         route = self._searches[peer.id].next_relayed(now_s, self._routes_to(peer.id))
         if route is None:
@@ -224,7 +228,7 @@ class Connections:
                 self._tunnels[place] = Tunnels(
                     place, relays.token, self._spec.settings.run, self._spec.me, self._local
                 )
-        others = [each for place, each in self._tunnels.items() if not self._is_own(place)]
+        others = [each for place, each in self._tunnels.items() if not self._is_own_relay(place)]
         seen = next((each.outside for each in others if each.outside), "")
         outside = self._public_address(seen)
         if outside and not self._own.outside:
@@ -235,9 +239,9 @@ class Connections:
         """Return a key that sorts the most promising relay first. A peer always waits at its own,
         but it may not reach ours."""
         is_gone = bool(self._tunnels[place].gone_s)
-        return is_gone, peer not in self._owners[place], self._is_own(place)
+        return is_gone, peer not in self._owners[place], self._is_own_relay(place)
 
-    def _is_own(self, place: tuple[str, int]) -> bool:
+    def _is_own_relay(self, place: tuple[str, int]) -> bool:
         """Return whether the relay at a host and port is that of this machine."""
         return self._spec.me in self._owners[place]
 
@@ -264,8 +268,7 @@ class Connections:
         return time.perf_counter() < max(gone_s) + RELAY_S
 
     def note_path(self, worker: Worker, peer: int, arrival: Arrival) -> None:
-        """Tell people, if it has changed, whether a peer is connected through a relay. `arrival` is
-        a message from it."""
+        """Log when a peer's messages, such as `arrival`, switch between direct and relayed."""
         relayed = self._is_relayed(arrival)
         if relayed == (peer in self._relayed) or peer in self._spec.here or not self._tunnels:
             return

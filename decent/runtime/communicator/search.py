@@ -16,7 +16,7 @@ from typing import NamedTuple
 TRY_S = 1.5
 """how long an address is tried that accepts no connection. Doubles after each round"""
 CONNECTED_S = 10.0
-"""the same for an address that accepts connections: a busy peer may take so long to answer"""
+"""how long an address is tried that accepts connections: a busy peer may be slow to answer"""
 AGAIN_S = 300.0
 """how long a peer is reached through a relay before the other routes are tried again. Doubles each
 time"""

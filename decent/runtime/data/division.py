@@ -65,7 +65,7 @@ class Pace(Enum):
 
 
 class Run(Protocol):
-    """The progress of the run, as `progress.RunProgress` describes it."""
+    """The run's step counter, as a `Division` uses it; `RunProgress` implements this."""
 
     planned: int | None
     is_over: bool
@@ -79,7 +79,7 @@ class Run(Protocol):
 
 @dataclass(frozen=True)
 class LoaderData:
-    """The `samples` of a loader, which are first divided into so many `lanes`."""
+    """A loader's data set: its size, its order, and the number of worker shards (`lanes`)."""
 
     samples: int
     fingerprint: int
@@ -92,13 +92,15 @@ class LoaderData:
 
     @property
     def lengths(self) -> list[int]:
-        """The samples of each lane in one epoch."""
+        """The number of samples in each worker's shard of one epoch."""
         return [len(range(lane, self.samples, self.lanes)) for lane in range(self.lanes)]
 
 
 class Division:
-    """Reads a loader's `data` by leases, once `begin` was called. Until then, and in passes that do
-    not train, the loader reads its own lane."""
+    """Divides the epochs of one loader among the workers, so that faster ones read more.
+
+    Before `begin`, and in passes that do not train, the loader reads its own fixed shard.
+    """
 
     def __init__(self, data: LoaderData) -> None:
         self.data = data
@@ -127,7 +129,7 @@ class Division:
         self._is_uneven = False  # whether a pass may have other than `len(loader)` batches
 
     def begin(self, run: Run, owner: Owner) -> None:
-        """Read by leases from now on: before a pass, or at the first step of the first one."""
+        """Start dividing the samples by speed. Call it before a pass, or at the first step."""
         self._run = run
         self._source = SampleSource.LEASES
         if self.data.lanes == 1:  # no other worker has these data
@@ -170,7 +172,7 @@ class Division:
 
     @property
     def samples_in_step(self) -> int:
-        """0 before the first step."""
+        """The number of samples in one optimizer step; 0 before the first step."""
         return self._batches_in_step * self.data.batch_size
 
     @property
@@ -202,8 +204,11 @@ class Division:
     def read(
         self, number: int, batches: Callable[[Division | None], Iterator[Any]]
     ) -> Iterator[Any]:
-        """Yield the batches of the pass that the script has given this `number`. `batches(self)`
-        iterates over the loader with `indices`, and `batches(None)` over its own lane."""
+        """Yield this worker's batches for the script's epoch `number`.
+
+        `batches(self)` iterates over the loader with `indices`, and `batches(None)` over its own
+        lane.
+        """
         if not self.is_leased:
             self.first = number
         elif not self._find_epoch():
@@ -222,7 +227,7 @@ class Division:
                     yield batch
                     if self._is_left_behind():
                         return
-                if not (self.is_leased and self._gets_more()):
+                if not (self.is_leased and self._has_more_samples()):
                     return
         finally:
             has_trained = self._pass is PassState.TRAINING
@@ -234,19 +239,21 @@ class Division:
     def _find_epoch(self) -> bool:
         """Continue with the first epoch in which this worker has samples; False if none has."""
         if self.pace is not Pace.FREE and self._run.is_over:
-            self._go_to(self.epochs)
+            self._skip_to_epoch(self.epochs)
         if self.epoch > self._last_epoch:
             return False
         if self._wait_for_samples():
-            self._go_to(self.leases.first_epoch(self.leases.me) or 0)
+            self._skip_to_epoch(self.leases.first_epoch(self.leases.me) or 0)
             self._go_to_epoch_of_step()
             return True
-        self._go_to(self.epochs)
+        self._skip_to_epoch(self.epochs)
         return False
 
     def _go_to_epoch_of_step(self) -> None:
-        """Continue in the epoch of the run's step, and keep the samples of those before. Peers may
-        give such samples to a process that has joined late."""
+        """Advance to the epoch of the run's step, keeping unread samples of earlier epochs.
+
+        Peers may hand those to a process that has joined late.
+        """
         if self.pace is Pace.FREE or self.data.lanes == 1:
             return
         while self.epoch < self._last_epoch:
@@ -255,8 +262,8 @@ class Division:
             self.epoch += 1
             self._empty_passes += 1
 
-    def _go_to(self, epoch: int) -> None:
-        """Continue in a later epoch, without this worker's samples of those before."""
+    def _skip_to_epoch(self, epoch: int) -> None:
+        """Advance to a later `epoch`, and drop this worker's unread samples of earlier ones."""
         if epoch <= self.epoch:
             return
         self.skipped += self.leases.skip(epoch - 1)
@@ -277,7 +284,7 @@ class Division:
             return False
         return self._run.is_over or self._run.step > end or (has_skipped and self._run.step == end)
 
-    def _gets_more(self) -> bool:
+    def _has_more_samples(self) -> bool:
         """Return whether this pass has further samples, after the loader has ended."""
         if self._pass is PassState.OPEN and self.unused > max(1, self._batches_in_step):
             return False  # it is no pass of training
@@ -302,7 +309,9 @@ class Division:
         if self.pace is Pace.UNEVEN:
             if is_complete:
                 self._run.skip_to(self._first_step_of(self.epoch))
-            self._go_to(min(self.epochs, self._run.step * self.epochs // (self._run.planned or 1)))
+            self._skip_to_epoch(
+                min(self.epochs, self._run.step * self.epochs // (self._run.planned or 1))
+            )
 
     def _wait_for_samples(self) -> bool:
         """Wait until this worker has samples in the planned epochs. Return False if no worker has
@@ -337,7 +346,7 @@ class Division:
         return max(0.0, self._first_step_of(self.epoch + 1) - step) / own_steps
 
     def reading(self) -> m.Reading:
-        """Return what peers are told. Of a long table they get the earliest epochs."""
+        """Return the report on sample ownership for peers, cut to the earliest epochs if long."""
         leases = sorted(self.leases.table, key=lambda each: self.leases.locate(each.start))
         told = tuple(leases[: m.MAX_LEASES])
         return m.Reading(
@@ -345,7 +354,7 @@ class Division:
         )
 
     def update(self, own: m.Progress, neighbours: Mapping[int, Neighbour]) -> None:
-        """Take the tables of the `neighbours`, then inherit and give samples."""
+        """Merge the peers' tables of sample ownership, and rebalance the unread samples."""
         if self.data.lanes > 1:
             share_out(self.leases, own, neighbours, self._last_epoch)
             self._is_uneven |= any(0 < each.version < USED for each in self.leases.table)
@@ -353,7 +362,7 @@ class Division:
     # checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs."""
+        """Return the sample ownership and the epoch counters, for a checkpoint."""
         return {
             "fingerprint": self.data.fingerprint,
             "table": [[*each] for each in self.leases.table],

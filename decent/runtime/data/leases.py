@@ -35,14 +35,14 @@ MOST_BALANCED = 8
 
 
 class Owner(NamedTuple):
-    """A process of a worker. The oldest sorts first."""
+    """The worker process that owns some samples. The oldest process sorts first."""
 
     since: int
     worker: int
 
 
 class Neighbour(NamedTuple):
-    """A peer as the communicator knows it: the `epoch` of its process, and its latest report."""
+    """A peer's liveness, its incarnation number (`epoch`), and its latest progress report."""
 
     dead: bool
     epoch: int
@@ -50,7 +50,10 @@ class Neighbour(NamedTuple):
 
 
 class Leases:
-    """The table at the process `me`, for lanes that have these `lengths` in each epoch."""
+    """The table of which worker owns which samples, as known to the process `me`.
+
+    `lengths` has the size of each worker's initial shard (lane) of an epoch.
+    """
 
     def __init__(self, lengths: Sequence[int], me: Owner) -> None:
         self.me = me
@@ -69,7 +72,7 @@ class Leases:
                 self._merge_lease(lease)
 
     def locate(self, place: int) -> tuple[int, int, int]:
-        """Return the epoch of a place, its lane, and its number in that epoch and lane."""
+        """Split a global sample position into its epoch, its shard, and its offset there."""
         lane, offset = divmod(place, LANE)
         epoch, number = divmod(offset, self._lengths[lane])
         return epoch, lane, number
@@ -77,32 +80,34 @@ class Leases:
     # questions. `epoch` means that epoch and all before
 
     def left(self, epoch: int, owner: Owner | None = None) -> int:
-        """Return how many places are not used yet, of one `owner` or of all."""
+        """Count the unused samples up to and including `epoch`, of one `owner` or of all."""
         return sum(each.stop - each.start for each in self._unused_leases(epoch, owner))
 
     def first_epoch(self, owner: Owner | None = None) -> int | None:
-        """Return the first epoch in which one `owner`, or any, has a place."""
+        """Return the first epoch in which `owner`, or any worker, has unused samples."""
         return min(
             (self.locate(each.start)[0] for each in self._unused_leases(LANE, owner)), default=None
         )
 
     def used(self) -> int:
-        """Return how many places are used."""
+        """Return how many samples the workers have trained on or skipped."""
         return sum(each.stop - each.start for each in self.table if each.version == USED)
 
     # this worker reads
 
     def take(self, epoch: int, most: int) -> range:
-        """Return some of this worker's places, which are not given away from now on; none if it has
-        no more. The oldest come first."""
-        free = min(self._untaken_places(epoch), key=self._age_order, default=range(0))
+        """Reserve up to `most` of this worker's samples, oldest first; return their positions.
+
+        Reserved samples are not given away. The range is empty if none is left up to `epoch`.
+        """
+        free = min(self._unreserved_ranges(epoch), key=self._age_order, default=range(0))
         places = free[:most]
         if places:
             self._taken.append(places)
         return places
 
     def use(self, count: int) -> int:
-        """Mark the first `count` of the taken places as used. Return how many there were."""
+        """Mark up to `count` reserved samples as used, in order. Return how many were marked."""
         used = 0
         while self._taken and used < count:
             places = self._taken.popleft()
@@ -114,25 +119,25 @@ class Leases:
         return used
 
     def put_back(self) -> None:
-        """Note that the taken places will not be used now."""
+        """Release the samples that were reserved but not used."""
         self._taken.clear()
 
     def skip(self, epoch: int) -> int:
-        """Mark all places of this worker as used. Return how many they were."""
+        """Mark all of this worker's samples up to `epoch` as used. Return their number."""
         self.put_back()
-        self._taken.extend([*self._untaken_places(epoch)])
+        self._taken.extend([*self._unreserved_ranges(epoch)])
         return self.use(LANE)
 
     # owners change
 
     def inherit(self, is_gone: Callable[[Owner], bool]) -> None:
-        """Take all places whose owner `is_gone`."""
+        """Take over the unused samples of every owner that `is_gone`."""
         for lease in [*self.table]:
             if lease.version < USED and _owner_of(lease) != self.me and is_gone(_owner_of(lease)):
                 self._change_owner(range(lease.start, lease.stop), self.me)
 
     def balance(self, epoch: int, rates: Mapping[Owner, float], batch: int) -> None:
-        """Give places to other workers, so that all finish `epoch` at the same time.
+        """Hand samples to other workers, so that all finish `epoch` at the same time.
 
         `rates` has the samples in a second of each worker, also of this one, which gives whole
         batches of this size.
@@ -152,8 +157,8 @@ class Leases:
             del takers[owner]
 
     def _give_away(self, epoch: int, count: int, owner: Owner) -> None:
-        """Give away so many places. The latest go first."""
-        for free in sorted(self._untaken_places(epoch), key=self._age_order, reverse=True):
+        """Hand `count` of this worker's samples to `owner`, the latest first."""
+        for free in sorted(self._unreserved_ranges(epoch), key=self._age_order, reverse=True):
             if count > 0:
                 self._change_owner(free[-count:], owner)
                 count -= len(free)
@@ -175,8 +180,8 @@ class Leases:
                 if lease.start < stop:
                     yield lease._replace(stop=stop)
 
-    def _untaken_places(self, epoch: int) -> Iterator[range]:
-        """Yield the places of this worker that it has not taken."""
+    def _unreserved_ranges(self, epoch: int) -> Iterator[range]:
+        """Yield the ranges of this worker's samples that are neither used nor reserved."""
         taken = sorted(self._taken, key=lambda each: each.start)
         for lease in self._unused_leases(epoch, self.me):
             start = lease.start
@@ -217,8 +222,11 @@ def _owner_of(lease: Lease) -> Owner:
 def share_out(
     leases: Leases, own: Progress, neighbours: Mapping[int, Neighbour], last_epoch: int
 ) -> None:
-    """Take the tables of the `neighbours` that have the same data as this worker, whose report is
-    `own`. Then inherit and give places, up to those of `last_epoch`."""
+    """Merge the peers' ownership tables, take over dead workers' samples, and rebalance by speed.
+
+    Only `neighbours` with the same data as in this worker's report `own` count. Samples are
+    rebalanced up to `last_epoch`.
+    """
     rates = {leases.me: _samples_per_second(own)}
     undecided = set[Owner]()  # they have not said yet how they read their data
     for worker, (dead, _, report) in neighbours.items():

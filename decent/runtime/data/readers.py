@@ -24,7 +24,7 @@ from decent.runtime.data.division import Division
 
 
 class Position(NamedTuple):
-    """A place in the data of a reader."""
+    """A position in a loader or stream: the epoch, and the batches of it that were trained on."""
 
     epoch: int
     batches: int
@@ -46,8 +46,10 @@ class Pass:
 
 @dataclass(frozen=True)
 class Share:
-    """This worker has `own` of a data set's `samples`. A loader of `decent.shard` has a `reader`,
-    and a `batch_size`."""
+    """This worker's shard of a data set: `own` of its `samples` samples.
+
+    A loader of `decent.shard` also has a `reader` and a `batch_size`.
+    """
 
     samples: int
     own: int
@@ -67,7 +69,7 @@ class Share:
 
 
 class Readers:
-    """All readers of a training process, in the order in which the script has created them."""
+    """Tracks the positions of all sharded loaders and streams, in the order of their creation."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -89,7 +91,7 @@ class Readers:
         """the positions at which the readers continue after a restart"""
 
     def add(self, length: Callable[[], int | None]) -> Reader:
-        """Return a new reader; `length` is described there."""
+        """Create a position tracker for a loader; `length` returns its batches per epoch."""
         reader = Reader(self, length)
         self._readers.append(reader)
         self._restore_position(len(self._readers) - 1)
@@ -118,7 +120,7 @@ class Readers:
             self._readers[number].restore(self._positions[number])
 
     def end(self) -> None:
-        """From now on, every pass reads all data."""
+        """Note that training has ended, so that loaders no longer resume or skip batches."""
         self._model = None
         self._positions = []
         for reader in self._readers:
@@ -197,19 +199,19 @@ class Reader:
         if position is not None:
             self.position = position
             self.trains = True
-            self._before = position.epoch + (self._readers.done or self._is_complete())
+            self._before = position.epoch + (self._readers.done or self._is_epoch_complete())
 
     def epoch(self, number: int) -> int:
         """Return the epoch to read when the script begins the one with this `number`."""
         if self.continues and self.position is not None:
-            self._shift = self.position.epoch + self._is_complete() - number
+            self._shift = self.position.epoch + self._is_epoch_complete() - number
         return number + self._shift
 
     def before_pass(self, division: Division) -> None:
         """Note that the loader with this `division` is about to be read for training."""
         self._readers.before_pass(division)
 
-    def _is_complete(self) -> bool:
+    def _is_epoch_complete(self) -> bool:
         """Return whether the epoch at `position` has been read to its end, as far as is known."""
         length = self.length()
         return self.position is not None and length is not None and self.position.batches >= length
@@ -227,11 +229,11 @@ class Reader:
         if is_evaluation:
             yield from batches(self.epoch(number), 0)
             return
-        if self._is_surplus():
+        if self._is_pass_beyond_plan():
             return
         epoch = self.epoch(number)
         skipped = 0
-        if self.continues and self.position is not None and not self._is_complete():
+        if self.continues and self.position is not None and not self._is_epoch_complete():
             skipped = self.position.batches
         current = Pass(epoch, skipped, evaluating)
         self.passes.append(current)
@@ -260,7 +262,7 @@ class Reader:
                 if readers.done:
                     return
 
-    def _is_surplus(self) -> bool:
+    def _is_pass_beyond_plan(self) -> bool:
         """Return whether a pass that begins now comes after the last planned step.
 
         Later ones do not: they are as many as the script had completed before the restart.

@@ -144,7 +144,7 @@ def train(config: Config) -> None:
 
 
 def _present_result(trainer: Trainer, merged: list[int]) -> None:
-    """Let the task add to the run folder, at the first merged worker of this machine."""
+    """Call the task's `present_result`, if this is the first merged worker of its machine."""
     here = world.here()
     first = min(worker for worker in merged if not here.here or worker in here.here)
     if hasattr(trainer.task, "present_result") and here.folder is not None and here.me == first:
@@ -186,7 +186,7 @@ def _run_as_main(here: World) -> None:
     if script is not None:
         replace_launchers()
         atexit.register(script.turns.say_ended)
-    with _explained_ranks(here), attaching.trying_parts(here, script):
+    with _explaining_missing_group(here), attaching.trying_parts(here, script):
         run_main(here.config.script)
 
 
@@ -199,7 +199,7 @@ def _hide_secrets_in_output(arguments: Sequence[str]) -> None:
 
 
 @contextlib.contextmanager
-def _explained_ranks(here: World) -> Iterator[None]:
+def _explaining_missing_group(here: World) -> Iterator[None]:
     """Say what to do if the script misses a process group, which it expects because of RANK."""
     try:
         yield

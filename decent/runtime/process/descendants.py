@@ -29,8 +29,7 @@ TRAININGS, TRAINER = 0, 1
 
 
 def share_world(here: World, assignment: Assignment, pipe: Connection) -> World:
-    """Pass the place of this worker on to its child processes. Return `here` with what it needs for
-    that."""
+    """Let the script's child processes train as this worker. Return the updated `World`."""
     shared = sharedctypes.RawArray("q", 2)
     connection = cache(lambda: socket.socket(fileno=socket.dup(pipe.fileno())))
     prepare = spawn.get_preparation_data
@@ -38,15 +37,18 @@ def share_world(here: World, assignment: Assignment, pipe: Connection) -> World:
     def prepare_with_world(name: str) -> dict[str, Any]:
         if world.here().is_training:
             return prepare(name)
-        return {**prepare(name), "decent": _Call(_begin_spawned, assignment, connection(), shared)}
+        return {
+            **prepare(name),
+            "decent": _CallOnUnpickle(_begin_spawned, assignment, connection(), shared),
+        }
 
     spawn.get_preparation_data = prepare_with_world
     children.after_fork(partial(_begin_forked, pipe))
     here.stop.pass_on = partial(_pass_signal_on, shared)
-    return replace(here, before_gossip=partial(_take_over, shared))
+    return replace(here, before_gossip=partial(_become_trainer, shared))
 
 
-class _Call:
+class _CallOnUnpickle:
     """Calls a function in the process that unpickles it."""
 
     def __init__(self, function: Callable[..., None], *arguments: Any) -> None:
@@ -57,7 +59,7 @@ class _Call:
 
 
 def _begin_spawned(assignment: Assignment, connection: socket.socket, shared: Any) -> None:
-    here = World(**assignment, before_gossip=partial(_take_over, shared))
+    here = World(**assignment, before_gossip=partial(_become_trainer, shared))
     world.set_current(reports.connected(here, Channel(connection)))
     attaching.attach(world.here())
 
@@ -68,7 +70,7 @@ def _begin_forked(pipe: Connection) -> None:
         world.set_current(reports.connected(replace(here, lock=None, stop=Stop()), pipe))
 
 
-def _take_over(shared: Any, here: World) -> None:
+def _become_trainer(shared: Any, here: World) -> None:
     """Make this process the one that trains, and let it know the trainings of the others."""
     while len(here.phases) < shared[TRAININGS]:
         here.phases.append(Phase(len(here.phases) + 1, ended=True))

@@ -1,4 +1,4 @@
-"""The environment variables that tell a script its place.
+"""The environment variables that tell a script its rank and its run folder.
 
 A script under `decent launch` finds the run's folder in DECENT_RUN and, unless `runtime.ranks` is
 false, its number in the variables of torchrun. Some libraries take these as an order to form a
@@ -30,7 +30,7 @@ RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 
 
 def set_environment(world: World, is_attached: bool = False) -> None:
-    """Set the environment variables that tell a script its place."""
+    """Set the environment variables that tell a script its rank, the world size and the folder."""
     folder = world.folder or Path(os.environ.get(IN_WORKER, ""))  # ranks above 0 inherit it
     os.environ[IN_WORKER] = str(folder.resolve())
     if world.ranks > 1:
@@ -41,15 +41,18 @@ def set_environment(world: World, is_attached: bool = False) -> None:
     if is_attached and show_own_gpu(here.index(world.me), len(here)):
         variables["LOCAL_RANK"] = "0"
     if world.config.runtime.ranks and is_attached:
-        _give_on_demand(variables, world.asked_for_rank)
+        _expose_ranks_on_demand(variables, world.asked_for_rank)
     elif world.config.runtime.ranks:
         os.environ.update(variables)
         sys.meta_path.insert(0, _OnImport(partial(_hide_ranks, variables)))
 
 
-def _give_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
-    """Let `os.environ[name]` find these variables, and `get` too if its default is a rank of 0.
-    The `LIBRARIES` use `get`, so that ends with their import. `asked` gets the names in use."""
+def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
+    """Expose the rank `variables` only to code that requires them, and list those in `asked`.
+
+    `os.environ[name]` finds them, and `get` does if its default is a rank of 0. The `LIBRARIES` use
+    `get`, so that ends with their import.
+    """
     kind: Any = type(os.environ)
 
     class Environment(kind):  # type: ignore[misc]
@@ -111,8 +114,10 @@ def _hide_ranks(variables: Mapping[str, str], library: str) -> None:
 
 
 def show_own_gpu(worker: int, workers: int) -> bool:
-    """Let this process see only the GPU of `worker`, one of so many on its machine. Return whether
-    it does. A single worker keeps all GPUs that were chosen for it."""
+    """Make only the GPU of the local rank `worker` visible. Return whether that was done.
+
+    `workers` is the number on this machine. A single one keeps all GPUs that were chosen for it.
+    """
     if workers == 1 and cards.are_chosen():
         return False
     return cards.show_only(worker)

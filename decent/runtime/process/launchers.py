@@ -32,7 +32,7 @@ PLAIN_OPTIONS = {"check", "cwd", "env", "text", "universal_newlines", "encoding"
 
 
 def replace_launchers() -> None:
-    """Replace the functions that start a program and wait for it."""
+    """Patch torchrun, `accelerate launch` and `subprocess` to run training scripts in-process."""
     after_import(LAUNCHER_MODULES, _replace_launcher)
     system: Any = os
     module: Any = subprocess
@@ -77,11 +77,11 @@ def _run_launched(options: Any, variables: Mapping[str, str]) -> None:
         script = Script(module=name, arguments=arguments)
     else:
         script = Script(file=name, arguments=arguments)
-    _run_here(script, variables)
+    _run_in_process(script, variables)
 
 
 def _run(run: Callable[..., Any], *given: Any, **options: Any) -> Any:
-    code = _try_here(given, options)
+    code = _try_in_process(given, options)
     if code is None:
         return run(*given, **options)
     done = subprocess.CompletedProcess[bytes](given[0], code)
@@ -91,18 +91,18 @@ def _run(run: Callable[..., Any], *given: Any, **options: Any) -> Any:
 
 
 def _call(call: Callable[..., int], *given: Any, **options: Any) -> int:
-    code = _try_here(given, options)
+    code = _try_in_process(given, options)
     return call(*given, **options) if code is None else code
 
 
 def _execute(execute: Callable[..., Any], file: str, words: Sequence[str], variables: Any) -> None:
-    code = _try_here([words], {"env": variables})
+    code = _try_in_process([words], {"env": variables})
     if code is None:
         execute(file, words, variables)
     raise SystemExit(code)
 
 
-def _try_here(given: Sequence[Any], options: Mapping[str, Any]) -> int | None:
+def _try_in_process(given: Sequence[Any], options: Mapping[str, Any]) -> int | None:
     """Run the program of a call of `subprocess` here if it is the training, and return its exit
     code. Otherwise return None."""
     is_plain = PLAIN_OPTIONS.issuperset(name for name, value in options.items() if value)
@@ -115,7 +115,7 @@ def _try_here(given: Sequence[Any], options: Mapping[str, Any]) -> int | None:
         return None
     with chdir(folder):
         try:
-            _run_here(script, options.get("env") or {})
+            _run_in_process(script, options.get("env") or {})
         except SystemExit as end:
             if isinstance(end.code, str):
                 raise
@@ -154,7 +154,7 @@ def _is_training(script: Script, folder: Path) -> bool:
     return any(name in TRAINS or name.endswith("Trainer") for name in names)
 
 
-def _run_here(script: Script, variables: Mapping[str, str]) -> None:
+def _run_in_process(script: Script, variables: Mapping[str, str]) -> None:
     """Run a script with these environment variables, and then return to the present one."""
     print(f"this worker runs {' '.join(script.words)}", flush=True)
     os.environ.update({k: v for k, v in variables.items() if k not in RANK_VARIABLES})

@@ -1,4 +1,4 @@
-"""Notes which files a script reads, so that an invitation can send those that it needs."""
+"""Record which files a script reads, so that they can be sent to machines that join the run."""
 
 from __future__ import annotations
 

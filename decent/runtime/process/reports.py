@@ -19,7 +19,7 @@ AWAITED = "ready"
 
 
 def connected(here: World, pipe: Connection) -> World:
-    """Return `here` for a process that reaches the supervisor over `pipe`."""
+    """Return a copy of the `World` that reports to the supervisor over `pipe`."""
     pid = os.getpid()
 
     def report(status: Status) -> None:

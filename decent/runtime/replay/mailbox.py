@@ -13,7 +13,7 @@ class ReplayEnded(Exception):
 
 
 class Mailbox:
-    """The packets that `n` workers have sent and not received, by their marks.
+    """The packets in flight between the `n` workers of a replay, by their fingerprints.
 
     Only the worker whose thread holds `lock` runs. It releases the lock while it waits for a
     packet.

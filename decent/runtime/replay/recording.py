@@ -66,7 +66,7 @@ DESCRIPTIONS = {
 
 
 def described(line: Line) -> str:
-    """Return what the communicator does according to a line, as a predicate."""
+    """Describe a recorded event for an error message, such as "reads the clock"."""
     if line[0] != "out" or len(line) == 1:
         return DESCRIPTIONS[line[0]]
     _, peer, _, what, exchange, chunk = line
@@ -80,7 +80,7 @@ def described(line: Line) -> str:
 
 
 def sent(packet: Packet) -> Line:
-    """Return the line of a packet that is sent."""
+    """Return the entry that a recording has for sending `packet`."""
     message = packet.message
     exchange = getattr(message, "seq", None)
     chunk = getattr(message, "chunk", None)
@@ -94,7 +94,7 @@ def same_message(line: Line, recorded: Line) -> bool:
 
 
 class RecordedCommunicator(Communicator):
-    """Writes a line for each input and each packet that it sends."""
+    """A communicator that records each input and each packet that it sends, for a replay."""
 
     def _connected(self) -> tuple[Network, ChunkLock, int]:
         network, _, epoch = super()._connected()

@@ -58,7 +58,7 @@ MARGIN = 10.0
 
 @dataclass(frozen=True)
 class Until:
-    """A moment of a worker: after so many local steps, or at a time of the run."""
+    """Where a replay stops: when `worker` has made `steps` local steps, or at the time `at_s`."""
 
     worker: int = 0
     steps: float = math.inf
@@ -108,7 +108,7 @@ def _replay_workers(
     if until is not None and not mailbox.ended:
         worker = workers[until.worker]
         raise ConfigError(
-            f"worker {until.worker} has ended before that moment, at step "
+            f"worker {until.worker} has ended before the moment given by --until, at step "
             f"{worker.training.trainer.steps} and {worker.now_s:.3f} s",
             remedy=EARLIER,
         )
@@ -151,7 +151,7 @@ def recorded_on(run: Path) -> list[dict[str, str]]:
 
 
 class Replayed(Communicator):
-    """Worker `me` of the recorded run. With `exact` every bit has to be the same."""
+    """Replays worker `me` of a recorded run. With `exact`, its results must match bit for bit."""
 
     def __init__(
         self,
@@ -293,7 +293,7 @@ class Replayed(Communicator):
         return findings
 
     def train(self, locks: int) -> None:
-        """Let training proceed until it has locked the state so many times."""
+        """Replay training until it has locked the shared state `locks` times in total."""
         for steps in self.training.proceed(locks):
             if steps >= self._until.steps:
                 self._end_here()
@@ -318,7 +318,7 @@ class Replayed(Communicator):
         self.worker.outbox.clear()
 
     def _tell(self, **message: Any) -> None:
-        """Compare the worker's own model when it is final, and the merged model."""
+        """Compare this worker's final model, and the merged one, with the recorded run's files."""
         if "fixed" in message:
             self._compare_model(RunFolder(self._run).worker(self.spec.me).model)
         elif message.get("merged") == 0 and message["among"] == read_merged_among(self._run):

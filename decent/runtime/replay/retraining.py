@@ -22,7 +22,7 @@ Values = dict[str, torch.Tensor]
 
 
 class Training:
-    """The training of worker `me`, which proceeds as far as the communicator has seen it proceed.
+    """Repeats the training steps of worker `me`, in step with its replayed communicator.
 
     With `disturbed` each step ends with other last bits, as on another kind of processor.
     """
@@ -92,7 +92,7 @@ def first_difference(here: Values, there: Values) -> str:
 
 
 def distance(here: Values, there: Values) -> float:
-    """Return ‖x − y‖ / ‖y‖ of the models x, here, and y, there."""
+    """Return the relative distance of two models, ‖here − there‖ / ‖there‖."""
     square = size = 0.0
     for name, values in here.items():
         square += float((values.double() - there[name].double()).square().sum())

@@ -1,4 +1,4 @@
-"""What a process of a worker is told about its place in the run."""
+"""The worker id and run settings that are passed to a new worker process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from decent.worker import Span
 
 
 class Assignment(TypedDict, total=False):
-    """Fields of `World`, without those that only exist in the process itself."""
+    """The settings that are passed to a new worker process, from which it builds its `World`."""
 
     me: int
     n: int

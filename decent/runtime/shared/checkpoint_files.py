@@ -58,7 +58,7 @@ class Checkpoints:
 
     @property
     def home(self) -> Path:
-        """The folder with the files."""
+        """The folder with this worker's checkpoint files."""
         return RunFolder(self.run).worker(self.me).checkpoints
 
     @property
@@ -74,7 +74,7 @@ class Checkpoints:
         return ["training"]
 
     def path(self, span: Span, part: Part) -> Path:
-        """Return the path at which a part is written."""
+        """Return the path of the training or the gossip file of the checkpoint `span`."""
         return self.home / f"{span.since:08d}-{span.cut:08d}.{SUFFIX[part]}"
 
     def find(self, span: Span, part: Part) -> Path | None:
@@ -136,7 +136,7 @@ class Checkpoints:
         )
 
     def tree(self, span: Span, whole: bool = True) -> Tree:
-        """Return the communicator's part (see `read`)."""
+        """Load the communicator's state from the checkpoint `span` (see `read`)."""
         return read(self.find(span, "gossip") or self.path(span, "gossip"), whole)
 
     def newest(self) -> Span | None:
@@ -144,14 +144,14 @@ class Checkpoints:
         return next((span for span in reversed(self.spans()) if not self.damage(span)), None)
 
     def discard(self, after: int) -> None:
-        """Remove all files of later cuts than `after`, and temporary files."""
+        """Remove the checkpoints with a higher number than `after`, and temporary files."""
         for path in [*self.home.glob("*-*.*"), *self.home.glob(".*")]:
             span = _span_in(path.name)
             if span is None or span.cut > after:
                 path.unlink(missing_ok=True)
 
     def prune(self) -> None:
-        """Remove checkpoints that are older than the newest cut which all workers have.
+        """Remove checkpoints that are older than the newest one which all workers have.
 
         Only one process of a worker calls this, because the other one may still be writing its part
         of the newest checkpoint.
@@ -211,14 +211,14 @@ def resume_points(
 
 
 def write(path: Path, tree: Tree) -> None:
-    """Write a tree with the number of its format, without copying the arrays."""
+    """Write the communicator's state with its format version, without copying the arrays."""
     values, arrays = trees.pack(compat.add_format_number(tree))
     with digests.updating_digest(path), replacing_durably(path) as file:
         np.savez(file, **{TREE: np.frombuffer(values, np.uint8)}, **arrays)  # type: ignore[arg-type]
 
 
 def read(path: Path, whole: bool = True) -> Tree:
-    """Return the tree in a file. Raises DamagedFile for any other file.
+    """Load the communicator's state from a checkpoint file. Raises DamagedFile if it is invalid.
 
     Without `whole` the arrays may be missing, and the digest is not checked. The tree still has
     `me`, `since` and `cut`; `s`, the time of the checkpoint in seconds of the trace; and `files`,

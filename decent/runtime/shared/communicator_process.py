@@ -79,7 +79,7 @@ class Spec:
 
     @property
     def kept(self) -> tuple[int, ...] | None:
-        """The chunks whose local steps the ledger measures; None without a ledger."""
+        """The indices of the parameter chunks that the audit ledger tracks; None without one."""
         return kept_chunks(self.ledger, self.settings.seed, self.values, self.settings.limits.chunk)
 
     def shared_state(self, fd: int | None = None) -> SharedState:
@@ -100,9 +100,11 @@ class Spec:
 
 
 class CommunicatorProcess:
-    """The communicator, as the training process sees it. `meanwhile` is called again and again
-    while this process waits for a message; it may itself wait for something else. It holds the
-    `lock` too, until it ends."""
+    """The training process's handle to its communicator process.
+
+    `meanwhile` is called repeatedly while this process waits for a message; it may itself wait for
+    something else. The communicator holds the `lock` too, until it ends.
+    """
 
     def __init__(
         self,
@@ -130,8 +132,7 @@ class CommunicatorProcess:
             self.wait_for("error")
 
     def wake(self) -> None:
-        """Tell it that a step is done that it waits for. If the channel is full, it has enough
-        messages to wake up."""
+        """Wake the communicator after a step that it waits for. A full channel wakes it anyway."""
         self.send_if_room(do="wake")
 
     def send_if_room(self, **message: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Keep the values that row 0 of the shared state had before the communicator changed it.
+"""Keep the values that the shared parameter vector had before the communicator changed it.
 
 Training needs these values b to find the changes x − b that its model lacks (see `model_sync`).
 They are kept by chunk, in one of two forms:
@@ -27,8 +27,7 @@ LIST_SHARE = 4
 
 
 class Entries(NamedTuple):
-    """Entries of one list: their `positions` in a part of the vector, and their values
-    `stored[which]`."""
+    """The sparse changes of one chunk: their `positions`, and the old values `stored[which]`."""
 
     positions: Array
     stored: Array
@@ -40,7 +39,9 @@ class Entries(NamedTuple):
 
 
 class EarlierValues:
-    """The earlier values of `vector`, whose chunks have `chunk` values. Hold the lock of the state.
+    """Stores the values that `vector` had before the communicator changed it, chunk by chunk.
+
+    A chunk has `chunk` values. Callers must hold the lock of the shared state.
 
     The other arrays are in shared memory too. `changed` has DRIFTED or MIXED for each chunk whose
     changes the model lacks, and training sets it to 0. `lengths` has the entries of each list, or 0
@@ -58,23 +59,23 @@ class EarlierValues:
         self._form = form
 
     def keep(self, form: int) -> None:
-        """Keep later changes in this form: WHOLE, LISTED or NOTHING."""
+        """Choose how old values are stored: as WHOLE chunks, LISTED sparsely, or NOTHING at all."""
         self._form[0] = form
 
     @property
     def listed(self) -> Array:
-        """By chunk, whether it has changes in a list."""
+        """A mask of the chunks whose pending changes are stored sparsely."""
         found: Array = (self._changed != 0) & (self._lengths > 0)
         return found
 
     def is_listed(self, chunk: int) -> bool:
-        """Return whether one chunk has changes in a list."""
+        """Return whether the pending changes of `chunk` are stored sparsely."""
         return bool(self._changed[chunk] and self._lengths[chunk])
 
     # before the communicator changes the vector
 
     def before_change(self, chunk: int, kind: int) -> None:
-        """Keep all values of a chunk. `kind` is DRIFTED or MIXED."""
+        """Save all values of `chunk` before a change of this `kind`, DRIFTED or MIXED."""
         if self._form[0] == NOTHING:
             return
         span = self._chunk_span(chunk)
@@ -106,14 +107,14 @@ class EarlierValues:
     # in training. `part` is a part of the vector whose chunks are all listed, and v has its values
 
     def add_changes(self, part: slice, v: Array) -> None:
-        """Add x − b to v."""
+        """Add the communicator's pending sparse changes, x − b, to the model's values `v`."""
         x = self._vector[part]
         for entries in self._list_entries(part):
             at = entries.positions
             v[at] = x[at] + (v[at] - entries.values)
 
     def copy_past_changes(self, part: slice, v: Array) -> None:
-        """Copy v to b, and let x follow, so that x − b stays as it is."""
+        """Copy the model's values `v` to the vector, keeping the pending changes x − b on top."""
         x = self._vector[part]
         changes = []
         for entries in self._list_entries(part):
@@ -126,15 +127,17 @@ class EarlierValues:
             x[positions] = values
 
     def equal(self, part: slice, v: Array) -> bool:
-        """Return whether v equals b."""
+        """Return whether `v` equals this part of the vector before the communicator's changes."""
         b = self._vector[part].copy()
         for entries in self._list_entries(part):
             b[entries.positions] = entries.values
         return np.array_equal(b, v)
 
     def _list_entries(self, part: slice) -> Iterator[Entries]:
-        """Yield the entries of each list that are in `part`. The latest come first, because NumPy
-        keeps the last of several values that are assigned to one position."""
+        """Yield each chunk's sparse changes that lie in `part`, the latest first.
+
+        NumPy keeps the last of several values that are assigned to one position.
+        """
         for chunk in range(part.start // self._chunk, -(-part.stop // self._chunk)):
             span = self._chunk_span(chunk)
             positions, before = (

@@ -27,7 +27,7 @@ LEFT_EARLY = "it left before the merge"
 
 
 class Endpoint(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a worker publishes about itself. All fields are empty before it has."""
+    """The address, public key and status that a worker publishes; empty until it has done so."""
 
     address: Annotated[str, msgspec.Meta(pattern="^((tcp|ipc)://.*)?$")] = ""
     outside: Annotated[str, msgspec.Meta(pattern="^(tcp://.*)?$")] = ""
@@ -76,7 +76,7 @@ class Endpoints:
         write_stored(self._files.proxy, {"address": address})
 
     def find(self, worker: int) -> Endpoint:
-        """Return what is known of a worker."""
+        """Return a worker's address, public key and status, as far as they are known."""
         endpoint = _read_endpoint(self._files.worker(worker).endpoint)
         if endpoint.phase != self._phase:
             return Endpoint(
@@ -94,7 +94,7 @@ class Endpoints:
         return msgspec.structs.replace(endpoint, address=address, key=key)
 
     def find_to_dial(self, worker: int) -> Endpoint:
-        """Return the same, but with the address of the proxy if there is one."""
+        """Return a worker's endpoint, with the address of the proxy if the run has one."""
         endpoint = self.find(worker)
         if endpoint.phase != self._phase:
             return endpoint

@@ -64,7 +64,7 @@ class TrainingLock:
 
     @contextmanager
     def without_inside(self) -> Iterator[None]:
-        """Hold the lock without entering `inside`."""
+        """Hold the lock without entering its additional context manager, `inside`."""
         self._take()
         try:
             yield
@@ -145,7 +145,7 @@ class ChunkLock:
         self._depth += 1
 
     def _taken(self) -> bool:
-        """Take the state if it is free and training does not wait for it; return whether it did."""
+        """Try to acquire the lock, unless training waits for it. Return whether that succeeded."""
         if not try_lock_byte(self._fd, TURNSTILE):
             return False
         unlock_bytes(self._fd, TURNSTILE)

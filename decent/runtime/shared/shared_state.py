@@ -34,7 +34,7 @@ COUNTERS = [name for name, value in vars(Stats()).items() if isinstance(value, i
 
 
 class SharedInteger:
-    """An integer on the first page, read and written as an attribute of `SharedState`."""
+    """A descriptor for an integer in shared memory, used as an attribute of `SharedState`."""
 
     def __init__(self, index: int) -> None:
         self._index = index
@@ -47,7 +47,9 @@ class SharedInteger:
 
 
 class SharedState:
-    """The state [slots, values] of type `dtype`, and what the two processes tell each other.
+    """The memory that training shares with its communicator: parameters, counters and flags.
+
+    `state` has the shape [slots, values] and the type `dtype`.
 
     `fd` is the file descriptor of existing shared memory; without it, new memory is created.
     `neighbours` are the worker's, and `chunk` is the number of values in a chunk, by default all.
@@ -148,7 +150,7 @@ class SharedState:
         return slice(start // self.chunk, -(-stop // self.chunk))
 
     def take_written(self, chunks: range) -> bool:
-        """Return whether any of these chunks is marked as `written`, and remove the marks."""
+        """Return whether the script has directly modified any of these chunks; clear the flags."""
         marks = self.written[chunks.start : chunks.stop]
         found = bool(marks.any())
         marks[:] = 0
@@ -160,7 +162,7 @@ class SharedState:
         return float(self._lr_factor[0])
 
     def set_lr_factor(self, factor: float) -> None:
-        """Set `lr_factor`."""
+        """Set the factor by which training multiplies its learning rates."""
         self._lr_factor[0] = factor
 
     @property
@@ -189,7 +191,7 @@ class SharedState:
 
     @property
     def lead(self) -> float:
-        """The share of its plan that the foremost peer has done."""
+        """The fraction of its planned steps that the most advanced peer has done."""
         return float(self._lead[0])
 
     def unfinished_s(self) -> dict[str, float | None]:

@@ -15,8 +15,10 @@ def format_duration(seconds: float) -> str:
 
 
 def describe_wait(unfinished_s: Mapping[str, float | None]) -> str:
-    """Return a text about workers that need these times, where None is unknown; empty if there are
-    none."""
+    """Return a message that says which workers are awaited, and how long; empty if none is.
+
+    `unfinished_s` has the time that each still needs, or None if that is unknown.
+    """
     if not unfinished_s:
         return ""
     names = ", ".join([*unfinished_s][:SHOWN])

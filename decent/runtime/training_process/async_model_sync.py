@@ -45,13 +45,13 @@ from decent.runtime.training_process.model_sync import (
 BUCKET = 1 << 22
 """the least number of values in a bucket, except the last one"""
 MAX_SENT = 3 << 24
-"""values that may be under way at once, or a quarter of the model if that is more. Their copies
+"""values that may be in flight at once, or a quarter of the model if that is more. Their copies
 take memory on the GPU"""
 POLL_S = 0.001
 
 
 def copies_for(inventory: Inventory, several_processes: bool) -> Copies | None:
-    """Return how the parameters of a model reach the host; None if `ModelSync` suffices.
+    """Return the object that copies parameters to host memory; None if `ModelSync` suffices.
 
     `several_processes` train the model together. They need buckets on the CPU too.
     """
@@ -89,7 +89,7 @@ class Bucket:
 
 
 class AsyncModelSync(ModelSync):
-    """Synchronises a model through `copies`. A thread does the work on the host.
+    """Synchronises a GPU model with the shared parameter vector in a background thread.
 
     `lock` is held while a part of the vector changes. With `every_step`, the buckets are sent as
     often as possible, whether they are needed or not. Without `thread`, a test calls
@@ -158,7 +158,7 @@ class AsyncModelSync(ModelSync):
         self._sent.put(None)
 
     def _reset_buckets(self) -> None:
-        """Begin with no bucket under way, and the model equal to the vector except for rounding."""
+        """Mark all buckets as idle, when the model equals the vector except for rounding."""
         self._waiting.clear()
         for bucket in self._buckets:
             x = torch.from_numpy(self._vector[bucket.span])
@@ -179,11 +179,11 @@ class AsyncModelSync(ModelSync):
     def _note_written(self, numbers: set[int]) -> None:
         self._written_parameters |= numbers
 
-    def _correct(self) -> None:
+    def _apply_peer_changes(self) -> None:
         if self._is_grouped or is_capturing():  # other processes take part in `step` only
             return
         self._corrected = True
-        for bucket in self._take_due():
+        for bucket in self._take_due_buckets():
             rounded_off = None
             if bucket.is_corrected:
                 self._check_types(bucket)
@@ -200,13 +200,13 @@ class AsyncModelSync(ModelSync):
         step = self._shared.steps + 1  # the step that has just ended is counted later
         self._shared.copy_delay = self._turns * max(each.delay for each in self._buckets)
         with self.changing_model():
-            self._send_added(step)
+            self._send_corrected_buckets(step)
             if not self._corrected:
-                for bucket in self._take_due():
+                for bucket in self._take_due_buckets():
                     self._correct_and_send(bucket, step)
 
-    def _take_due(self) -> Iterator[Bucket]:
-        """Yield the buckets that are due, as many as may be under way. They no longer wait."""
+    def _take_due_buckets(self) -> Iterator[Bucket]:
+        """Dequeue and yield the buckets that are due, up to the limit of values in flight."""
         waiting = [*self._waiting]
         sent = self.layout.numel - sum(each.size for each in waiting)
         for bucket in filter(self._is_due, waiting):
@@ -245,8 +245,8 @@ class AsyncModelSync(ModelSync):
         self._throttled = True
 
     def _wait_for_buckets(self) -> None:
-        """Wait until no bucket is under way."""
-        self._send_added(self._shared.steps)
+        """Wait until no bucket is in flight."""
+        self._send_corrected_buckets(self._shared.steps)
         self._copies.wait()
         while self.under_way and not self._closed:
             self._raise_error()
@@ -271,8 +271,8 @@ class AsyncModelSync(ModelSync):
             values = self._access(bucket.numbers, READ, None).to(self._wide)
         self._send(bucket, values, step)
 
-    def _send_added(self, step: int) -> None:
-        """Send the buckets that have got their correction after the optimizers' steps."""
+    def _send_corrected_buckets(self, step: int) -> None:
+        """Copy to the host the buckets that got the peers' changes after the optimizer step."""
         while self._added:
             bucket, rounded_off = self._added.popleft()
             self._check_types(bucket)
@@ -282,7 +282,7 @@ class AsyncModelSync(ModelSync):
             self._send(bucket, values, step)
 
     def _send(self, bucket: Bucket, values: Tensor, step: int) -> None:
-        """Begin to copy the `values` of a bucket, which has so many local steps, to the host."""
+        """Start copying a bucket's `values`, as of local step `step`, to host memory."""
         bucket.step = step
         bucket.is_written = not self._written_parameters.isdisjoint(bucket.numbers)
         self._written_parameters.difference_update(bucket.numbers)
@@ -329,7 +329,10 @@ class AsyncModelSync(ModelSync):
         return True
 
     def _synchronise_chunk(self, chunk: int, bucket: Bucket) -> None:
-        """Set x, b and w to x + (w − b) in a chunk, as far as it belongs to the bucket."""
+        """Combine the model's and the communicator's changes where a chunk overlaps `bucket`.
+
+        This sets x, b and w to x + (w − b).
+        """
         shared = self._shared
         span = shared.span(chunk, chunk + 1)
         part = slice(max(span.start, bucket.span.start), min(span.stop, bucket.span.stop))
@@ -337,14 +340,14 @@ class AsyncModelSync(ModelSync):
         if part != span:  # the rest of the chunk has to keep its earlier values
             shared.earlier.before_change(chunk, MIXED)
         if shared.earlier.is_listed(chunk):
-            self._take_over_list(part, w)
-            self._copy(part, w)
+            self._apply_sparse_changes(part, w)
+            self._copy_to_vector(part, w)
         elif shared.changed[chunk]:
-            x, b = self._x_and_b(part)
-            self._combine(x, b, w, block=BUCKET)
+            x, b = self._vector_and_base(part)
+            self._combine_changes(x, b, w, block=BUCKET)
             b.copy_(x)
         else:
-            self._copy(part, w)
+            self._copy_to_vector(part, w)
         if part == span:
             shared.changed[chunk] = 0
 

@@ -59,7 +59,7 @@ BYTES_PER_S = 2e6
 
 
 class TrainingState(TypedDict):
-    """What a checkpoint has of the training process."""
+    """The training process's state, as it is stored in a checkpoint."""
 
     steps: int
     optimizers: list[dict[str, Any]]
@@ -169,15 +169,15 @@ class Checkpointer:
         if not self.found:
             return
         for optimizer, state in zip(self._optimizers, self.found["optimizers"], strict=True):
-            with _must_fit("the optimizer"):
+            with _explaining_load_errors("the optimizer"):
                 optimizer.load_state_dict(state)
-        with _must_fit("the model"):
+        with _explaining_load_errors("the model"):
             self._model.load_state_dict(self.found["model"], strict=False)
         frozen = self._digest_frozen()
         for name, digest in self.found.get("frozen", {}).items():
             if frozen.get(name) != digest:
                 raise ModelError(
-                    f"{name} does not learn, but differs from the one at the start of the run",
+                    f"{name} is frozen, but its values differ from those at the start of the run",
                     remedy="load the same file and revision, or build it from the same seed",
                 )
 
@@ -204,7 +204,7 @@ class Checkpointer:
                         f"{', '.join(kept) or 'none'})",
                         remedy=SAME_SCRIPT,
                     )
-                with _must_fit(f"keep({name}=…)"):
+                with _explaining_load_errors(f"keep({name}=…)"):
                     each.load_state_dict(kept[name])
             elif self._files and self._every:
                 storable(each.state_dict(), name)  # fails now, and not at the first checkpoint
@@ -228,7 +228,7 @@ class Checkpointer:
             self._take_checkpoint(steps)
 
     def check_time(self, steps: int, leaves: bool = False) -> None:
-        """If checkpoints are taken by time, take one if it is due, or if this worker `leaves`."""
+        """Take a time-based checkpoint, if enabled, when it is due or this worker `leaves`."""
         if self._session is None or self._files is None or self._every_s == math.inf:
             return
         passed_s = time.perf_counter() - self._taken_s
@@ -334,9 +334,9 @@ def _read_checkpoint(files: Checkpoints, span: Span) -> TrainingState:
     return state
 
 
-def _must_fit(what: str) -> AbstractContextManager[None]:
+def _explaining_load_errors(what: str) -> AbstractContextManager[None]:
     """Raise ModelError for anything that goes wrong while a state is restored."""
-    return ModelError.about(f"{what} cannot take its state from the checkpoint", remedy=SAME_SCRIPT)
+    return ModelError.about(f"{what} cannot be restored from the checkpoint", remedy=SAME_SCRIPT)
 
 
 def _owner(world: World, inventory: Inventory, optimizers: list[Optimizer]) -> dict[str, list[Any]]:

@@ -74,7 +74,7 @@ class FirstModel(TypedDict):
 
 
 class Comparison(NamedTuple):
-    """How a worker differs from worker 0."""
+    """The result of comparing a worker's initial model and setup with worker 0's."""
 
     adopts: bool = False
     """whether its learnable parameters have to be replaced"""
@@ -88,8 +88,7 @@ def compare_with_first(
     shared: SharedState,
     meanwhile: Callable[[], None],
 ) -> Comparison:
-    """Compare the initial model and the `setup` with those of worker 0, and copy the tensors that
-    do not learn.
+    """Compare the initial model and `setup` with worker 0's, and adopt its non-learnable tensors.
 
     Waits for worker 0 as long as for any peer, and calls `meanwhile` repeatedly. Raises ModelError
     if worker 0 has another model.
@@ -111,21 +110,21 @@ def compare_with_first(
     if world.rejoins:
         first = read_json(path) if path.is_file() else None
     else:
-        first = _wait_for_first(world.folder, world, meanwhile)
+        first = _wait_for_initial_model(world.folder, world, meanwhile)
     if first is None:
         return Comparison()
     packed = {*packed_names(model), *first.get("packed", ())}
-    own_model = _without(own_model, packed)
-    _check_same_model(own_model, _without(first["model"], packed), world.me)
+    own_model = _without_packed(own_model, packed)
+    _check_same_model(own_model, _without_packed(first["model"], packed), world.me)
     rounded = {name for name, kind in own_model.items() if kind != first["model"][name]}
-    _copy_fixed(model, world, first["fixed"], rounded)
+    _copy_fixed_tensors(model, world, first["fixed"], rounded)
     keeps = first["parameters"] == own_parameters or world.first_step > first.get("step", 0)
     adopts = is_script and world.config.init == "common" and not keeps and not world.rejoins
     return Comparison(adopts, [*compare_setups(setup, first.get("setup", setup), world.me)])
 
 
-def _without(described: dict[str, str], packed: set[str]) -> dict[str, str]:
-    """Leave the `packed` parameters out of a model's description, unless they are learnable."""
+def _without_packed(described: dict[str, str], packed: set[str]) -> dict[str, str]:
+    """Drop the `packed` (quantised or offloaded) frozen parameters from a model description."""
     return {
         name: kind
         for name, kind in described.items()
@@ -147,7 +146,7 @@ def _fixed_tensors(model: nn.Module, world: World) -> dict[str, Tensor]:
 
 
 def _describe_fixed_tensors(model: nn.Module, world: World) -> dict[str, FixedTensor]:
-    """Describe the tensors that do not learn."""
+    """Return a digest and sample values of each buffer and frozen parameter, by name."""
     found: dict[str, FixedTensor] = {}
     published = 0
     for name, tensor in _fixed_tensors(model, world).items():
@@ -177,11 +176,12 @@ def _is_rounded_copy(tensor: Tensor, first: FixedTensor) -> bool:
     return torch.allclose(ours, theirs.to(ours.dtype), ROUNDING, LEAST)
 
 
-def _copy_fixed(
+def _copy_fixed_tensors(
     model: nn.Module, world: World, first: dict[str, FixedTensor], rounded: set[str]
 ) -> None:
-    """Replace the tensors that do not learn, and differ, by those of worker 0. The `rounded` ones
-    have another precision there, and stay.
+    """Overwrite buffers and frozen parameters that differ from worker 0's with its values.
+
+    Those named in `rounded` have another precision at worker 0, and are only checked.
 
     Raises ModelError if one differs whose values are not published.
     """
@@ -222,7 +222,9 @@ def _check_same_model(own: dict[str, str], first: dict[str, str], me: int) -> No
         raise ModelError(f"worker {me} has its parameters in another order than worker 0")
 
 
-def _wait_for_first(run: Path, world: World, meanwhile: Callable[[], None]) -> FirstModel | None:
+def _wait_for_initial_model(
+    run: Path, world: World, meanwhile: Callable[[], None]
+) -> FirstModel | None:
     """Return what worker 0 has written about its model in this run; None if it does not start."""
     end_s = time.perf_counter() + world.config.runtime.start_s
     path = RunFolder(run).worker(0).first_model

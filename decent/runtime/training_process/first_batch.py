@@ -1,4 +1,4 @@
-"""Tell which data a worker is trained on first, so that equal data at several workers is noticed.
+"""Hash a worker's first batch, to detect that several workers train on the same data.
 
 The model belongs to the script, and a hook on it would break copies, pickles and compiled graphs.
 So the digest is of the last batch that a DataLoader returned before the first optimizer step. If a
@@ -23,7 +23,7 @@ from decent.model.memory import local_part
 BATCH_VALUES = 1 << 16
 """values of each tensor that the digest of a batch depends on"""
 GRADIENT_VALUES = 1 << 10
-"""the same for gradients, of which there are many"""
+"""values of each gradient that its digest depends on; fewer, as there are many gradients"""
 Batches: Any = dataloader._BaseDataLoaderIter
 """what iterates over a DataLoader of any kind"""
 
@@ -37,7 +37,7 @@ class FirstBatch:
         self._digest: str | None = None
         self._handle = register_optimizer_step_pre_hook(self._before_step)
         self._next = Batches.__next__
-        self._watched_next = self._recording_forward(self._next)
+        self._watched_next = self._wrap_next_batch(self._next)
         Batches.__next__ = self._watched_next
 
     def close(self) -> str:
@@ -49,7 +49,7 @@ class FirstBatch:
         self._digest = self._digest or ""
         return self._digest
 
-    def _recording_forward(self, next_batch: Any) -> Any:
+    def _wrap_next_batch(self, next_batch: Any) -> Any:
         def watched(batches: Any) -> Any:
             batch = next_batch(batches)
             if self._digest is None and self._model.training and torch.is_grad_enabled():

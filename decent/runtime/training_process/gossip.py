@@ -182,7 +182,7 @@ class Gossip:
             self._state.progress.skip_number(step)
 
     def catch_up(self) -> int:
-        """Skip the steps by which this worker lags, as `range` does, and return `steps`.
+        """Skip the steps by which this worker lags behind the run, and return the new step.
 
         This is for a loop that cannot use `range`: call it before each step, until `done`.
         """
@@ -228,7 +228,7 @@ class Gossip:
         return list(self._session.waits_s)
 
     def wait_ms(self) -> dict[str, float]:
-        """Return the `median`, `max` and `total` time that steps waited for the communicator."""
+        """Return the `median`, `max` and `total` wait of steps for the communicator, in ms."""
         return self._session.wait_ms()
 
     def keep(self, **objects: Stateful) -> None:
@@ -310,7 +310,7 @@ class Gossip:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Let the model have the workers' common parameters, to evaluate or save it:
+        """Load the workers' averaged parameters during the block, to evaluate or save them:
 
             with gossip.averaged():
                 accuracy = evaluate(model)

@@ -1,5 +1,7 @@
-"""The method by which a worker trains: that of the configuration, as the arguments of a script's
-`Gossip` change it. `decent.config.averaging` has the rules."""
+"""Choose a worker's averaging method from the configuration and the arguments of `Gossip`.
+
+`decent.config.averaging` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ from decent.worker.codecs import Codec
 
 @dataclass(frozen=True)
 class Method:
-    """When and how a worker exchanges models, and the names of these parts for people."""
+    """A worker's schedule, dynamics and codec for exchanging models, with their display names."""
 
     schedule: Schedule
     dynamics: Dynamics
@@ -50,7 +52,7 @@ def choose_method(
     schedule: Any = None,
     dynamics: str | Dynamics | None = None,
 ) -> Method:
-    """Return the method of `config` with these arguments of `Gossip`.
+    """Return the averaging method of `config`, overridden by the arguments given to `Gossip`.
 
     Raises ConfigError if they contradict each other, or the `averaging` that the user has set.
     """
@@ -101,7 +103,7 @@ def choose_merge(config: Config, merge: str | Merge | None) -> Merge:
 
 
 def _options_of_user(config: Config, table: str, given: Any) -> dict[str, Any]:
-    """Return the options that the user has set in a table, if the script has `given` its name."""
+    """Return the options set in the configuration's `table`, if it selects the name `given`."""
     choice: NamedChoice = getattr(config, table)
     if not isinstance(given, str) or given != choice.name:
         return {}
@@ -121,7 +123,7 @@ def _name_of(schedule: Schedule) -> str:
 
 
 def _name_for_rules(schedule: Schedule) -> str:
-    """Return a name of the schedule from which the rules can tell whether it takes means."""
+    """Return the name under which `config.averaging` classifies this schedule."""
     if takes_means(schedule):
         return "everyone"
     if isinstance(schedule, Continuous):

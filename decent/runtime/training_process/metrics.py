@@ -20,7 +20,7 @@ Number = int | float
 
 
 class Metrics:
-    """Writes to `journal`, one line for a step; `planned` is the last step, if it is known.
+    """Writes a script's metrics to `journal`, one line per step, up to the `planned` last step.
 
     A metric that comes with every step is written at every tenth step and at the last one. A metric
     that comes only sometimes is written each time.

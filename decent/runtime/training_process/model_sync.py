@@ -1,4 +1,4 @@
-"""Keep a model and the vector that peers see synchronised.
+"""Keep a model in sync with the flat parameter vector that is exchanged with peers.
 
 The training script changes the model, and the communicator changes the vector. Each has its own
 memory, and between two local steps each takes over the other's changes. With
@@ -52,7 +52,7 @@ BLOCK = 1 << 15
 MAX_SHARE = 0.02
 """the share of the time that synchronising may take: beyond it, some steps go without"""
 DRIFT_SHARE = 0.01
-"""the same if nothing but drift is new"""
+"""replaces MAX_SHARE if the vector has changed only by drift, and not by a peer's values"""
 SAVED_S = 10.0
 """time without a synchronisation for which this share may be used later"""
 SHORT_S = 0.001
@@ -86,8 +86,9 @@ def access_tensors(tensors: Sequence[Tensor], action: int, values: Tensor | None
 
 
 class ModelSync:
-    """Synchronises the learnable parameters of `model` with row 0 of the `shared` state, which
-    first becomes equal.
+    """Synchronises a model's learnable parameters with the parameter vector in shared memory.
+
+    That vector is row 0 of the `shared` state, and is initialised from the model.
 
     `lock` is held while a part of the vector changes. Several processes that train one worker
     together share an `access` to their parameters. With `every_step`, each step synchronises the
@@ -115,11 +116,11 @@ class ModelSync:
         self._starts = [0, *accumulate(self.layout.sizes)]
         """where each parameter begins in the vector"""
         self._buffer = torch.empty(BLOCK, dtype=getattr(torch, self.layout.dtype), device="cpu")
-        self._access = access or self._access_own
+        self._access = access or self._access_local_parameters
         self._next_s = 0.0
         """when a step may synchronise again"""
         self._next_drift_s = 0.0
-        """the same if nothing but drift is new"""
+        """when a step may synchronise again if the vector has changed only by drift"""
         self._pid = os.getpid()
         self._closed = False
         self._follows = False
@@ -153,7 +154,7 @@ class ModelSync:
 
     @property
     def copied_step(self) -> int:
-        """The number of local steps whose effect all of the vector has."""
+        """The latest local step that has been copied to every chunk of the shared vector."""
         return min(self._shared.steps, int(self._shared.copied.min()))
 
     @property
@@ -164,7 +165,7 @@ class ModelSync:
     # around the steps of optimizers
 
     def before_optimizer(self) -> None:
-        """Note what the script has written until now."""
+        """Record which parameters the script has modified outside of optimizer steps."""
         if self._writes is not None:
             self._writes.check()
 
@@ -172,13 +173,13 @@ class ModelSync:
         """Note that an optimizer has changed the model. If it `is_last` in this local step, take
         over the communicator's changes."""
         if is_last and not self._closed and os.getpid() == self._pid:
-            self._correct()
+            self._apply_peer_changes()
         if self._writes is not None:
             self._writes.remember()
 
     @contextmanager
     def changing_model(self) -> Iterator[None]:
-        """Keep what this class writes to the model apart from what the script has written."""
+        """Return a context in which writes to the model are not attributed to the script."""
         if self._writes is None:
             yield
             return
@@ -194,7 +195,7 @@ class ModelSync:
     # between two local steps
 
     def step(self, thorough: bool = False) -> None:
-        """Synchronise after a local step what has to be. With `thorough`, check the model too.
+        """Synchronise what is due after a local step. With `thorough`, also validate the model.
 
         Raises ModelError if the script has changed the model in a way that the vector cannot have.
         """
@@ -249,7 +250,7 @@ class ModelSync:
             parameter.data.copy_(x.view(parameter.shape))
         self._shared.changed[:] = 0
 
-    def _correct(self) -> None:
+    def _apply_peer_changes(self) -> None:
         if self._every_step:
             return
         self._corrected = True
@@ -287,8 +288,9 @@ class ModelSync:
         self._synchronise(np.ones(len(self._shared.copied), bool), self._shared.steps)
 
     def _synchronise(self, wanted: Vector, steps: int, take_over: bool = True) -> None:
-        """Take over all changes of the communicator, and copy the `wanted` chunks [bool] to the
-        vector. They then have the effect of so many local steps.
+        """Apply the communicator's changes to the model, and copy `wanted` chunks to the vector.
+
+        `wanted` is a mask; these chunks are then up to date at local step `steps`.
 
         Without `take_over`, the communicator's changes wait for a later call.
         """
@@ -306,14 +308,16 @@ class ModelSync:
             listed = shared.earlier.listed
             if take_over:
                 taken = changed & copied if self._rounds else changed
-                self._synchronise_chunks(taken & listed, self._take_over_list)
-                self._synchronise_chunks(taken & ~listed, self._take_over)
+                self._synchronise_chunks(taken & listed, self._apply_sparse_changes)
+                self._synchronise_chunks(taken & ~listed, self._apply_dense_changes)
                 shared.changed[taken] = 0
-                self._synchronise_chunks(wanted, self._copy)
+                self._synchronise_chunks(wanted, self._copy_to_vector)
             else:
-                self._synchronise_chunks(wanted & listed, self._copy_past_list)
-                self._synchronise_chunks(wanted & changed & ~listed, self._copy_past_change)
-                self._synchronise_chunks(wanted & ~changed, self._copy)
+                self._synchronise_chunks(wanted & listed, self._copy_keeping_sparse_changes)
+                self._synchronise_chunks(
+                    wanted & changed & ~listed, self._copy_keeping_dense_changes
+                )
+                self._synchronise_chunks(wanted & ~changed, self._copy_to_vector)
             shared.written[copied & self._written] = 1
             self._written[copied] = False
         if not self._every_step:
@@ -329,7 +333,7 @@ class ModelSync:
             self._synchronise_part(self._shared.span(first, end), action)
 
     def _synchronise_part(self, part: slice, action: Action) -> None:
-        """Call `action` for each parameter, as far as it is in this part."""
+        """Call `action` for each parameter's overlap with the slice `part` of the vector."""
         number = bisect_right(self._starts, part.start) - 1
         while number < len(self._ordered) and self._starts[number] < part.stop:
             start = self._starts[number]
@@ -341,19 +345,22 @@ class ModelSync:
                 parameter.data.copy_(values.view(parameter.shape))
             number += 1
 
-    def _x_and_b(self, part: slice) -> tuple[Tensor, Tensor]:
-        """Return a part of x and of b. That of b is valid only for changed chunks without list."""
+    def _vector_and_base(self, part: slice) -> tuple[Tensor, Tensor]:
+        """Return a slice of the shared vector (x), and of its values at the last sync (b).
+
+        b is valid only for chunks that were changed densely.
+        """
         return torch.from_numpy(self._vector[part]), torch.from_numpy(self._shared.base[part])
 
-    def _take_over_list(self, part: slice, v: Tensor) -> None:
-        """Add x − b to v."""
+    def _apply_sparse_changes(self, part: slice, v: Tensor) -> None:
+        """Add the communicator's sparse changes, x − b, to the model's values `v`."""
         self._shared.earlier.add_changes(part, v.numpy())
 
-    def _take_over(self, part: slice, v: Tensor) -> None:
-        """Add x − b to v, and overwrite b, which is not needed any more."""
-        x, b = self._x_and_b(part)
+    def _apply_dense_changes(self, part: slice, v: Tensor) -> None:
+        """Add the communicator's changes, x − b, to the model's values `v`. Overwrites b."""
+        x, b = self._vector_and_base(part)
         if v.dtype != x.dtype:
-            self._combine(x, b, v)
+            self._combine_changes(x, b, v)
             return
         self.model_changed = self.model_changed or not torch.equal(b, v)
         if not self.model_changed:
@@ -362,33 +369,36 @@ class ModelSync:
         for x_, b_, v_ in zip(*(torch.split(each, BLOCK) for each in (x, b, v)), strict=True):
             v_.add_(torch.sub(x_, b_, out=b_))
 
-    def _copy(self, part: slice, v: Tensor) -> None:
-        """Copy v to x."""
+    def _copy_to_vector(self, part: slice, v: Tensor) -> None:
+        """Copy the model's values `v` to a slice of the shared vector."""
         self._overwrite_vector(torch.from_numpy(self._vector[part]), v)
 
     def _overwrite_vector(self, x: Tensor, v: Tensor) -> None:
-        """Copy v to x, which has its values except for the script's changes."""
+        """Copy the model's values `v` to `x`, which has no pending changes of the communicator."""
         if v.dtype != x.dtype:
-            self._combine(x, x, v)
+            self._combine_changes(x, x, v)
             return
         self.model_changed = self.model_changed or not torch.equal(x, v)
         x.copy_(v)
 
-    def _copy_past_change(self, part: slice, v: Tensor) -> None:
-        """Copy v to b, and let x follow, so that x − b remains what the model lacks."""
-        x, b = self._x_and_b(part)
+    def _copy_keeping_dense_changes(self, part: slice, v: Tensor) -> None:
+        """Copy the model's values `v` to the vector, keeping the pending changes x − b on top."""
+        x, b = self._vector_and_base(part)
         x.sub_(b)
         self._overwrite_vector(b, v)
         x.add_(b)
 
-    def _copy_past_list(self, part: slice, v: Tensor) -> None:
-        """Do the same where the changes are listed."""
+    def _copy_keeping_sparse_changes(self, part: slice, v: Tensor) -> None:
+        """Copy the model's values `v` to the vector, keeping pending sparse changes on top."""
         earlier = self._shared.earlier
         self.model_changed = self.model_changed or not earlier.equal(part, v.numpy())
         earlier.copy_past_changes(part, v.numpy())
 
-    def _combine(self, x: Tensor, b: Tensor, v: Tensor, block: int = BLOCK) -> None:
-        """Set x and v to x + (v − b). All are 1-D and in CPU memory."""
+    def _combine_changes(self, x: Tensor, b: Tensor, v: Tensor, block: int = BLOCK) -> None:
+        """Set vector `x` and model `v` to x + (v − b), where `b` is their value at the last sync.
+
+        All are 1-D and in CPU memory.
+        """
         for x_, b_, v_ in zip(*(torch.split(each, block) for each in (x, b, v)), strict=True):
             rounded = b_ if b_.dtype == v_.dtype else b_.to(v_.dtype)
             self.model_changed = self.model_changed or not torch.equal(rounded, v_)
@@ -401,7 +411,9 @@ class ModelSync:
             self._buffer = self._buffer.new_empty(size)
         return self._buffer[:size]
 
-    def _access_own(self, numbers: range, action: int, values: Tensor | None) -> Tensor:
+    def _access_local_parameters(
+        self, numbers: range, action: int, values: Tensor | None
+    ) -> Tensor:
         tensors = [self._ordered[k].data for k in numbers]
         return access_tensors(tensors, action, values)
 

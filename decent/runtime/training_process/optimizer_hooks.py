@@ -181,7 +181,7 @@ class OptimizerHooks:
 
 
 def _gradient_scale(optimizer: Optimizer) -> float:
-    """Return the factor of the loss that its gradients still have.
+    """Return the loss scale that has not been removed from the optimizer's gradients yet.
 
     A GradScaler leaves it to fused optimizers to divide by it.
     """

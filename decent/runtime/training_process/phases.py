@@ -31,7 +31,7 @@ LOG_S = 30.0
 
 
 def begin(world: World, number: int, workers: int) -> World:
-    """Return the `World` of the phase `number`, once the other workers have reached it too.
+    """Wait until all workers reach the script's training `number`, and return its `World`.
 
     `workers` is the number of workers that exchange with each other. Nothing changes in the first
     phase, and in a script that was not launched.
@@ -57,10 +57,10 @@ def show_alive(world: World) -> None:
     """
     if world.folder is not None and 0 < len(world.here) < world.n:
         path = RunFolder(world.folder).worker(world.me).alive
-        threading.Thread(target=_keep_showing, args=(world, path), daemon=True).start()
+        threading.Thread(target=_write_heartbeats, args=(world, path), daemon=True).start()
 
 
-def _keep_showing(world: World, path: Path) -> None:
+def _write_heartbeats(world: World, path: Path) -> None:
     phase = world.phases[-1]
     for number in count(1):
         with suppress(OSError):
@@ -99,7 +99,7 @@ def _wait_for_others(world: World, folder: Path) -> None:
             endpoint = endpoints.find(worker)
             if endpoint.phase >= world.phase or endpoint.gone:
                 continue
-            sign = _sign_of_life(folder, worker)
+            sign = _read_heartbeat(folder, worker)
             if sign != signs.get(worker):
                 signs[worker] = sign
                 heard_s[worker] = now_s
@@ -117,8 +117,8 @@ def _wait_for_others(world: World, folder: Path) -> None:
         time.sleep(POLL_S)
 
 
-def _sign_of_life(folder: Path, worker: int) -> str:
-    """Return what the worker has written last to show that it is alive."""
+def _read_heartbeat(folder: Path, worker: int) -> str:
+    """Return the content of a worker's heartbeat file; empty if it has none."""
     try:
         return RunFolder(folder).worker(worker).alive.read_text("utf-8")
     except OSError:

@@ -69,20 +69,20 @@ def first() -> Iterator[None]:
         with _first_of_process_group():
             yield
     elif world.phases:
-        with _in_turn(folder):
+        with _one_worker_at_a_time(folder):
             yield
     else:
-        with _in_order(folder, world):
+        with _first_worker_first(folder, world):
             yield
 
 
 @contextmanager
-def _in_order(folder: Path, world: World) -> Iterator[None]:
+def _first_worker_first(folder: Path, world: World) -> Iterator[None]:
     """Let the first worker run the block before the others."""
     call = str(next(_calls))
     workers = world.here or range(world.n)
     earlier = [each for each in workers if each < world.me or (each == world.me and world.rank)]
-    _wait_for_one(folder, world, earlier, call)
+    _wait_for_any_worker(folder, world, earlier, call)
     succeeded = False
     try:
         yield
@@ -93,17 +93,17 @@ def _in_order(folder: Path, world: World) -> Iterator[None]:
 
 
 def say(moment: str) -> None:
-    """Tell the other workers of this machine that this one's script has reached a `moment`."""
+    """Tell the other workers of this machine that the script has reached the point `moment`."""
     world = here()
     if world.folder is not None:
         _publish(world.folder, world.me, moment, moment != END)
 
 
 def wait_for(worker: int, moment: str) -> None:
-    """Wait until another worker of this machine has said this, or has ended."""
+    """Wait until another worker of this machine has reached the point `moment`, or has ended."""
     world = here()
     if world.folder is not None:
-        _wait_for_one(world.folder, world, [worker], moment)
+        _wait_for_any_worker(world.folder, world, [worker], moment)
 
 
 def has_ended(worker: int) -> bool:
@@ -118,7 +118,7 @@ def _publish(folder: Path, me: int, call: str, succeeded: bool) -> None:
     write_stored(RunFolder(folder).worker(me).prepared, {"calls": _outcomes})
 
 
-def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str) -> None:
+def _wait_for_any_worker(folder: Path, world: World, workers: Sequence[int], call: str) -> None:
     """Wait until one of these workers has succeeded with this call, or all have failed."""
     logged_s = time.perf_counter()
     while True:
@@ -134,8 +134,10 @@ def _wait_for_one(folder: Path, world: World, workers: Sequence[int], call: str)
 
 
 def _has_succeeded(folder: Path, worker: int, call: str, trainings: int) -> bool | None:
-    """Return whether a worker has succeeded with this call, which comes after so many `trainings`;
-    None if it may yet finish it."""
+    """Return whether `worker` has completed the block `call` without error; None if it still may.
+
+    `trainings` is the number of trainings that the script has begun before that block.
+    """
     files = RunFolder(folder).worker(worker)
     try:
         outcomes: dict[str, bool] = read_json(files.prepared)["calls"]
@@ -148,7 +150,7 @@ def _has_succeeded(folder: Path, worker: int, call: str, trainings: int) -> bool
 
 
 @contextmanager
-def _in_turn(folder: Path) -> Iterator[None]:
+def _one_worker_at_a_time(folder: Path) -> Iterator[None]:
     """Let one worker at a time run the block."""
     with closing(PathLock(RunFolder(folder).workers)) as lock:
         lock.acquire(wait=True)
@@ -157,7 +159,7 @@ def _in_turn(folder: Path) -> Iterator[None]:
 
 @contextmanager
 def _first_of_process_group() -> Iterator[None]:
-    """Do the same under torchrun, if there is a process group."""
+    """Let local rank 0 run the block first, if torch.distributed is initialised."""
     distributed: Any = sys.modules.get("torch.distributed")
     if distributed is None or not (distributed.is_available() and distributed.is_initialized()):
         yield
@@ -176,7 +178,7 @@ def _first_of_process_group() -> Iterator[None]:
 
 
 def replace_in_libraries() -> None:
-    """Let the methods in REPLACED do the same as `first`, once their modules are imported."""
+    """Patch other libraries' `main_process_first` and similar methods to use `decent.first`."""
     after_import(REPLACED, lambda module: _replace_methods(module, *REPLACED[module.__name__]))
 
 
@@ -184,8 +186,8 @@ def _replace_methods(module: ModuleType, class_name: str, *methods: str) -> None
     kind = getattr(module, class_name, None)
     for name in methods:
         if hasattr(kind, name):
-            setattr(kind, name, _method)
+            setattr(kind, name, _first_as_method)
 
 
-def _method(self: object, *_: Any, **__: Any) -> AbstractContextManager[None]:
+def _first_as_method(self: object, *_: Any, **__: Any) -> AbstractContextManager[None]:
     return first()

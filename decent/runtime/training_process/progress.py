@@ -1,4 +1,4 @@
-"""The run's step in a training process (see `worker.progress`).
+"""Track the run's global step in a training process (see `worker.progress`).
 
 Each local step advances it by 1, unless the data set the pace (see `division`). A loop that
 *follows* the run skips steps between two of its own: if this worker lags behind its peers, if the
@@ -29,7 +29,7 @@ MOST_LEASING = 32
 
 
 class RunProgress:
-    """Counts the run's step for the worker of `world`, and lets its `schedulers` follow.
+    """Tracks the run's global step at one worker, and keeps its LR `schedulers` at that step.
 
     A step has `batch` samples, or 0 if that is unknown. `meanwhile` is called repeatedly while this
     process waits.
@@ -79,12 +79,12 @@ class RunProgress:
 
     @property
     def step(self) -> int:
-        """The run's step."""
+        """The run's global step, including steps that this worker has skipped."""
         return int(self._exact + 1e-6)
 
     @property
     def is_done(self) -> bool:
-        """True if a loop that follows the run ends now."""
+        """True after the planned steps, at the deadline, or if a user has asked to finish."""
         return self.is_over or self.step >= (self.planned or self.step + 1)
 
     @property
@@ -98,7 +98,7 @@ class RunProgress:
 
     @property
     def counts(self) -> tuple[float, int]:
-        """The arguments of `begin` for another process of this worker."""
+        """The run's step and this worker's own step count, to pass to `begin` at other ranks."""
         return self._exact, self.own_steps
 
     @property
@@ -108,7 +108,7 @@ class RunProgress:
 
     @property
     def is_shared_with_all(self) -> bool:
-        """True if all workers follow one progress, and are this worker's neighbours."""
+        """True if all workers share one step counter, and all are this worker's neighbours."""
         return self._is_shared and self._knows_all
 
     @property
@@ -125,14 +125,17 @@ class RunProgress:
         return {"own_steps": self.own_steps - self.joined_after, "joined_after": self.joined_after}
 
     def begin(self, step: float, own_steps: int) -> None:
-        """Set both counts, before training."""
+        """Set the run's step, and the number of steps that this worker has made itself."""
         self._exact = step
         self.target = self.step
         self.own_steps = own_steps
 
     def connect(self, session: Session, is_shared: bool, knows_all: bool) -> None:
-        """Use this `session`. With `is_shared`, all workers follow one progress; with `knows_all`,
-        all others are this worker's neighbours."""
+        """Report progress through `session` from now on.
+
+        With `is_shared`, all workers share one step counter; with `knows_all`, all others are this
+        worker's neighbours.
+        """
         self._session = session
         self._is_shared = is_shared
         self._knows_all = knows_all
@@ -153,7 +156,7 @@ class RunProgress:
         self._move_schedulers(self.step - before - 1)
 
     def find_target(self) -> None:
-        """Decide at which step a loop that follows the run continues, and whether it is over."""
+        """Compute the step to skip to, to keep up with peers and the deadline; update `is_over`."""
         now_s = time.perf_counter()
         step_s = now_s - self._last_s if self._first else 0.0
         self._last_s = now_s
@@ -162,7 +165,7 @@ class RunProgress:
         planned = self.planned or 0
         if self._is_shared:
             self.target = self._follower.next_step(self.step, planned, self._session.lead, now_s)
-        left_s = self._left_s()
+        left_s = self._time_to_deadline_s()
         if left_s is not None:
             first, first_s = self._first
             share = (now_s - first_s) / max(1e-9, now_s - first_s + left_s)
@@ -173,17 +176,17 @@ class RunProgress:
                 self.is_over = True
         self.look_for_end()
 
-    def _left_s(self) -> float | None:
+    def _time_to_deadline_s(self) -> float | None:
         """Return the time until the deadline, if there is one."""
         until = self._world.config.work.until
         return None if until is None else max(0.0, until.timestamp() - time.time())
 
     def look_for_end(self) -> None:
         """Set `is_over` if the deadline has come, or a user has asked to finish."""
-        self.is_over |= self._session.is_finishing or self._left_s() == 0
+        self.is_over |= self._session.is_finishing or self._time_to_deadline_s() == 0
 
     def skip(self) -> bool:
-        """Continue at the `target`. Return whether that is a later step."""
+        """Skip ahead to the step `target`. Return whether any steps were skipped."""
         before = self.step
         self.skip_to(self.target)
         return self.step > before
@@ -197,8 +200,10 @@ class RunProgress:
             self._move_schedulers(skipped)
 
     def skip_number(self, step: int) -> None:
-        """Continue after `step`, if the script has made none with this number. Its schedulers then
-        count other steps than the run does."""
+        """Advance past `step`, even if the script's loop did not call `step()` in that iteration.
+
+        Its schedulers then count other steps than the run does.
+        """
         self._exact = max(self._exact, step + 1)
 
     def end(self) -> None:
@@ -217,14 +222,16 @@ class RunProgress:
     # the data
 
     def before_pass(self, division: Division) -> None:
-        """Let a process that has not begun with the run continue in the epochs of the others."""
+        """Restore a loader's position in a resumed or late worker, from its checkpoint or peers."""
         if self._has_stepped or not (self._may_lease and self.planned) or division.is_leased:
             return
         if not self._resume_division(division) and self._world.rejoins:
             self._wait_for_first_steps()
             if any(each.reading and each.reading.leases for each in self._peer_reports()):
                 self._begin_division(division)
-                for reading in self._readings_with(self._fingerprint(division.data.fingerprint)):
+                for reading in self._peer_data_positions(
+                    self._fingerprint(division.data.fingerprint)
+                ):
                     if reading.leases:
                         division.epochs, division.first = reading.epochs, reading.first
 
@@ -252,8 +259,8 @@ class RunProgress:
     def _peer_reports(self) -> list[m.Training]:
         return [each.progress.training for each in self.neighbours.values() if each.progress]
 
-    def _readings_with(self, fingerprint: int) -> list[m.Reading]:
-        """Return the readings of the peers whose data have this fingerprint."""
+    def _peer_data_positions(self, fingerprint: int) -> list[m.Reading]:
+        """Return the data positions reported by peers whose data set has this fingerprint."""
         return [
             each.reading
             for each in self._peer_reports()
@@ -293,7 +300,7 @@ class RunProgress:
             return {}
         self._ask_communicator(wait_s=None)
         own = self._own_report()
-        readings = [own.reading or m.Reading(), *self._readings_with(own.data)]
+        readings = [own.reading or m.Reading(), *self._peer_data_positions(own.data)]
         if self._division is not None:
             seen = self._division.leases.used() - sum(each.skipped for each in readings)
         else:
@@ -337,20 +344,22 @@ class RunProgress:
         return m.Training(self.planned or 0, ahead, batch, data, reading, self.part)
 
     def tell(self, at_once: bool = False, always: bool = False) -> None:
-        """Tell the communicator what has changed, or `always`. With `at_once`, it tells the peers
-        before its next heartbeat."""
+        """Send the training progress to the communicator if it has changed, or with `always`.
+
+        With `at_once`, the communicator forwards it to the peers before its next heartbeat.
+        """
         training = self._own_report()
         if (always or training != self._told) and self._session.tell_progress(training, at_once):
             self._told = training
 
     def exchange(self) -> None:
-        """Take what the communicator knows of the peers' data, and tell it what has changed."""
+        """Fetch the peers' data positions from the communicator, and send it our progress."""
         if self._division is not None:
             self._ask_communicator(wait_s=WAIT_SHARE * self._own.step_s)
         self.tell()
 
     def wait_for_peers(self) -> Mapping[int, Neighbour]:
-        """Do the same while this worker has no samples, and wait a moment."""
+        """Send our progress, pause briefly, and return the peers' latest progress."""
         self.tell(at_once=True)
         self._meanwhile()
         time.sleep(PAUSE_S)
@@ -359,7 +368,7 @@ class RunProgress:
         return self.neighbours
 
     def ask_for_peers(self, wait_s: float | None) -> Mapping[int, Neighbour]:
-        """Return what is known of the peers, after waiting so long for news."""
+        """Return the peers' latest progress, waiting at most `wait_s` for the communicator."""
         self._ask_communicator(wait_s)
         return self.neighbours
 
@@ -375,7 +384,7 @@ class RunProgress:
     # checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Return what `restore` needs."""
+        """Return the run's step and the division of the data, for a checkpoint."""
         division = self._stored_division if self._division is None else self._division.state()
         return {"step": self._exact, "joined_after": self.joined_after, "division": division}
 

@@ -37,7 +37,7 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Following:
-    """Moves a `scheduler` if it advances with each step."""
+    """Keeps a per-step LR scheduler at the run's step when steps are skipped or repeated."""
 
     def __init__(self, scheduler: LRScheduler) -> None:
         self.scheduler = scheduler
@@ -45,7 +45,7 @@ class Following:
         self._before: tuple[dict[str, Any], list[Any], int] | None = None  # state, rates, advances
 
     def follow(self, step: int, by: int) -> None:
-        """Note that the scheduler belongs at `step`, `by` so many more than the script's calls."""
+        """Move the scheduler to `step`; the run has gained `by` steps on the script's own count."""
         scheduler = self.scheduler
         groups = scheduler.optimizer.param_groups
         self._owed += by
@@ -100,8 +100,10 @@ class Schedulers:
             _step_scheduler(scheduler, count - _count_scheduler_steps(scheduler))
 
     def follow(self, step: int, by: int, last: int | None = None) -> None:
-        """Note that the run has reached `step`, `by` so many more than the script has made since
-        the last call. Schedulers stay at the step `last`, if that is given."""
+        """Move the schedulers to the run's `step`, but not beyond `last`.
+
+        Since the last call, the run has advanced `by` more steps than the script has made.
+        """
         beyond = 0 if last is None else max(0, step - last)
         by -= beyond - self._beyond
         self._beyond = beyond

@@ -21,7 +21,7 @@ SAMPLED = 64
 
 
 class ScriptWrites:
-    """Compares `parameters` with what they were at the last call of `remember`."""
+    """Detects which `parameters` were modified since the last call of `remember`."""
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
@@ -54,7 +54,7 @@ class ScriptWrites:
                     self._found.add(number)
 
     def take(self) -> set[int]:
-        """Return the numbers of the parameters that were noted since the last call."""
+        """Return and clear the indices of the parameters that were found modified."""
         found = self._found
         self._found = set()
         return found

@@ -39,8 +39,9 @@ def seed_script(config: Config, me: int) -> None:
 
 
 def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> States | None:
-    """Seed all generators for this worker alone, if a script runs; print that. Then return the
-    states that they would have had.
+    """Give this worker its own random seeds. Return the generator states that all workers shared.
+
+    Return None, and change nothing, for a single worker or a run without a script.
 
     `planned` is the script's number of steps, which may differ from the configuration's. `begun` is
     the number of steps done before, whose random numbers must not be repeated.
@@ -80,7 +81,7 @@ def cpu_states() -> States:
 
 
 def set_cpu_states(states: States) -> None:
-    """Restore what `cpu_states` has returned."""
+    """Restore the states of the random generators of Python, NumPy and torch on the CPU."""
     random.setstate(states[0])
     np.random.set_state(states[1])
     torch.set_rng_state(states[2])

@@ -63,7 +63,7 @@ COPY_S = 5.0
 
 
 class Session:
-    """A worker without peers.
+    """The session of a worker that trains without a communicator; the base of `PeerSession`.
 
     Means are taken over the process group of torch.distributed, if there is one and this worker
     `uses_process_group`.
@@ -104,7 +104,7 @@ class Session:
 
     @property
     def lead(self) -> float:
-        """The share of its plan that the foremost peer has done."""
+        """The fraction of its planned steps that the most advanced peer has done."""
         return 0.0
 
     @property
@@ -117,7 +117,7 @@ class Session:
         self._is_finishing = True
 
     def tell_progress(self, training: m.Training, at_once: bool) -> bool:
-        """Pass on what training knows, unless that would have to wait. Return whether it did."""
+        """Send the progress to the communicator without blocking. Return whether it was sent."""
         return True
 
     def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
@@ -132,8 +132,10 @@ class Session:
         """Make the vector that peers see equal to the model."""
 
     def end_training(self) -> dict[str, Any]:
-        """Do the same after the last step. Return fields for result.json if this worker has not
-        sent what it has learned, or has learned nothing."""
+        """Synchronise the model after the last step, and return warnings for result.json.
+
+        There are some if this worker has not sent what it has learned, or has learned nothing.
+        """
         return {}
 
     def checkpoint_step(self, last: int, every: int) -> float:
@@ -161,7 +163,7 @@ class Session:
         return list(range(distributed.get_world_size()))
 
     def _with_adapters(self, layout: Layout, merged: Vector, own: Vector, weight: float) -> Vector:
-        """Return the `merged` vector with the mean changes of low-rank adapters, if it has any.
+        """Return `merged` with its LoRA factors set to represent the workers' mean weight update.
 
         `own` is what this worker has contributed to it.
         """
@@ -210,7 +212,7 @@ class Session:
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
-        """Let the model have the result of the last outer step; see `Gossip.averaged`."""
+        """Load the workers' averaged parameters during the block (see `Gossip.averaged`)."""
         yield
 
     def rough_mean(self, vector: Vector, weight: float) -> Vector:
@@ -218,7 +220,7 @@ class Session:
         return self.mean(vector, weight)
 
     def status(self) -> Status:
-        """Return what the communicator has done so far."""
+        """Return the communicator's counters, for the worker's status report."""
         return {}
 
     def close(self) -> dict[str, Any]:
@@ -227,7 +229,9 @@ class Session:
 
 
 class PeerSession(Session):
-    """A worker that exchanges with the neighbours in `spec`, after `steps` local steps so far.
+    """The session of a worker that exchanges parameters with peers through a communicator.
+
+    `spec` names the neighbours, and `steps` is the number of local steps done so far.
 
     `meanwhile` is called repeatedly while this process waits. `access` is described in `ModelSync`.
     """
@@ -475,21 +479,21 @@ class PeerSession(Session):
 
     @property
     def can_meet(self) -> bool:
-        """Whether the methods for meetings work (see `runtime.attached.meetings`)."""
+        """Whether workers can agree on one model in mid-training (see `attached.meetings`)."""
         return self._is_continuous and not self._spec.record
 
     def flush(self, within_s: float) -> None:
-        """Begin to send the peers what they lack of the steps so far, for at most this time."""
+        """Start sending the peers all changes that are still unsent, for at most `within_s`."""
         self._model_sync.sync()
         self._communicator.send(do="flush", within_s=within_s)
 
     @property
     def met_step(self) -> int:
-        """See `ContinuousMeans.met`."""
+        """The current step if all workers' flushed updates have been applied here, else 0."""
         return self._shared.met_step
 
     def take_common_model(self) -> Vector:
-        """Give the model the common parameters. Return what `give_back` needs to undo that."""
+        """Load the workers' common parameters. Return the local difference, for `give_back`."""
         common = self._common_model()
         rest = to_vector(self._model)
         rest -= common
@@ -505,14 +509,16 @@ class PeerSession(Session):
                 parameter.data.add_(view.to(parameter.device))
 
     def end_without_model(self, drops_rest: bool) -> None:
-        """Note that the model's values no longer count, because the script may have replaced them.
-        With `drops_rest`, neither do the changes that were not sent yet."""
+        """Stop copying the model to the shared vector, because the script may have replaced it.
+
+        With `drops_rest`, also discard the changes that were not sent yet.
+        """
         self._model_sync.follow()
         if drops_rest:
             self._communicator.send(do="drop")
 
     def _common_model(self) -> Vector:
-        """Return the common model of continuous means, or the result of the last outer step."""
+        """Return the workers' common parameters: the continuous average, or DiLoCo's anchor."""
         if self._is_continuous:
             self._communicator.send(do="common")
             values = self._communicator.wait_for("common")["common"]
@@ -520,7 +526,7 @@ class PeerSession(Session):
         slots = system_on(self._spec.dynamics, self._spec.topology).slots
         if ANCHOR not in slots:
             raise ConfigError(
-                f"dynamics {self._spec.dynamics.name!r} make no outer steps, so there is no "
+                f"averaged() is not available: the dynamics {self._spec.dynamics.name!r} keep no "
                 "averaged model",
                 remedy='use the dynamics "diloco"',
             )
@@ -610,7 +616,7 @@ class PeerSession(Session):
         }
 
     def _now_s(self) -> float:
-        """Return the time in seconds of the trace."""
+        """Return the seconds since the run's trace began."""
         return time.perf_counter() - self._world.origin_s
 
     def close(self) -> dict[str, Any]:

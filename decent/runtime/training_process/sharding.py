@@ -58,11 +58,13 @@ def shard(data: Any) -> Any:
     if isinstance(data, DataLoader):
         return _shard_loader(data, world)
     is_stream = isinstance(data, IterableDataset) or not hasattr(data, "__getitem__")
-    if world.n == 1 and (not is_stream or _is_from(data, "datasets", "IterableDataset")):
+    if world.n == 1 and (
+        not is_stream or _is_instance_by_name(data, "datasets", "IterableDataset")
+    ):
         return data
-    if _is_from(data, "datasets", "DatasetDict", "IterableDatasetDict"):
+    if _is_instance_by_name(data, "datasets", "DatasetDict", "IterableDatasetDict"):
         return type(data)({split: shard(part) for split, part in data.items()})
-    if _is_from(data, "datasets", "IterableDataset"):
+    if _is_instance_by_name(data, "datasets", "IterableDataset"):
         from datasets.distributed import split_dataset_by_node
 
         return split_dataset_by_node(data, world.me, world.n)
@@ -72,9 +74,9 @@ def shard(data: Any) -> Any:
     order = stream(world.config.seed, "shard").permutation(len(data))
     own = sorted(order[world.me :: world.n].tolist())
     _note_share(data, world)
-    if _is_from(data, "datasets", "Dataset"):
+    if _is_instance_by_name(data, "datasets", "Dataset"):
         return data.select(own)
-    if _is_from(data, "pandas", "DataFrame", "Series"):
+    if _is_instance_by_name(data, "pandas", "DataFrame", "Series"):
         return data.iloc[own]
     return sets.Subset(data, own)
 
@@ -89,8 +91,8 @@ def _note_share(data: Any, world: World, reader: Reader | None = None, batch_siz
     return share.fingerprint
 
 
-def _is_from(data: Any, package: str, *names: str) -> bool:
-    """Return whether `data` is an instance of such a class, without importing its package."""
+def _is_instance_by_name(data: Any, package: str, *names: str) -> bool:
+    """Return whether `data` is an instance of one of these classes, without importing `package`."""
     return any(
         kind.__module__.partition(".")[0] == package and kind.__name__ in names
         for kind in type(data).__mro__
@@ -134,7 +136,7 @@ def _set_epoch(set_epoch: Callable[[int], object], reader: Reader, number: int) 
 
 
 class SizedEvery(Every):
-    """The same for a stream that knows its length."""
+    """Every n-th item of a stream that has a length."""
 
     def __len__(self) -> int:
         return len(range(self.first, len(self.data), self.n))  # type: ignore[arg-type]
@@ -197,8 +199,10 @@ class Epochs(sets.DistributedSampler[Any]):
     _division: Division | None = None
 
     def begin(self, epoch: int, skipped: int, division: Division | None) -> None:
-        """Begin the next iteration in this epoch, without its first samples. A `division` may
-        replace them."""
+        """Set the next iteration's `epoch`, and skip its first `skipped` samples.
+
+        If a `division` is given, it chooses the samples.
+        """
         self.epoch = epoch
         self._skipped = skipped
         self._division = division
@@ -236,8 +240,10 @@ class EveryIndex(sets.Sampler[int]):
         self._division: Division | None = None
 
     def begin(self, epoch: int, skipped: int, division: Division | None) -> None:
-        """Begin the next iteration without the first samples; all epochs are alike. A `division`
-        may replace them."""
+        """Skip the first `skipped` samples in the next iteration; all epochs have one order.
+
+        If a `division` is given, it chooses the samples.
+        """
         self._skipped = skipped
         self._division = division
 

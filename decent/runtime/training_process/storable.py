@@ -24,7 +24,7 @@ FACTORIES = (int, float, str, bool, list, dict, set, tuple)
 """the default factories that a defaultdict may have"""
 
 
-class _Call:
+class _PickledCall:
     """A value that pickle writes as a call of `kind` with these arguments."""
 
     def __init__(self, kind: type, *arguments: Any) -> None:
@@ -50,7 +50,7 @@ def storable(value: Any, name: str) -> Any:
     if kind in (list, tuple, set, frozenset, deque):
         items = [storable(each, name) for each in value]
         if kind is deque:
-            return _Call(deque, items, value.maxlen)
+            return _PickledCall(deque, items, value.maxlen)
         return kind(items)
     if kind in (dict, Counter, OrderedDict, defaultdict):
         return _storable_dict(value, name)
@@ -76,7 +76,7 @@ def _storable_dict(value: Any, name: str) -> Any:
             remedy="return dict(value) in state_dict, and make it a defaultdict again in "
             "load_state_dict",
         )
-    return _Call(defaultdict, value.default_factory, pairs)
+    return _PickledCall(defaultdict, value.default_factory, pairs)
 
 
 def random_states() -> dict[str, Any]:

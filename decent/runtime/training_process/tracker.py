@@ -13,7 +13,7 @@ from decent.runtime.world import World
 
 
 class Tracker(NamedTuple):
-    """Call `log(figures, step)` for new metrics, and `close()` at the end."""
+    """The callbacks of an experiment tracker such as wandb: `log(metrics, step)` and `close()`."""
 
     log: Callable[[Mapping[str, Any], int], object]
     close: Callable[[], object]

@@ -37,7 +37,7 @@ class SingleProcess:
     """for the learning rates; rank 0 sets it, and `let_continue` passes it on"""
     target = 0
     is_over = False
-    """the same for these two fields of `RunProgress`"""
+    """`target` and `is_over` of rank 0's `RunProgress`, which `let_continue` passes on"""
     is_first = True
     """whether this is rank 0"""
     access: ParameterAccess | None = None
@@ -76,7 +76,7 @@ def group_of(world: World, inventory: Inventory, optimizers: Sequence[Optimizer]
 
 
 class WorkerGroup(SingleProcess):
-    """The group, as one of its ranks uses it."""
+    """The ranks of torch.distributed that train one worker together, as seen by one of them."""
 
     def __init__(self, world: World, inventory: Inventory, optimizers: Sequence[Optimizer]) -> None:
         _check_process_group(world.ranks)
@@ -98,7 +98,7 @@ class WorkerGroup(SingleProcess):
     # commands, as rank 0 gives them
 
     def access(self, numbers: range, action: int, values: Tensor | None = None) -> Tensor:
-        """Access these parameters at all ranks (see `model_sync.access_tensors`)."""
+        """Read, add to or set the parameters with these indices at all ranks."""
         self._send_command(ACCESS, numbers.start, numbers.stop, action)
         return self._access(numbers, action, values)
 
@@ -276,7 +276,7 @@ def _shard_of(parameter: Any, values: Tensor) -> Tensor:
 
 
 def _gather_shards(parameter: Any, shard: Tensor, values: Tensor) -> Tensor:
-    """Return the whole of what each rank has as `values` for its `shard`, as a 1-D tensor."""
+    """All-gather the ranks' `values` for their shards of `parameter` into one 1-D tensor."""
     from torch.distributed.tensor import DTensor
 
     distributed_values = DTensor.from_local(

@@ -109,7 +109,8 @@ class Merger:
             return np.asarray(vector)
         if state.result.ended == "apart":
             raise ModelError(
-                "mean() has no workers to average over: these are kept apart, and never merged"
+                "mean() has no workers to average over: in this run they are kept apart, and "
+                "never merged"
             )
         if state.result.ended != "merged":
             raise ModelError("mean() was called before merge()", remedy="call merge() first")
