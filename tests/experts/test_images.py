@@ -156,6 +156,14 @@ def test_tar_files_of_webdataset_are_read(here: Path) -> None:
     assert data.texts.tolist() == [f"shade {shade}".encode() for shade in shades]
 
 
+def test_further_zip_files_are_not_ignored_in_silence(here: Path) -> None:
+    save(here / "photos/0.png", (0, 0, 0))
+    paths = [Path(shutil.make_archive(name, "zip", "photos")) for name in "ab"]
+    said = []
+    archives.read_archives(paths, lambda text, lasting=False: said.append(text))
+    assert "only a.zip is read, of 2 archives" in said[0]
+
+
 def test_zip_and_tar_files_are_read_like_folders(here: Path) -> None:
     for part, k, kind in (
         (part, k, kind) for part in ("train", "test") for k in range(3) for kind in ("a", "b")

@@ -3,6 +3,7 @@ other captions."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -88,3 +89,13 @@ def test_rows_have_the_larger_width() -> None:
     assert batch.tolist() == [[[2.0] * 5, padded, padded], [[2.0] * 5, padded, [-1.0] * 5]]
     mean = Encoded([torch.tensor([[1.0], [3.0]])], None).rows()
     assert mean[0].tolist() == [[2.0], [1.0], [3.0]]
+
+
+@pytest.mark.parametrize(("key", "place"), [("_class_name", "."), ("text_encoder", "text_encoder")])
+def test_code_in_the_folder_of_a_pipeline_is_not_run(key: str, place: str, tmp_path: Path) -> None:
+    (tmp_path / place).mkdir(exist_ok=True)
+    (tmp_path / place / "theirs.py").write_text("raise SystemExit('it has run')")
+    index = {"_class_name": "StableDiffusionPipeline", key: ["theirs", "Theirs"]}
+    (tmp_path / "model_index.json").write_text(json.dumps(index))
+    with pytest.raises(ConfigError, match="custom code, which decent does not run"):
+        texts.PipelineEncoder(str(tmp_path))

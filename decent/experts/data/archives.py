@@ -38,6 +38,12 @@ def read_archives(paths: Sequence[Path], tell: Tell = ignore_message) -> Iterabl
     """Return the images in one zip file, or in one or more tar files."""
     with TaskError.about(paths[0], remedy="copy or download the file again"):
         if paths[0].name.lower().endswith(ZIP):
+            if len(paths) > 1:
+                tell(
+                    f"only {paths[0].name} is read, of {len(paths)} archives in this folder. "
+                    "Unpack them to use all",
+                    lasting=True,
+                )
             return _images_in_zip(paths[0], tell)
     return _images_in_tars(paths, tell)
 

@@ -125,6 +125,18 @@ class VectorEncoder(TextEncoder):
         return encode_vectors(self.encode, texts)
 
 
+def _refuse_custom_code(folder: Path, index: dict[str, Any]) -> None:
+    """Raise ValueError if diffusers would load the pipeline, or one of its text encoders, from a
+    Python file in its folder. `index` is the content of `model_index.json`."""
+    files = [
+        folder / name / f"{value[0]}.py"
+        for name, value in index.items()
+        if name.startswith(PARTS) and isinstance(value, list)
+    ]
+    if isinstance(index.get("_class_name"), list) or any(file.exists() for file in files):
+        raise ValueError("this pipeline needs custom code, which decent does not run")
+
+
 class PipelineEncoder(Encoder):
     """The text encoders of the pipeline that diffusers loads from `path`, on `device`, or else on a
     GPU if there is one. They have bfloat16 where the device has it.
@@ -151,6 +163,7 @@ class PipelineEncoder(Encoder):
             if not Path(path).is_dir():
                 path = library.DiffusionPipeline.download(path, **others)
             self.folder = Path(path)
+            _refuse_custom_code(self.folder, index)
             dtype = inference_dtype(place)
             with warnings.catch_warnings():  # its new name is unknown to older versions
                 warnings.filterwarnings("ignore", "`torch_dtype` is deprecated")

@@ -39,28 +39,24 @@ class DataTable(Strict, frozen=True):
     """The data, and the latent space that the models work in."""
 
     source: str = "fashion-mnist"
-    """The data: "fashion-mnist", "digits", a folder of images, a tar or zip file of images, a file
-    of arrays (.npy, .npz or .safetensors), "datasets:PATH" for a data set of Hugging Face, or a
-    function, written as package.module:function."""
+    """The data: "fashion-mnist", "digits", a folder, an archive, an array file, "datasets:PATH" or
+    package.module:function."""
     options: dict[str, Any] = {}  # noqa: RUF012 (msgspec copies it)
-    """Options of the source, such as `size` for images in a folder."""
+    """Options of the source, such as `size`."""
     latent: str = "pca:64"
-    """Latent space of the models. "pca:64": 64 principal components. "none": the data themselves.
-    "diffusers:PATH": a pretrained autoencoder. "ensemble:PATH": that of another ensemble, if you
-    start from one of its networks."""
+    """Latent space: "pca:SIZE", "none", an autoencoder ("diffusers:PATH"), or another ensemble's
+    space ("ensemble:PATH")."""
     conditional: bool = False
-    """Whether the models get the class labels, so that samples of one class can be drawn."""
+    """Condition the models on class labels."""
     text: str = ""
-    """The text encoder for captions: "transformers:PATH" for a single one, or "diffusers:PATH" for
-    those of a text-to-image pipeline. Empty: the models get no captions."""
+    """Caption encoder: "transformers:PATH", or "diffusers:PATH" for a pipeline's encoders."""
     flip: bool = False
-    """Whether to mirror images at random in training."""
+    """Mirror training images at random."""
     crop: Annotated[float, Meta(gt=0, le=1)] = 1.0
-    """Smallest part of the height and width that random crops of images keep in training, such as
-    0.9. 1: no crops."""
+    """Smallest fraction of each side that a random crop keeps."""
     validation: FractionBelowOne | Literal["auto"] = "auto"
-    """Fraction of the samples that is used only to measure the loss, not for training. "auto":
-    0.05, or 0 if the data have test samples or fewer than 100 samples."""
+    """Fraction of samples held out. "auto" is 0.05, or 0 with a test set or fewer than 100
+    samples."""
 
 
 class PartitionTable(Strict, frozen=True):
@@ -69,20 +65,17 @@ class PartitionTable(Strict, frozen=True):
     experts: Count = 8
     """Number of experts."""
     method: Literal["features", "labels", "random"] = "features"
-    """How to divide the samples. "features": into clusters of similar samples. "labels": one expert
-    for each class. "random": at random."""
+    """Divide samples by similar "features", by "labels", or at "random"."""
     features: str = "pca:64"
-    """What makes samples similar: "pca:SIZE" (principal components), "latent", "pixels",
-    "transformers:MODEL", or a function, written as package.module:function."""
+    """Features for clustering: "pca:SIZE", "latent", "pixels", "transformers:MODEL" or
+    package.module:function."""
     fine: Count = 128
-    """Number of small clusters that are found first. They are then joined into one large cluster
-    for each expert."""
+    """Number of small clusters, which are then grouped into one per expert."""
     balance: NonNegative = 0.25
-    """How much clusters may differ in size. With 0.25, each has between 1/1.25 and 1.25 times an
-    equal share of the samples. inf: no limit."""
+    """Cluster sizes stay within a factor of 1 + `balance` of the average."""
     duplicates: FractionBelowOne = 0.05
-    """Samples whose distance is below this fraction of the features' spread count as
-    near-duplicates. All of them are used for validation, or none."""
+    """Relative distance below which samples are duplicates. The validation split keeps duplicates
+    together."""
 
     def __post_init__(self) -> None:
         if self.method == "features" and self.fine < self.experts:
@@ -96,12 +89,11 @@ class TrainingTable(Recipe, frozen=True):
     """How one network is trained. Experts and router have different defaults."""
 
     network: str = "mlp"
-    """The network: "mlp", "dit" (a transformer for images), "diffusers" (a model of that library),
-    or a class, written as package.module:Class."""
+    """The network: "mlp", "dit", "diffusers" or package.module:Class."""
     options: dict[str, Any] = {}  # noqa: RUF012 (msgspec copies it)
     """Options of the network, such as `width` and `depth`."""
     batch_size: Count = 64
-    """Number of samples in each batch."""
+    """Samples per batch."""
     steps: Count = 8000
     lr: Positive = 1e-3
     """Learning rate of AdamW."""
@@ -112,17 +104,14 @@ class TrainingTable(Recipe, frozen=True):
     clip: NonNegative = 1.0
     ema: FractionBelowOne = 0.999
     times: str = "logit_normal"
-    """Distribution of the noise levels t in training: "uniform", "logit_normal", or
-    "logit_normal:MEAN:STD". A timestep shift by s is a MEAN of log(s), such as 1.1 for 3."""
+    """Distribution of noise levels: "uniform", "logit_normal" or "logit_normal:MEAN:STD". MEAN is
+    the log of the timestep shift."""
     drop_condition: FractionBelowOne = 0.1
-    """Fraction of the samples that is trained without label or caption, which guidance needs."""
+    """Fraction of samples trained without their label or caption, for guidance."""
     start: str = ""
-    """Trained weights to start from: "diffusers:PATH" for a model or pipeline of diffusers, in a
-    folder or on the hub, or the folder of a network that decent has trained. Empty: random
-    weights."""
+    """Initial weights: "diffusers:PATH", or the folder of a network that decent has trained."""
     lora: Whole = 0
-    """Rank of the adapters that are trained instead of all weights, if `start` is a model of
-    diffusers. 0: train all weights."""
+    """LoRA rank, if `start` is a diffusers model. 0 trains all weights."""
 
 
 class RouterTable(TrainingTable, frozen=True):
@@ -133,7 +122,7 @@ class RouterTable(TrainingTable, frozen=True):
     lr: Positive = 2e-3
     times: str = "uniform"
     balanced: bool = False
-    """Whether batches have equally many samples of each cluster. The loss corrects for it."""
+    """Sample all clusters equally often, and correct the loss for it."""
 
 
 class SamplingTable(Strict, frozen=True):
@@ -145,16 +134,13 @@ class SamplingTable(Strict, frozen=True):
     steps: Count = 40
     """Number of steps from noise to data."""
     method: Literal["euler", "heun", "adaptive"] = "euler"
-    """Solver: "euler", "heun", or "adaptive", which chooses the size of its steps. `--method` also
-    takes "adaptive:1e-3", with a tolerance."""
+    """Solver: "euler", "heun" or "adaptive". `--method adaptive:1e-3` sets a tolerance."""
     guidance: Annotated[float, Meta(ge=-LARGEST_REAL, le=LARGEST_REAL)] = 1.0
-    """Scale of the guidance towards the label or text. 1: no guidance."""
+    """Classifier-free guidance scale. 1 turns guidance off."""
     shift: Positive = 1.0
-    """Timestep shift: with more than 1, there are more steps at high noise levels, which large
-    images need. Models of 1024 × 1024 pixels often use 3."""
+    """Timestep shift. Large images need more than 1, often 3."""
     preview_every: Whole = 1000
-    """Number of training steps between two previews, which show some samples of each expert and of
-    the ensemble. 0: no previews."""
+    """Training steps between preview images. 0 turns them off."""
 
 
 class Settings(Strict, frozen=True):
