@@ -218,6 +218,11 @@ PACKAGES: dict[str, str] = {
 }
 
 NAMES: dict[str, str] = {
+    "decent.experts.model.pretrained:VARIANTS": "decent.experts.model.loading:VARIANTS",
+    "decent.experts.owners.adapters:ATTENTION": "decent.experts.model.diffusers:ADAPTED",
+    "decent.runtime.training.gossip:LEAVE_S": (
+        "decent.runtime.training_process.lifecycle.control:LEAVE_S"
+    ),
     "decent.runtime.shared.contacts:Contact": "decent.runtime.shared.endpoints:Endpoint",
     "decent.runtime.shared.contacts:Contacts": "decent.runtime.shared.endpoints:Endpoints",
     "decent.worker.continuous.sender:FILL": "decent.worker.continuous.budget:FILL",

@@ -9,7 +9,7 @@ It is one piece of memory, which disappears with the last process that has it op
     from `start` the state [slots, values]; row 0 is the parameter vector that peers see
     then         `base` [values]: row 0 before the communicator changed it (see `earlier_values`)
 
-Access to the state and to `base` is synchronised by the locks of `runtime.locks`.
+Access to the state and to `base` is synchronised by the locks of `locks`.
 """
 
 from __future__ import annotations
