@@ -22,7 +22,9 @@ CHAPTERS = {"experiments/README": "*/README"}
 MOVED = {
     "benchmarks": "developer-tools",
     "chaos": "developer-tools",
+    "choosing": "means-or-pairs",
     "coming-from": "scripts",
+    "commands": "index",
     "dadao": "simulation",
     "design": "architecture",
     "docstrings": "api",

@@ -1,4 +1,4 @@
-"""Write the tables of settings and commands into the pages of this folder: `make tables`.
+"""Write the tables of settings into the pages of this folder: `make tables`.
 
 A table stands between two comments. The first one names the class that has the settings and, unless
 they are its own, the table in a configuration:
@@ -6,43 +6,24 @@ they are its own, the table in a configuration:
     <!-- settings: Config runtime -->
     <!-- end of settings -->
 
-The rows come from the declarations in the code. So does the list of commands, after the comment
-`<!-- commands -->`.
+The rows come from the declarations in the code.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
-import click
-
-from decent.cli import main
 from decent.cli.declarations import Setting, settings
 
-PAGES = [Path(__file__).parent / name for name in ("commands.md", "configuration.md", "experts.md")]
+PAGES = [Path(__file__).parent / name for name in ("configuration.md", "experts.md")]
 PLACE = re.compile(r"(<!-- settings: (\w+) ?(\w*) -->\n).*?(<!-- end of settings -->)", re.S)
 
 
 def written(page: str) -> str:
     """Return the text of a page with its present tables."""
-    before, comment, _ = page.partition("<!-- commands -->\n")
-    if comment:
-        return "\n".join([before + comment + "| command | |", "|---|---|", *commands(main), ""])
     return PLACE.sub(lambda place: place[1] + table(place[2], place[3]) + place[4], page)
-
-
-def commands(group: click.Group, words: str = "decent") -> Iterator[str]:
-    """Yield a row for each command that `--help` lists. The benchmarks share one."""
-    for name, command in group.commands.items():
-        if command.hidden:
-            continue
-        if isinstance(command, click.Group) and name != "bench":
-            yield from commands(command, f"{words} {name}")
-        else:
-            yield f"| `{words} {name}` | {command.get_short_help_str(limit=200)} |"
 
 
 def table(root: str, name: str) -> str:

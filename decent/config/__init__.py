@@ -72,33 +72,29 @@ class TaskTable(NamedChoice, frozen=True):
     """The model, its data and its loss."""
 
     name: str = "digits"
-    """A built-in task (`decent tasks` lists them), or your own, written as package.module:attribute
-    or path/to/file.py:attribute."""
+    """A built-in task (see `decent tasks`), or your own."""
 
 
 class Optimizer(NamedChoice, frozen=True):
     """The optimizer of a task, and its options."""
 
     name: str = "own"
-    """A class of torch.optim, such as "AdamW". "own": the task's own optimizer, with its settings
-    except those that are set here."""
+    """A torch.optim class, such as "AdamW". "own" keeps the task's optimizer."""
 
 
 class TopologyTable(Strict, frozen=True):
     """Which workers exchange models, and how often."""
 
     name: str = "auto"
-    """A family of graphs such as "ring", a topology that comes with decent such as "wan8", or a
-    file (.toml, .graphml or .json). "auto": that of `averaging`."""
+    """A graph family such as "ring", an included topology such as "wan8", or a .toml, .graphml or
+    .json file."""
     rate: Positive | Literal["auto", "own"] = "auto"
-    """Number of models that each worker sends per training step, on average. "auto": 0.04, and more
-    in a short run, so that a worker sends 16 models in all. "own": use the rates in the topology's
-    file."""
+    """Average number of models that a worker sends per step. "auto" is 0.04, but at least 16 models
+    per run. "own" uses the topology file's rates."""
     models: Positive | None = None
-    """Number of models that each worker sends in the whole run, on average. It replaces `rate` if
-    it is set."""
+    """Average number of models that a worker sends per run. Overrides `rate`."""
     seed: Whole = 0
-    """Seed for random families of graphs."""
+    """Seed for random graphs."""
     options: dict[str, Any] = {}
 
 
@@ -107,48 +103,44 @@ class ScheduleTable(NamedChoice, frozen=True):
 
     name: str = "auto"
     """The schedule: "continuous", "everyone", "poisson", "periodic", "one_peer", "window", "never",
-    or your own. "auto": that of `averaging`."""
+    or your own."""
 
 
 class DynamicsTable(NamedChoice, frozen=True):
     """How a gradient and an exchange change a worker's model."""
 
     name: str = "auto"
-    """The method: "gossip", "a2cid2", "dadao", "scaffnew", "diloco", "noloco", "gasloc", or your
-    own. "auto": that of `averaging`."""
+    """The update rule: "gossip", "a2cid2", "dadao", "scaffnew", "diloco", "noloco", "gasloc", or
+    your own."""
 
 
 class Method(NamedChoice, frozen=True):
     """How `decent simulate` carries out a run."""
 
     name: str = "network"
-    """How to simulate the run. "network": model the links between the workers. "ideal": exchanges
-    take no time, for thousands of workers. Or a round-based method to compare with, such as
-    "dpsgd", which replaces schedule and dynamics."""
+    """How to simulate: "network" models the links, and "ideal" has instant exchanges. You can also
+    name a round-based method, such as "dpsgd"."""
     rounds: Literal["static", "random_matching", "one_peer_exponential"] = "static"
-    """Which workers average their models in each round of a round-based method. "static": all
-    neighbours. "random_matching": random pairs. "one_peer_exponential": each worker with one other,
-    whose distance doubles from round to round."""
+    """The graph of a round-based method: "static", "random_matching" or "one_peer_exponential"."""
 
 
 class MergeTable(Strict, frozen=True):
     """How the workers' models become one at the end."""
 
     name: str = "mean"
-    """How models are merged. "mean": the mean. "weighted": the mean, weighted by the number of
-    samples. "apart": not at all, which needs the schedule "never". Or your own."""
+    """The final merge: "mean", "weighted" by samples, or your own. "apart" skips the merge, and
+    needs the schedule "never"."""
     of: Literal["x", "rest"] = "x"
-    """Which parameters of each worker are merged. "x": the current ones. "rest": those that they
-    would approach without further gradients and exchanges."""
+    """Which parameters to merge: the current ones ("x"), or those at which momentum would come to
+    "rest"."""
     norm_statistics: Literal["average", "recalibrate", "local"] = "recalibrate"
-    """Running statistics of batch norm and instance norm. "recalibrate": measure them again with
-    the merged model. "average": average them. "local": each worker keeps its own."""
+    """What to do with batch and instance norm statistics: "recalibrate" them on the merged model,
+    "average" them, or keep them "local"."""
     buffers: Literal["average", "local"] = "average"
-    """Frozen parameters and all other floating-point buffers. "average": average them. "local":
-    each worker keeps its own."""
+    """Whether to "average" frozen parameters and other floating-point buffers, or keep them
+    "local"."""
     alone: bool = False
-    """Let a worker that has reached no other one finish, and count it as merged. By default this is
-    an error."""
+    """Let a worker succeed even if it has reached no peer."""
     base: bool = False
     """Save the initial parameters as initial.safetensors, for `decent merge --base`."""
     options: dict[str, Any] = {}
@@ -158,146 +150,124 @@ class WorkTable(Strict, frozen=True):
     """How the work is divided among workers of different speeds, and when it ends."""
 
     shared: bool | Literal["auto"] = "auto"
-    """Whether all workers end together: slow ones skip steps, and fast ones take more of an epoch.
-    false: each makes all its steps. "auto": true unless they average in pairs."""
+    """Let slow workers do less, so that all finish together. "auto" is true unless workers average
+    in pairs."""
     data: Literal["auto", "same", "private"] = "auto"
-    """Which data the workers have. "same": the same kind, so every sample counts alike. "private":
-    each its own, so a slow worker's samples count more. "auto": "private" for a task, and if
-    `decent.shard` finds that they differ."""
+    """Whether workers have the "same" data or "private" data. "auto" is "private" for tasks, and if
+    `decent.shard` finds different data."""
     batches: Literal["auto", "whole"] = "auto"
-    """For a script without `Gossip`. "auto": workers divide the samples of each step if they can,
-    and so end sooner. "whole": each takes whole batches of other samples, in the same time."""
+    """Whether the workers of an unchanged script divide each batch ("auto") or take "whole"
+    batches."""
     until: datetime | None = None
-    """Date and time at which training ends at the latest, such as 2027-01-31T07:00:00."""
+    """Deadline for training, such as 2027-01-31T07:00:00."""
 
 
 class ExchangeTable(Strict, frozen=True):
     """How the values of a model are encoded and sent."""
 
     codec: Literal["auto", "exact", "fp32", "bf16", "fp16", "int8", "topk"] = "auto"
-    """Compression of the values that are sent. "exact": none. "fp32", "bf16", "fp16": fewer bits.
-    "int8": 8-bit integers with a scale for each block. "topk": only the values that have changed
-    most. "auto": that of `averaging`."""
+    """Compression: "exact" (none), "fp32", "bf16", "fp16", "int8" or "topk"."""
     share: Fraction = 0.1
-    """For the codec "topk": fraction of the values that is sent, above 0 and at most 1."""
+    """Fraction of the values that "topk" sends."""
     bits: Annotated[int, Meta(ge=0, le=8)] = 0
-    """For the codec "topk": bits per value, from 2 to 8. 0: values are sent in full precision."""
+    """Bits per value for "topk", from 2 to 8. 0 means full precision."""
     block: Count = 256
-    """For the codec "int8": number of values that share a scale."""
+    """Number of values that share a scale in "int8"."""
     bandwidth: Rate | None = None
-    """Limit on what a worker sends per second, such as "20Mbit" or "2.5MB". If it is not set, there
-    is no limit."""
+    """Upload limit per worker and second, such as "20Mbit" or "2.5MB". Headers do not count."""
     clip: Amount = 0.0
-    """Limit on the damage that a faulty worker can do. In pairs: the largest distance ‖xᵢ − xⱼ‖ by
-    which one exchange moves two models towards each other. In a mean: a model that is k times as
-    far from the previous mean has 1/k of its weight. 0: no limit."""
+    """Clipping radius against faulty workers; 0 turns it off. It limits how far a pairwise exchange
+    moves a model. Whole means give less weight to models outside it."""
     max_open: Count = 4
-    """Number of exchanges that a worker may have started and not completed. While there are as
-    many, it skips further ones."""
+    """Maximum number of exchanges in flight per worker."""
 
 
 class RuntimeTable(Strict, frozen=True):
     """How real processes run: threads, addresses, encryption, checkpoints and restarts."""
 
     threads: Count = 1
-    """Number of CPU threads that torch uses in each worker."""
+    """Number of torch threads per worker."""
     device: str = "cpu"
-    """Device on which tasks are trained, such as "cuda". Workers are distributed over several, such
-    as "cuda:0,cuda:1". "auto": all GPUs, or the CPU if there are none."""
+    """Devices for tasks, such as "cuda" or "cuda:0,cuda:1". "auto" uses all GPUs, if there are
+    any."""
     transport: Literal["tcp", "ipc"] = "tcp"
-    """Sockets between the workers. "tcp": network sockets. "ipc": Unix sockets, for workers on one
-    machine."""
+    """Socket type: "tcp", or "ipc" on one machine."""
     host: str = "127.0.0.1"
-    """Address on which workers listen, and at which other workers reach them."""
+    """Address on which workers listen."""
     announce: Annotated[str, Meta(pattern=r"^((\[[^\]]+\]|[^:/\s]+)(:\d{1,5})?)?$")] = ""
-    """Address at which other networks reach this machine, such as that of its router: HOST, or
-    HOST:PORT for its first worker, PORT + 1 for the next. By default it is found out."""
+    """Public address of this machine, as HOST or HOST:PORT. Further workers use the next ports. By
+    default it is detected."""
     machine: str = ""
-    """Name by which the other machines show this one. By default its host name."""
+    """Display name of this machine. The default is its host name."""
     encrypt: bool = False
-    """Whether to encrypt messages that stay on this machine too. Messages between machines are
-    always encrypted."""
+    """Also encrypt messages within this machine."""
     insecure: bool = False
-    """Turn off encryption, also between different machines. A configuration that does this needs
-    the option --insecure as well."""
+    """Turn off all encryption. A configuration that sets this also needs --insecure."""
     keys: str | None = None
-    """File or folder with the secret keys that belong to the public keys in the topology. If it is
-    not set, each run makes new keys."""
+    """File or folder with the secret keys for the topology's public keys."""
     port: Whole = 0
-    """Worker i listens on this port + i. 0: the system chooses free ports."""
+    """Worker i listens on this port + i. 0 chooses free ports."""
     chunk_kib: Count | Literal["auto"] = "auto"
-    """Size of the pieces in which a model is sent, in KiB. "auto": 128 between machines; on one
-    machine a twentieth of the model, but from 512 to 4096."""
+    """Size of the chunks in which a model is sent, in KiB. "auto" is 128 between machines."""
     shared_memory: bool = True
-    """Whether workers on the same machine exchange models through shared memory."""
+    """Use shared memory between workers on one machine."""
     start_s: Positive = 60.0
-    """Seconds in which all workers have to appear at the start."""
+    """Seconds to wait for all workers at the start."""
     silent_s: Positive = 3.0
-    """Seconds without a message after which a worker is not contacted until it is heard again."""
+    """Seconds of silence before exchanges with a worker pause."""
     dead_s: Positive = 15.0
-    """Seconds without a message after which a worker counts as dead."""
+    """Seconds of silence before a worker counts as dead."""
     ledger: bool | Literal["auto"] = "auto"
-    """Whether to write a ledger, so that an audit can account for every change to the models. true:
-    of all values. "auto": of one value in sixteen, which costs less time. false: no ledger."""
+    """Record updates for the audit. "auto" covers one value in sixteen, to save time."""
     trace: bool = True
-    """Whether each worker writes its events to trace.jsonl, of which it keeps at most 128 MiB."""
+    """Write events to trace.jsonl, up to 128 MiB per worker."""
     tracker: Literal["tensorboard", "trackio", "wandb"] | None = None
-    """Where to send metrics, in addition to metrics.jsonl: "tensorboard", "trackio" or "wandb"."""
+    """Also send metrics to "tensorboard", "trackio" or "wandb"."""
     record: bool = False
     """Record the run, so that `decent dev replay` can repeat it exactly."""
     checkpoint_every: Whole = 0
-    """Largest number of steps between two checkpoints, from which a run can be resumed. 0: no
-    checkpoints."""
+    """Maximum number of steps between checkpoints. 0 turns them off."""
     checkpoint_s: Annotated[float, Meta(ge=0, le=1e12)] | None = None
-    """Seconds between two further checkpoints; more for large ones, so that at most 2 MB are
-    written per second. 0: none. If it is not set: 60 with --invite and `decent join`, else 0."""
+    """Seconds between timed checkpoints; large ones are written less often. The default is 60 with
+    invitations, and otherwise 0 (off)."""
     restarts: Whole = 0
     """How many times a failed worker is restarted."""
     min_workers: Count | None = None
-    """Number of workers that are enough to start training, and to succeed if as many are merged. If
-    it is not set, all are needed."""
+    """Number of workers needed to start and to succeed. The default is all."""
     gpus_per_worker: Count = 1
-    """Number of processes, each with its own GPU, in which a script trains one worker with
-    DistributedDataParallel or FSDP."""
+    """Number of GPUs that train as one worker, with DistributedDataParallel or FSDP."""
     ranks: bool = True
-    """Whether to set RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE for scripts, as torchrun
-    does."""
+    """Set RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE, as torchrun does."""
 
 
 class SimulationTable(Strict, frozen=True):
     """How long steps and messages take in a simulation."""
 
     gradients: Literal["paced", "poisson"] = "paced"
-    """When workers take steps. "paced": one after the other, at the worker's speed. "poisson": at
-    random times, as in the papers."""
+    """When steps happen: at each worker's speed ("paced"), or at random times ("poisson")."""
     momentum: Literal["achieved", "nominal"] = "achieved"
-    """For the method "network": whether momentum depends on the "achieved" rates of exchanges, or
-    on the "nominal" ones."""
+    """Whether momentum follows the "achieved" or "nominal" exchange rates, in network
+    simulations."""
     replicas: Count = 1
-    """For the method "ideal" and convex tasks: number of independent runs, with the seeds `seed`,
-    `seed` + 1, and so on. Results are means over them."""
+    """Number of seeds to average over, in ideal simulations of convex tasks."""
     records: Count = 100
-    """For the method "ideal": number of points on the curves."""
+    """Number of points per curve, in ideal simulations."""
     device: str = "cpu"
-    """For the method "ideal": device on which to compute, such as "cuda"."""
+    """Device for ideal simulations."""
     step_s: Positive = 0.1
-    """Average duration of a training step, in seconds."""
+    """Average seconds per training step."""
     step_spread: Spread = 0.0
-    """How much the speed differs between workers: standard deviation of the logarithm of their step
-    time."""
+    """Standard deviation of log step time between workers."""
     step_jitter: Spread = 0.1
-    """How much the step time of one worker varies: standard deviation of its logarithm."""
+    """Standard deviation of log step time within one worker."""
     latency_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.01
-    """Seconds that a message takes from one worker to another, unless the topology gives the
-    link's latency."""
+    """One-way latency of a link, in seconds."""
     bandwidth_mbps: Annotated[float, Meta(gt=0)] | None = None
-    """Bandwidth of a link in Mbit/s, unless the topology gives it. If it is not set, there is no
-    limit."""
+    """Bandwidth of a link, in Mbit/s."""
     jitter: Spread = 0.0
-    """How much the latency of a link varies, unless the topology gives it: standard deviation of
-    its logarithm."""
+    """Standard deviation of a link's log latency."""
     loss: Annotated[float, Meta(ge=0, lt=1)] = 0.0
-    """Fraction of the messages on a link that is lost, unless the topology gives it."""
+    """Fraction of messages that are lost."""
 
 
 class Config(Strict, frozen=True):
@@ -306,21 +276,19 @@ class Config(Strict, frozen=True):
     seed: Whole = 0
     """Seed for all random numbers."""
     workers: Annotated[int, Meta(ge=1, le=10_000_000)] | None = None
-    """Number of workers. If it is not set: as many as the topology's file has, or 8. For a script,
-    `decent launch` starts one for each GPU, or one, unless you name a graph."""
+    """Number of workers. The default is the topology's size, or 8. A script without a topology gets
+    one worker per GPU, or one without a GPU."""
     steps: Whole = 1000
     """Number of training steps of the fastest worker."""
     batch_size: Count = 16
-    """Number of samples in each batch of a worker."""
+    """Batch size of each worker."""
     init: Literal["common", "own"] = "common"
-    """Initial parameters. "common": the same for all workers. "own": different for each worker."""
+    """Whether workers start from "common" parameters or from their "own"."""
     averaging: Literal["all", "pairs"] | None = None
-    """How workers average their models. "all": means over all workers. "pairs": exchanges between
-    two neighbours. If it is not set: "pairs" if you name a graph, a rate, or a schedule or dynamics
-    for pairs, and otherwise "all"."""
+    """Average over "all" workers or in "pairs". The default is "all", unless you set a graph, a
+    rate, or a pairwise schedule or dynamics."""
     defaulted: tuple[str, ...] = ()
-    """Keys whose values are defaults, which another choice of `averaging` replaces. decent writes
-    this list into the `config.toml` of a run."""
+    """Keys that the user did not set. decent writes this list itself."""
     task: TaskTable = TaskTable()
     optimizer: Optimizer | None = None
     script: Script = _script.NONE
@@ -357,7 +325,7 @@ class Config(Strict, frozen=True):
             )
         if self.runtime.port > 65_535 - (self.workers or 1):
             raise ConfigError(
-                f"runtime.port = {self.runtime.port} leaves no port below 65536 for every worker",
+                f"runtime.port = {self.runtime.port} is too high to give each worker a port",
                 remedy="choose a lower port, or 0 for free ones",
                 key="runtime.port",
                 value=self.runtime.port,
@@ -377,7 +345,7 @@ class Config(Strict, frozen=True):
         return _averaging.keys_in({"averaging": self.averaging, **tables})
 
     def _fields_with(self, keys: Keys, defaulted: Collection[str]) -> dict[str, Any]:
-        """Return the fields of this configuration that hold the complete `keys`."""
+        """Convert the dotted averaging `keys` to values for the fields of `Config`."""
         tables: dict[str, dict[str, Any]] = {name: {} for name in _averaging.TABLES}
         for key, value in keys.items():
             table, _, option = key.partition(".")
@@ -402,7 +370,7 @@ class Config(Strict, frozen=True):
         }
 
     def with_arguments(self, arguments: Keys) -> Config:
-        """Return this configuration as the `arguments` of a script's `Gossip` change it."""
+        """Return a copy with the arguments of a script's `Gossip(...)` applied."""
         chosen = _averaging.with_arguments(self._averaging_keys(), self.defaulted, arguments)
         return msgspec.structs.replace(self, **self._fields_with(*chosen))
 
@@ -428,7 +396,7 @@ class Config(Strict, frozen=True):
                 )
 
     def make_topology(self, steps: int | None = None) -> _topology.Topology:
-        """Return the graph with its rates. Raises TopologyError for another number of workers.
+        """Build the graph of workers. Raises TopologyError if its size differs from `workers`.
 
         `steps` is the number of local steps of a script, which the configuration does not know.
         """
@@ -467,11 +435,11 @@ class Config(Strict, frozen=True):
 
     @property
     def shares_progress(self) -> bool:
-        """True if all workers follow one progress, and so end together."""
+        """Whether slow workers skip steps, so that all workers finish together."""
         return self.shares_progress_with(self.averaging)
 
     def shares_progress_with(self, averaging: str | None) -> bool:
-        """Return the same for a script that has chosen this `averaging`."""
+        """Return whether slow workers skip steps, if a script chooses this `averaging`."""
         if self.work.shared == "auto":
             return averaging == "all" and not self.runtime.record
         return self.work.shared
@@ -482,11 +450,12 @@ class Config(Strict, frozen=True):
         return _merge.are_workers_independent(self.make_merge(), self.make_schedule())
 
     def running(self, script: Script) -> Config:
-        """Return this configuration for a script; its number of steps is unknown."""
+        """Return a copy that runs `script`, with an unknown number of steps."""
         return msgspec.structs.replace(self, script=script, steps=0)
 
     def check(self) -> None:
-        """Raise InputError if a part cannot be built. This needs neither torch nor data."""
+        """Raise InputError if the topology, schedule, dynamics or merge is invalid, or if they
+        conflict. This needs neither torch nor data."""
         graph = self.make_topology()
         dynamics = self.make_dynamics()
         if not getattr(dynamics, "needs_curvature", False):  # else the constants come from the task
@@ -507,7 +476,7 @@ class Config(Strict, frozen=True):
             _merge.check_live(self.make_merge())
         if self.init == "own" and (self.merge.base or getattr(self.make_merge(), "based", False)):
             raise ConfigError(
-                'this merge compares models with their common start, so init = "own" is impossible',
+                'this merge needs the same initial model at all workers, but init = "own"',
                 remedy='set init = "common"',
             )
 
@@ -537,7 +506,7 @@ def load(
     task_options: Callable[[str], Collection[str]] | None = None,
     chosen_by_user: bool = True,
 ) -> Config:
-    """Return the configuration in a `source`, or the defaults.
+    """Load a configuration from a name, file or dictionary, and apply `overrides`.
 
     `overrides` are `KEY=VALUE`, with dotted keys and values as in TOML; bare words are strings. If
     `task_options` is given, which returns the names of a task's options, these need no "task." in
@@ -552,7 +521,7 @@ def load(
         key, equals, value = override.partition("=")
         settings.append(configuration.present_key(key.strip()) + equals + value)
     if task_options is not None and not script.is_set:
-        settings = _with_task(settings, data, task_options)
+        settings = _with_task_prefix(settings, data, task_options)
     _remove_replaced_defaults(data, _overrides.as_tables(settings), chosen_by_user)
     _overrides.apply(data, settings)
     if script.is_set:
@@ -561,7 +530,7 @@ def load(
 
 
 def _read_tables(source: Source) -> dict[str, Any]:
-    """Return the tables of a `source`, in the present format and with absolute paths."""
+    """Read `source` as nested dictionaries, upgrade old keys, and make paths absolute."""
     data: dict[str, Any]
     if source is None:
         return {}
@@ -584,8 +553,8 @@ def _read_tables(source: Source) -> dict[str, Any]:
 def _remove_replaced_defaults(
     data: dict[str, Any], changes: Mapping[str, Any], chosen_by_user: bool
 ) -> None:
-    """Remove the defaults in `data` if the tables `changes` choose the other averaging. The keys
-    that they set are no defaults any more."""
+    """Remove default values from `data` if `changes` select another averaging method. Keys that
+    `changes` set no longer count as defaults."""
     defaulted = data.get("defaulted")
     if not isinstance(defaulted, list | tuple) or not all(isinstance(k, str) for k in defaulted):
         return  # there are none, or the validation will say what is wrong
@@ -604,10 +573,10 @@ def _remove_replaced_defaults(
     data["defaulted"] = [key for key in defaulted if key not in changed]
 
 
-def _with_task(
+def _with_task_prefix(
     settings: list[str], data: Mapping[str, Any], task_options: Callable[[str], Collection[str]]
 ) -> list[str]:
-    """Return `settings` of `data` with "task." before each option of the task.
+    """Add the prefix "task." to each KEY=VALUE setting that names an option of the task.
 
     A setting of the run has priority over an option with the same name. Raises ConfigError for an
     option that [optimizer] replaces, such as the learning rate.
@@ -640,13 +609,13 @@ def _with_task(
 
 
 def from_dict(data: dict[str, Any]) -> Config:
-    """Return the configuration in nested tables, as a TOML parser returns them."""
+    """Build and validate a `Config` from nested dictionaries, such as parsed TOML."""
     tables = compat.upgrade_data("configuration", data)
     return validation.convert(_script.with_steps_unknown(tables), Config)
 
 
 def _with_absolute_paths(data: dict[str, Any], home: Path) -> dict[str, Any]:
-    """Return `data` with absolute paths of the files that it names relative to `home`.
+    """Make the topology and script paths in `data` absolute, resolving them against `home`.
 
     A copy of the configuration in another folder then finds them too.
     """

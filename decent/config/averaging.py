@@ -66,8 +66,7 @@ DYNAMICS_FOR_PAIRS = ("a2cid2", "dadao", "noloco", "gasloc")
 
 
 def keys_in(tables: Mapping[str, Any]) -> Keys:
-    """Return the keys that are set in the nested tables of a configuration, and that a choice of
-    the averaging can replace."""
+    """Extract the settings that concern averaging from nested `tables`, as dotted keys."""
     keys = {"averaging": tables.get("averaging")}
     for name in TABLES:
         keys |= {f"{name}.{key}": value for key, value in _flat_options(tables.get(name)).items()}
@@ -94,7 +93,7 @@ def _is_set(key: str, value: Any) -> bool:
 
 
 def asked_for(keys: Keys, method: str = "network") -> Averaging | None:
-    """Return the averaging whose defaults these keys ask for, or None if they fit both.
+    """Return the averaging ("all" or "pairs") that the settings imply, or None if both fit.
 
     `method` is that of a simulation. Ideal and round-based ones are about graphs, so they ask for
     pairs, as a graph does.
@@ -123,7 +122,7 @@ def asked_for(keys: Keys, method: str = "network") -> Averaging | None:
 def complete(
     keys: Keys, defaulted: Collection[str], workers: int | None, method: str
 ) -> tuple[Keys, set[str]]:
-    """Return `keys` with defaults for those that are missing, and the keys that are defaults now.
+    """Fill in missing averaging settings. Return all settings, and the keys that have defaults.
 
     `defaulted` are those of `keys` that the user has not set. Raises ConfigError if keys contradict
     each other.
@@ -163,8 +162,8 @@ def complete(
 
 
 def _fits_continuous(keys: Keys, workers: int | None, method: str) -> bool:
-    """Return whether a run over all workers gets continuous means, if it has these keys. It does
-    not if they name any part of the means at intervals, or another graph."""
+    """Return whether the settings allow the default method, continuous means. Options of periodic
+    averaging, an incomplete graph or too many workers rule it out."""
     fitting = ("averaging", "schedule.scale_lr", "topology.name", "exchange.codec")
     return (
         method == "network"
@@ -176,8 +175,8 @@ def _fits_continuous(keys: Keys, workers: int | None, method: str) -> bool:
 
 
 def replaces_continuous(keys: Keys, changes: Keys) -> bool:
-    """Return whether `changes` name continuous means in place of another schedule, or the other way
-    round. Then the defaults that came with the former schedule do not fit any more."""
+    """Return whether `changes` switch the schedule to or from "continuous". The old schedule's
+    defaults then no longer apply."""
     names = {keys.get("schedule.name"), changes.get("schedule.name", keys.get("schedule.name"))}
     return len(names) == 2 and "continuous" in names
 
@@ -192,8 +191,8 @@ def default_graph(averaging: Averaging, workers: int | None) -> str:
 def with_arguments(
     keys: Keys, defaulted: Collection[str], arguments: Keys
 ) -> tuple[Keys, set[str]]:
-    """Return the complete `keys` of a run as the `arguments` of a script's `Gossip` change them,
-    and the keys that are still defaults.
+    """Apply the arguments of a script's `Gossip(...)` to a run's averaging settings. Return the new
+    settings, and the keys that still have defaults.
 
     If the script chooses the other averaging, the defaults of that one replace the defaults here.
     The run keeps its graph, unless the script has one. Raises ConfigError if the arguments
@@ -229,8 +228,8 @@ def _table_of(key: str) -> str:
 
 
 def _averaging_of_schedule(keys: Keys) -> Averaging | None:
-    """Return how the schedule averages. None if there is no schedule, or one of the user's own,
-    whose code must not run while a configuration is read."""
+    """Return whether the schedule averages over "all" or in "pairs". Return None for a missing or
+    custom schedule: custom code must not run while a configuration is read."""
     name = keys.get("schedule.name")
     if name == "window":
         name = _flat_options(keys.get("schedule.base")).get("name", "poisson")
@@ -243,7 +242,7 @@ def _averaging_of_schedule(keys: Keys) -> Averaging | None:
 
 
 def _check_keys_fit(keys: Keys, defaulted: Collection[str]) -> None:
-    """Raise ConfigError if a key does not fit the averaging."""
+    """Raise ConfigError if a setting conflicts with the run's averaging method."""
     schedule = keys["schedule.name"]
     averaging = _averaging_of_schedule(keys)
     if "averaging" not in defaulted and averaging is not None:

@@ -25,8 +25,8 @@ INDEPENDENT_OF_NAME = {
 
 
 def apply(tables: dict[str, Any], settings: Sequence[str]) -> None:
-    """Change `tables` by the `settings`. Among these the order does not matter, except that the
-    last value of a key counts."""
+    """Apply KEY=VALUE `settings` to `tables` in place. If a key is repeated, its last value wins;
+    otherwise the order does not matter."""
     spelled_out = [_with_name_key(setting) for setting in settings]
     new = as_tables(spelled_out)
     whole = {_key_of_setting(setting) for setting in settings}
@@ -46,7 +46,7 @@ def apply(tables: dict[str, Any], settings: Sequence[str]) -> None:
 
 
 def as_tables(settings: Iterable[str]) -> dict[str, Any]:
-    """Return the tables that the `settings` alone describe."""
+    """Parse KEY=VALUE `settings` into nested dictionaries."""
     tables: dict[str, Any] = {}
     for setting in settings:
         toml.apply_setting(tables, _with_name_key(setting))
@@ -76,7 +76,7 @@ def remove(tables: dict[str, Any], keys: Collection[str]) -> None:
 
 
 def table_with_options(tables: dict[str, Any], name: str) -> dict[str, Any]:
-    """Rewrite a table in `tables` with its options next to its name, and return it.
+    """Flatten `tables[name]` in place, by moving its "options" up one level, and return it.
 
     Returns an empty table if it is missing or invalid.
     """
