@@ -175,7 +175,10 @@ def run(
 
 
 def _prepare_resuming(plan: Plan, words: Iterable[str], real: bool) -> launcher.Run | bool:
-    """Return what the engine needs to resume the run of the `plan`; warn of damaged checkpoints."""
+    """Check that a run can resume; return its saved state, or True for a simulation.
+
+    Warns of damaged checkpoints.
+    """
     assert plan.out is not None
     if not real:
         if not plan.ideal:
@@ -319,7 +322,7 @@ def check_comparable(config: Config) -> None:
 
 
 def carry_out(plan: Plan, engine: Engine, monitor: Monitor) -> Result:
-    """Let the `engine` train the workers, and write the summary.
+    """Execute a planned run with `engine`, the launcher or the simulator, and write its summary.
 
     Raises KeyboardInterrupt, and leaves no folder, if the run is interrupted before the first step.
     """
@@ -409,7 +412,7 @@ def add_comparison(plan: Plan, result: Result, on_status: OnStatus | None = None
 
 
 def took_long_enough_for_report(result: Result) -> bool:
-    """Return whether the run took long enough for a report at its end."""
+    """Return whether the run lasted at least REPORT_AFTER_S seconds, and so gets a report."""
     return (result.summary["wall_s"] or 0.0) >= REPORT_AFTER_S
 
 

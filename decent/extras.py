@@ -37,8 +37,9 @@ def install_hint(extra: str) -> str:
 
 
 def import_extra(package: str, what: str, extra: str = "") -> Any:
-    """Import `package`, which `what` needs. `extra` is the name of the extra of decent that
-    installs it, by default that of the package.
+    """Import the optional dependency `package`, which the feature named `what` needs.
+
+    `extra` is the extra of decent that installs it, by default the package's name.
 
     Raises MissingExtra if it is not installed.
     """

@@ -52,7 +52,9 @@ def _set_renamed_key(tables: dict[str, Any], dotted: str, value: Any) -> None:
 
 
 def from_3(data: dict[str, Any]) -> dict[str, Any]:
-    """Upgrade from format 3: mark a stored run's global averaging as a default of its script.
+    """Upgrade from format 3: mark the averaging settings as defaults that a script may override.
+
+    This applies to stored runs of a script that average over all workers.
 
     If such a script chose a schedule or dynamics for pairs, the other one and the codec were those
     of pairs, whatever the configuration said. Any other configuration has its former meaning

@@ -39,18 +39,18 @@ def read_format_1(path: Path) -> Tree:
 
     arrays = load_file(path)
     plain = msgspec.msgpack.decode(arrays.pop("tree").tobytes(), strict=False)
-    tree: Tree = _with_arrays(plain, arrays)
+    tree: Tree = _resolve_array_references(plain, arrays)
     return tree
 
 
-def _with_arrays(value: Any, arrays: Tree) -> Any:
+def _resolve_array_references(value: Any, arrays: Tree) -> Any:
     if isinstance(value, list):
-        return [_with_arrays(each, arrays) for each in value]
+        return [_resolve_array_references(each, arrays) for each in value]
     if not isinstance(value, dict):
         return value
     if ARRAY in value:
         return arrays[value[ARRAY]]
-    return {key: _with_arrays(each, arrays) for key, each in value.items()}
+    return {key: _resolve_array_references(each, arrays) for key, each in value.items()}
 
 
 def from_3(tree: Tree) -> Tree:

@@ -46,7 +46,7 @@ def warn(old: str, new: str) -> None:
     if not is_new(text):
         return
     frame: FrameType = sys._getframe(1)
-    while _is_internal(frame) and frame.f_back is not None:
+    while _is_internal_frame(frame) and frame.f_back is not None:
         frame = frame.f_back
     warnings.warn_explicit(text, FutureWarning, frame.f_code.co_filename, frame.f_lineno)
 
@@ -57,7 +57,7 @@ def warn_about_flag(old: str, now: str) -> None:
         print(f"decent: warning: {old} {now}", file=sys.stderr, flush=True)
 
 
-def _is_internal(frame: FrameType) -> bool:
+def _is_internal_frame(frame: FrameType) -> bool:
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     return package in ("decent", "importlib", "_frozen_importlib")
 
@@ -105,7 +105,7 @@ class _OldNames:
     def _add_getattr(self, module: ModuleType) -> None:
         own: Callable[[str], Any] | None = getattr(module, "__getattr__", None)
 
-        def find(name: str) -> Any:
+        def resolve_old_name(name: str) -> Any:
             if name in self.names:
                 new = self.names[name]
                 home, _, there = new.partition(":")
@@ -122,7 +122,7 @@ class _OldNames:
                 return own(name)
             raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
-        setattr(module, "__getattr__", find)  # noqa: B010
+        setattr(module, "__getattr__", resolve_old_name)  # noqa: B010
 
 
 def _is_submodule(package: ModuleType, name: str) -> bool:
@@ -190,7 +190,7 @@ def _moved_ancestor(module: str) -> str | None:
     return None
 
 
-def _present_module(module: str) -> str:
+def _current_module_name(module: str) -> str:
     """Return the present name of `module`."""
     entry = _moved_ancestor(module)
     return module if entry is None else aliases.MODULES[entry] + module[len(entry) :]
@@ -200,24 +200,24 @@ def _old_names_by_module() -> dict[str, _OldNames]:
     """Return the old names of each module that has any."""
     found: dict[str, _OldNames] = {}
 
-    def of(module: str) -> _OldNames:
-        return found.setdefault(_present_module(module), _OldNames())
+    def old_names_of(module: str) -> _OldNames:
+        return found.setdefault(_current_module_name(module), _OldNames())
 
     for old, new in aliases.NAMES.items():
         module, _, name = old.partition(":")
-        of(aliases.PACKAGES.get(module, module)).names[name] = new
+        old_names_of(aliases.PACKAGES.get(module, module)).names[name] = new
     for old in aliases.MODULES:
         package, _, name = old.rpartition(".")
-        of(package).modules[name] = old
+        old_names_of(package).modules[name] = old
     for package, former in aliases.PACKAGES.items():
-        of(package).former = former
+        old_names_of(package).former = former
     for old, new in aliases.MEMBERS.items():
         module, _, member = old.partition(":")
-        of(module).members[member] = new
+        old_names_of(module).members[member] = new
     for old, new in aliases.ARGUMENTS.items():
         module, _, call = old.partition(":")
         function, _, argument = call.removesuffix(")").partition("(")
-        of(module).arguments.setdefault(function, {})[argument] = new
+        old_names_of(module).arguments.setdefault(function, {})[argument] = new
     return found
 
 
@@ -246,18 +246,18 @@ class _Finder:
             loader = _EmptyModuleLoader()
             spec = ModuleSpec(name, loader, is_package=True)
         if name in self.old:
-            self._add_after_running(spec, self.old[name])
+            self._add_aliases_after_import(spec, self.old[name])
         return spec
 
-    def _add_after_running(self, spec: ModuleSpec, old: _OldNames) -> None:
+    def _add_aliases_after_import(self, spec: ModuleSpec, old: _OldNames) -> None:
         loader: Any = spec.loader
         run = loader.exec_module
 
-        def run_and_add(module: ModuleType) -> None:
+        def exec_and_add_aliases(module: ModuleType) -> None:
             run(module)
             old.add_to(module)
 
-        loader.exec_module = run_and_add
+        loader.exec_module = exec_and_add_aliases
 
 
 def _parent_packages(module: str) -> list[str]:
@@ -276,7 +276,7 @@ class _MovedModuleLoader:
         entry = _moved_ancestor(module.__name__)
         assert entry is not None
         warn(entry, aliases.MODULES[entry])
-        sys.modules[module.__name__] = import_module(_present_module(module.__name__))
+        sys.modules[module.__name__] = import_module(_current_module_name(module.__name__))
 
 
 class _EmptyModuleLoader:

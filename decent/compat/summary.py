@@ -34,7 +34,7 @@ def from_3(summary: Dict) -> Dict:
 
 
 def _upgrade_worker(worker: Dict, summary: Dict) -> Dict:
-    added: Dict = {"ended": _infer_ending(worker, summary), "notes": []}
+    added: Dict = {"ended": _infer_how_worker_ended(worker, summary), "notes": []}
     waits = worker["wait_ms"]
     if waits and "total" not in waits:
         estimate = waits["median"] * (worker["steps"] or 0)
@@ -42,7 +42,7 @@ def _upgrade_worker(worker: Dict, summary: Dict) -> Dict:
     return {**added, **worker}
 
 
-def _infer_ending(worker: Dict, summary: Dict) -> str:
+def _infer_how_worker_ended(worker: Dict, summary: Dict) -> str:
     if worker["id"] in summary["merged_among"]:
         return "merged"
     if summary["merge"] == "apart" and worker["alive"]:

@@ -85,7 +85,7 @@ def is_header(line: list[Any]) -> bool:
 
 
 def earlier_protocol(first_line: list[Any], where: object) -> Protocol | None:
-    """Return the protocol of the recording that begins with this line, or None for the present one.
+    """Return the old wire protocol that a recording uses; None if it uses the current one.
 
     Raises NewerFormat or DamagedFile, which name the file as `where`.
     """

@@ -47,13 +47,13 @@ def digest_path(path: Path) -> Path:
 
 
 def write_digest(path: Path) -> None:
-    """Write the digest of a complete file."""
+    """Hash the file at `path`, and store the checksum in a file next to it."""
     write_atomic(digest_path(path), f"{compute_digest(path)}  {path.name}\n".encode())
 
 
 @contextmanager
 def updating_digest(path: Path) -> Iterator[None]:
-    """Renew the digest of `path`, which the block writes or replaces.
+    """Update the checksum file of `path` after the `with` block has written `path`.
 
     On a full disk the file remains without a digest, but is complete.
     """

@@ -63,7 +63,7 @@ class Journal:
             path.parent.mkdir(parents=True, exist_ok=True)
             digests.digest_path(path).unlink(missing_ok=True)
             self._open()
-            self._before = _bytes_before(os.read(self._fd, 200))
+            self._before = _rotation_offset(os.read(self._fd, 200))
             self._truncate(min(max(0, keep - self._before), self._size))
 
     def _open(self) -> None:
@@ -161,7 +161,7 @@ def _with_format_number(data: bytes) -> bytes:
     return b'{"%s":%d,%s' % (compat.KEY.encode(), compat.FORMAT, data[1:])
 
 
-def _bytes_before(beginning: bytes) -> int:
+def _rotation_offset(beginning: bytes) -> int:
     """Return a rotated journal's byte offset, which its first line records; otherwise 0."""
     try:
         first = json.loads(beginning.partition(b"\n")[0])

@@ -48,7 +48,7 @@ class Visit(msgspec.Struct):
 
 
 class Machine(msgspec.Struct, kw_only=True):
-    """A machine of a run, as users see it."""
+    """The name, workers and state of a machine in a run, for display to users."""
 
     name: str
     workers: list[Whole] = []
@@ -88,7 +88,7 @@ class Machine(msgspec.Struct, kw_only=True):
 
 
 class Member(Machine, kw_only=True):
-    """A machine, with what the other machines need to know about it."""
+    """A machine's membership record, which it shares with the other machines of the run."""
 
     id: str
     """stays the same when it returns to its run folder"""

@@ -65,7 +65,7 @@ def explaining_write_errors(path: Path, option: str = "-o") -> Iterator[None]:
 def _try_creating_file(folder: Path, prefix: str) -> None:
     """Create and remove a file with this `prefix` in `folder`, or in the nearest that exists."""
     if "\0" in f"{folder}{prefix}":
-        raise OSError("a name with a null character")
+        raise OSError("the path contains a null character")
     home = next(each for each in (folder, *folder.absolute().parents) if each.exists())
     with TemporaryDirectory(dir=home) as scratch:
         handle, name = mkstemp(dir=home if home == folder else scratch, prefix=prefix)
@@ -88,7 +88,7 @@ def new_name(name: str) -> Path:
 
 @contextmanager
 def new_folder(given: Path | None, name: str, continues: bool = False) -> Iterator[OutputFolder]:
-    """Create the folder `given`, or runs/<name>-<date>-<time>, for the time of the block.
+    """Create, lock and yield a run's output folder: `given`, or runs/<name>-<date>-<time>.
 
     A number is added if two runs start in one second. If the block raises InputError or
     KeyboardInterrupt before there is anything to keep, the folder is removed again, with the

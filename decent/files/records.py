@@ -14,7 +14,7 @@ Figures = Mapping[str, float | None]
 
 
 class ModelLoss(TypedDict):
-    """The loss of a model on the held-out data of all workers, and on those of each."""
+    """A model's held-out loss, overall and on each worker's data."""
 
     model: str
     """"initial", "merged", or "worker 3": a worker's own model before the merge"""
@@ -33,8 +33,10 @@ class HeldOut(TypedDict):
 
 
 class Fault(TypedDict):
-    """A fault or a restart. `worker` is None if the whole run is meant, `at_s` if the time is not
-    known."""
+    """A record of a failure or restart during a run.
+
+    `worker` is None if it concerns the whole run. `at_s` is None if its time is unknown.
+    """
 
     worker: int | None
     at_s: float | None

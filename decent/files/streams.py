@@ -12,7 +12,7 @@ from typing import Any, TextIO
 from decent.system import WINDOWS
 
 
-class _LossyFile(io.FileIO):
+class _ErrorIgnoringFile(io.FileIO):
     """A file whose write errors are ignored."""
 
     def write(self, data: Any) -> int:
@@ -24,7 +24,7 @@ class _LossyFile(io.FileIO):
 
 def open_text(fd: int, encoding: str = "utf-8", errors: str = "backslashreplace") -> TextIO:
     """Return a line-buffered stream that writes to the file descriptor `fd`."""
-    raw = io.BufferedWriter(_LossyFile(fd, "w", closefd=False))
+    raw = io.BufferedWriter(_ErrorIgnoringFile(fd, "w", closefd=False))
     return io.TextIOWrapper(raw, encoding, errors, line_buffering=True)
 
 

@@ -40,7 +40,7 @@ SAMPLE = 1 << 16
 
 
 class Encoding(NamedTuple):
-    """The encoding of a text, by its name in Python. `guessed`: the text does not prove it."""
+    """A text's encoding as a Python codec name, and whether it had to be guessed."""
 
     name: str
     guessed: bool = False
@@ -118,10 +118,10 @@ def normalise_text(text: str) -> str:
 def find_name(typed: str, names: Collection[str], any_case: bool = False) -> str:
     """Find `typed` in `names`, ignoring Unicode normalisation; default to `typed` itself."""
 
-    def plain(name: str) -> str:
+    def normalised_name(name: str) -> str:
         return normalise_text(name.casefold() if any_case else name)
 
-    alike = [name for name in names if plain(name) == plain(typed)]
+    alike = [name for name in names if normalised_name(name) == normalised_name(typed)]
     return alike[0] if len(alike) == 1 else typed
 
 
@@ -141,8 +141,7 @@ def encoding_of(data: bytes) -> Encoding:
 
 
 def is_text(data: bytes) -> bool:
-    """Return whether `data` may be text. Other files nearly always contain a byte 0, and text only
-    in UTF-16 and UTF-32."""
+    """Guess whether `data` is text: it has no null bytes, or looks like UTF-16 or UTF-32."""
     sample = data[:SAMPLE]
     wide = any(sample.startswith(mark) for mark, name in MARKS.items() if name != "utf-8-sig")
     return b"\0" not in sample or wide or bool(_detect_utf_16(data))

@@ -63,7 +63,7 @@ IN_SETTINGS = (
 
 
 class Secret(NamedTuple):
-    """A secret from `start` to `end` of a text. `what` describes it to the user."""
+    """The character span of a token or password in a text, with a description for the user."""
 
     start: int
     end: int
@@ -71,7 +71,7 @@ class Secret(NamedTuple):
 
 
 def find_by_form(text: str) -> Iterator[Secret]:
-    """Yield the secrets in a text that have the form of a known token."""
+    """Yield the secrets in `text` that match a known format of access tokens."""
     for what, form in _FORMS.items():
         for found in form.finditer(text):
             has_value = "value" in form.groupindex
@@ -90,7 +90,7 @@ def _has_varied_characters(token: str) -> bool:
 
 
 def find(text: str, is_code: bool = False) -> Iterator[Secret]:
-    """Yield the secrets in a file of settings, or in Python code, where only strings count."""
+    """Yield the tokens and passwords in a configuration file, or in the strings of Python code."""
     yield from find_by_form(text)
     for pattern in IN_CODE if is_code else IN_SETTINGS:
         for found in pattern.finditer(text):

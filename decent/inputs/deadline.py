@@ -13,7 +13,7 @@ LONGEST_S = 3650 * UNITS_S["d"]
 
 
 def after(duration: str, now: datetime) -> datetime:
-    """Return the end of a duration such as "8h" or "1h30m". Raises ConfigError for another text."""
+    """Return `now` plus a duration such as "8h" or "1h30m". Raises ConfigError if it is invalid."""
     text = duration.strip().lower()
     seconds = sum(float(number) * UNITS_S[unit] for number, unit in PART.findall(text))
     if PART.sub("", text) or not 0 < seconds <= LONGEST_S:

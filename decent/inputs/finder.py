@@ -122,7 +122,7 @@ def _call_with_checked_options(
                 options_are = f"its options are {', '.join(parameters)}"
             remedy = did_you_mean(key, parameters, options_are)
             raise error(f"{which} has no option {key!r}", remedy=remedy, key=key, value=value)
-        if key in parameters and not _has_type_of(value, parameters[key]):
+        if key in parameters and not _matches_option_type(value, parameters[key]):
             kind = type(parameters[key].default).__name__
             message = f"{which}: option {key} = {value!r} is not of type {kind}"
             raise error(message, key=key, value=value)
@@ -133,9 +133,11 @@ def _call_with_checked_options(
     return maker(**options)
 
 
-def _has_type_of(value: Any, option: inspect.Parameter) -> bool:
-    """Return whether `value` has the type of the option's default, or is a table where the option
-    may be one."""
+def _matches_option_type(value: Any, option: inspect.Parameter) -> bool:
+    """Return whether `value` has a valid type for the parameter `option`, judged by its default.
+
+    A dict is also valid if the parameter is annotated as a Mapping.
+    """
     default = option.default
     if isinstance(value, Mapping) and "Mapping" in str(option.annotation):
         return True

@@ -97,7 +97,7 @@ def apply_setting(data: dict[str, Any], setting: str) -> None:
 def dumps(data: dict[str, Any]) -> str:
     """Return `data` as TOML. Options are written next to the name of their table, and values of
     None are left out."""
-    tables = {key: _with_options_next_to_name(value) for key, value in data.items()}
+    tables = {key: _with_options_inlined(value) for key, value in data.items()}
     return tomli_w.dumps(_without_none(tables))
 
 
@@ -111,7 +111,7 @@ def dumps_value(value: Any) -> str:
     return tomli_w.dumps({"value": _without_none(value)}).removeprefix("value = ").rstrip("\n")
 
 
-def _with_options_next_to_name(table: Any) -> Any:
+def _with_options_inlined(table: Any) -> Any:
     if not isinstance(table, dict) or "name" not in table:
         return table
     return table | (table.get("options") or {}) | {"options": None}

@@ -21,8 +21,10 @@ TRUSTED = "DECENT_TRUST"
 
 
 def is_reference(name: str) -> bool:
-    """Return whether `name` refers to an object of the user's own, not to a built-in one. The
-    colon of a drive, as in C:/data, does not count."""
+    """Return whether `name` is an import path such as `module:object`, not a built-in name.
+
+    The colon of a drive, as in C:/data, does not count.
+    """
     return ":" in re.sub(r"^[A-Za-z]:(?=[\\/])", "", name)
 
 
@@ -61,14 +63,14 @@ def _same_file(named: str, trusted: str) -> bool:
 
 
 def check(tables: Any, source: Path) -> None:
-    """Raise UntrustedCode if nested tables, which were read from `source`, name untrusted code."""
+    """Raise UntrustedCode if a configuration, read from `source`, refers to untrusted code."""
     unknown = sorted(name for name in _code_references(tables) if not is_trusted(name))
     if unknown:
         refuse(unknown[0], source)
 
 
 def _code_references(value: Any) -> list[str]:
-    """Return all texts in nested tables that could be names of code to import."""
+    """Return all strings in nested dicts and lists that look like `module:object`."""
     if isinstance(value, str):
         return [value] if is_reference(value) else []
     if isinstance(value, Mapping):

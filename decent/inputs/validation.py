@@ -28,14 +28,16 @@ NUMBER = re.compile(r"\s*[-+]?[\d.]+\s*([a-zA-Z%/]*)\s*")
 
 def convert(data: Any, kind: type[Table], error: type[InputError] = ConfigError) -> Table:
     """Validate nested dicts, and convert them to the struct `kind`. Raises `error` if invalid."""
-    data = _with_options(data, kind, "", None, error)
+    data = _nest_extra_keys_in_options(data, kind, "", None, error)
     try:
         return msgspec.convert(data, kind)
     except msgspec.ValidationError as cause:
         raise _explain_validation_error(str(cause), data, kind, error) from None
 
 
-def _with_options(value: Any, kind: Any, path: str, default: Any, error: type[InputError]) -> Any:
+def _nest_extra_keys_in_options(
+    value: Any, kind: Any, path: str, default: Any, error: type[InputError]
+) -> Any:
     """Move the extra keys of tables such as `[task]` into their `options` field, recursively.
 
     A named table without a name gets that of its `default`.
@@ -51,7 +53,9 @@ def _with_options(value: Any, kind: Any, path: str, default: Any, error: type[In
     for key, each in value.items():
         if key in fields:
             field = fields[key]
-            known[key] = _with_options(each, field.type, f"{path}{key}.", field.default, error)
+            known[key] = _nest_extra_keys_in_options(
+                each, field.type, f"{path}{key}.", field.default, error
+            )
         else:
             unknown[key] = each
     if not is_named:
@@ -78,7 +82,10 @@ def _struct_fields(kind: Any) -> dict[str, msgspec.structs.FieldInfo]:
 
 
 def _union_members(kind: Any) -> list[Any]:
-    """Return the types in a union, without None and without bounds."""
+    """Return the members of a union type, without None and without `Annotated` constraints.
+
+    An `Annotated` type that has a description is kept whole.
+    """
     if get_origin(kind) in (Union, UnionType):
         return [each for part in get_args(kind) for each in _union_members(part)]
     if get_origin(kind) is Annotated and not get_args(kind)[1].description:
@@ -108,7 +115,7 @@ def _describe_type(kind: Any) -> str:
 
 
 class TableEntry(NamedTuple):
-    """A value in nested tables: its dotted key, and the type and default of its field."""
+    """A value in a configuration, with its dotted key and its field's type and default."""
 
     key: str
     value: Any
@@ -144,7 +151,7 @@ def _explain_validation_error(
     unknown = re.search(r"unknown field `(.*)`", cause)
     if unknown:
         key = f"{key}.{unknown[1]}".removeprefix(".")
-        remedy = _key_that_was_meant(found, unknown[1], kind)
+        remedy = _suggest_key(found, unknown[1], kind)
         return error(f"unknown key {key}", remedy=remedy, key=key, value=value[unknown[1]])
     missing = re.search(r"missing required field `(.*)`", cause)
     if missing:
@@ -160,12 +167,12 @@ def _explain_validation_error(
     is_in_free_table = "[...]" in place  # a table with any keys, of which msgspec names none
     if not is_in_free_table and (bound or "enum value" in cause or ", got " in cause):
         message = f"{given} is not {_describe_type(found.kind)}"
-        return error(message, remedy=_value_that_was_meant(found), key=key, value=value)
+        return error(message, remedy=_suggest_value(found), key=key, value=value)
     remedy = f"correct it: {cause[:1].lower()}{cause[1:]}"
     return error(f"{given} is not valid", remedy=remedy, key=key, value=value)
 
 
-def _key_that_was_meant(table: TableEntry, name: str, root: Any) -> str:
+def _suggest_key(table: TableEntry, name: str, root: Any) -> str:
     """Return the remedy for the unknown key `name` in a table."""
     known = [key for key in _struct_fields(table.kind) if key != "options"]
     near = closest_match(name, known)
@@ -198,7 +205,7 @@ def _dotted_keys(kind: Any, prefix: str = "") -> list[str]:
     return keys
 
 
-def _value_that_was_meant(wrong: TableEntry) -> str:
+def _suggest_value(wrong: TableEntry) -> str:
     """Return the remedy for a value of the wrong type."""
     key = wrong.key
     value = wrong.value
@@ -226,7 +233,7 @@ def _value_that_was_meant(wrong: TableEntry) -> str:
 
 
 def _example_value(wrong: TableEntry) -> Any:
-    """Return a value that a field takes: its default if it has one."""
+    """Return a valid example value for an error message, preferably the field's default."""
     if isinstance(wrong.default, (int, float, str, tuple)):
         return wrong.default
     for each in _union_members(wrong.kind):

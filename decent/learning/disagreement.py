@@ -56,7 +56,7 @@ def _is_number(value: Any) -> bool:
 
 
 def compare_setups(own: Setup, first: Setup, me: int) -> Iterator[str]:
-    """Yield a warning for each way in which worker `me` differs from the `first`."""
+    """Yield warnings where the hash seed or optimizers of worker `me` differ from worker 0's."""
     if own["hashes"] != first["hashes"]:
         yield (
             f"worker {me} has another PYTHONHASHSEED than worker 0, so a set, such as one of "

@@ -23,7 +23,9 @@ VALUES = 8
 
 
 def declared_fingerprint(config: Config, worker: int) -> int:
-    """Return a data fingerprint from the setting `work.data`; 0 if it must be computed from data.
+    """Return the id by which workers tell whether they have the same data, as `work.data` says.
+
+    0 means that the id must be computed by hashing the data.
 
     A task gives each worker data of its own.
     """
@@ -33,7 +35,7 @@ def declared_fingerprint(config: Config, worker: int) -> int:
 
 
 def private_fingerprint(worker: int) -> int:
-    """Return a fingerprint that differs from the other workers', and says nothing about data."""
+    """Return a data set id that is unique to this worker, and reveals nothing about its data."""
     return 2 + worker
 
 

@@ -30,7 +30,7 @@ def model_names(workers: Sequence[int]) -> list[str]:
 
 
 def merged_loss(held_out: HeldOut) -> float:
-    """Return the loss of the merged model on all data; NaN if it is unknown."""
+    """Return the merged model's loss on all workers' held-out data; NaN if it is unknown."""
     [loss] = [each["loss"] for each in held_out["models"] if each["model"] == MERGED]
     return math.nan if loss is None else loss
 
@@ -54,13 +54,13 @@ def held_out_table(
     """
     models: list[ModelLoss] = []
     for name, losses in zip(model_names(workers), totals, strict=True):
-        of_workers = dict(zip(map(str, workers), map(_mean, losses, counts), strict=True))
-        loss = _mean(losses.sum(), counts.sum())
+        of_workers = dict(zip(map(str, workers), map(_mean_loss, losses, counts), strict=True))
+        loss = _mean_loss(losses.sum(), counts.sum())
         models.append({"model": name, "loss": loss, "of_workers": of_workers})
     predictions = {str(worker): round(count) for worker, count in zip(workers, counts, strict=True)}
     unit = getattr(task, "loss_unit", "loss")
     return {"unit": unit, "predictions": predictions, "models": models}
 
 
-def _mean(total: float, count: float) -> float | None:
+def _mean_loss(total: float, count: float) -> float | None:
     return float(total / count) if count and np.isfinite(total) else None

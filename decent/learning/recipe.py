@@ -100,7 +100,7 @@ class WeightAverage:
 
     @torch.no_grad()
     def update(self, tensors: Sequence[Tensor], n: int) -> None:
-        """Add the n-th values to the average, n ≥ 1."""
+        """Update the moving average with `tensors`; `n` counts the updates, from 1."""
         weight = (1 - self.decay) / (1 - self.decay**n)
         for value, new in zip(self.values, tensors, strict=True):
             value.lerp_(new, weight)

@@ -80,7 +80,7 @@ class ResultWriter:
         self._only_initial = set[str]()  # own measures that were not repeated after a step
 
     @property
-    def _own_model(self) -> Path:
+    def _own_model_path(self) -> Path:
         """The file of this worker's own model."""
         assert self._folder is not None
         return RunFolder(self._folder).worker(self._me).model
@@ -90,7 +90,7 @@ class ResultWriter:
         self._result |= cast(WorkerResult, fields)
 
     def measure(self, **metrics: float) -> None:
-        """Record metrics: of the merged model after the merge, and of the local model before it."""
+        """Record evaluation metrics for the current model, which is the local or the merged one."""
         self.record(metrics, self.ended == "merged")
 
     def record(self, metrics: Mapping[str, float], is_merged: bool) -> None:
@@ -113,8 +113,10 @@ class ResultWriter:
         self.note(notices=[*dict.fromkeys([*self._result.get("notices", []), text])])
 
     def begin_merge(self, model: nn.Module, steps: int, save: bool = True) -> None:
-        """Note that the merge begins, and `save` this worker's own `model`. Raises ModelError the
-        second time."""
+        """Record that the final merge begins; with `save`, write this worker's unmerged `model`.
+
+        Raises ModelError if it is called twice.
+        """
         if self.ended != "training":
             raise ModelError(
                 "merge() was called twice, but a run has only one merge",
@@ -128,7 +130,7 @@ class ResultWriter:
         """Save this worker's own model in its folder."""
         if self._folder is None:
             return
-        path = self._own_model
+        path = self._own_model_path
         metadata = {
             "steps": str(steps),
             "decent.worker": str(self._me),
@@ -151,7 +153,7 @@ class ResultWriter:
             return
         try:
             if not whole:  # the other processes would have to help, and may have ended
-                raise ModelError("its parameters are distributed over the processes of this worker")
+                raise ModelError("the model is sharded across the processes of this worker")
             for name, parameter in learnable(model).items():
                 check_finite(name, parameter)
             self.save_own_model(model, steps)
@@ -162,7 +164,7 @@ class ResultWriter:
         return parameter_order(model, self._parameters) if self._parameters else {}
 
     def set_merged(self, among: list[int], apart: bool = False) -> None:
-        """Record the ids of the merged workers. `apart`: models are not merged in this run."""
+        """Record which workers were merged, or with `apart`, that each keeps its own model."""
         self.among = among
         self.ended = "apart" if apart else "merged"
 
@@ -191,14 +193,14 @@ class ResultWriter:
                 metadata = self._parameter_order_metadata(model)
                 if factors_off is not None and factors_off > NEGLIGIBLE:
                     metadata[ADAPTERS] = "mean of their changes"
-                base = self._base_to_leave_out(model)
+                base = self._base_weights_to_omit(model)
                 save = partial(save_merged_model, self._folder, model, self.among, metadata, base)
                 if self._save_in_place_of_own_model(save):
-                    self._unwritten.add(str(self._own_model))
+                    self._unwritten.add(str(self._own_model_path))
                     self.note(saved=False)
         return report
 
-    def _base_to_leave_out(self, model: nn.Module) -> Collection[str]:
+    def _base_weights_to_omit(self, model: nn.Module) -> Collection[str]:
         """Return the names of a peft model's base weights that the merged file can omit."""
         has_adapter = peft_models.find_peft_model(model) is not None
         if self._frozen is None or not (self._is_attached and has_adapter):
@@ -206,9 +208,11 @@ class ResultWriter:
         return self._frozen.unchanged().keys()
 
     def _save_in_place_of_own_model(self, save: Callable[[], object]) -> bool:
-        """Call `save`, which writes a model. If the disk is full, remove this worker's own model,
-        which is as large, and call it again. Return whether that was necessary."""
-        own = self._own_model
+        """Call `save`; if the disk is full, delete this worker's unmerged model file and retry.
+
+        Returns whether that file was deleted.
+        """
+        own = self._own_model_path
         try:
             save()
         except OSError as error:

@@ -101,13 +101,13 @@ class ScaledRates:
         self._depth += 1
         for group in optimizer.param_groups:
             if self.factor != 1 and not any(group is scaled for scaled, _ in self._rates):
-                changes = {"lr": self._raised_rate(group)}
-                if self._keeps_decay and _decays_with_rate(optimizer, group):
+                changes = {"lr": self._scaled_learning_rate(group)}
+                if self._keeps_decay and _has_decoupled_weight_decay(optimizer, group):
                     changes["weight_decay"] = group["weight_decay"] / self.factor
                 self._rates.append((group, {name: group[name] for name in changes}))
                 group.update(changes)
 
-    def _raised_rate(self, group: dict[str, Any]) -> float:
+    def _scaled_learning_rate(self, group: dict[str, Any]) -> float:
         rate: float = group["lr"]
         highest = self._highest[id(group)] = max(rate, self._highest.get(id(group), 0.0))
         done = self._progress()
@@ -128,7 +128,7 @@ class ScaledRates:
             group.update(values)
 
 
-def _decays_with_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+def _has_decoupled_weight_decay(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     """Return whether the parameter group uses decoupled weight decay, as AdamW does."""
     is_decoupled = group.get("decoupled_weight_decay", DECOUPLED.search(type(optimizer).__name__))
     return bool(is_decoupled and group.get("weight_decay"))

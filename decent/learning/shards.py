@@ -156,7 +156,7 @@ def _draw_class_counts(
     count: int,
     rng: np.random.Generator,
 ) -> list[int]:
-    """Return how many samples to take of each class, `count` in total, at most those in stock."""
+    """Draw up to `count` samples' class counts, limited by what `stock` has left of each class."""
     left = np.array([len(pile) for pile in stock])
     shares = wanted * (left > 0)
     if shares.sum() <= 0:

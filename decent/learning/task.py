@@ -38,7 +38,7 @@ REQUIRED = ("name", "model", "data", "loss", "evaluate")
 
 
 class Task(Protocol):
-    """What a worker needs for training.
+    """A training problem: a model, each worker's data, a loss and an evaluation.
 
     A task may also have these methods:
 
@@ -68,7 +68,7 @@ class Task(Protocol):
         ...
 
     def data(self, worker: int, workers: int) -> Dataset[Any]:
-        """Return the data of worker 0 ≤ `worker` < `workers`, with a length and items 0, 1, …"""
+        """Return the map-style data set of one worker, 0 ≤ `worker` < `workers`."""
         ...
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:

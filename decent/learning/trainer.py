@@ -84,7 +84,7 @@ class Trainer:
         self._around_update = getattr(task, "around_update", nullcontext)
         self._random = torch.get_rng_state()
         make = optimizer or getattr(task, "optimizer", default_optimizer)
-        with self._own_randomness():
+        with self._using_own_rng_state():
             torch.manual_seed(torch_seed(seed, *self._init_seed_labels(init, named)))
             self.model = task.model().to(device)
             torch.manual_seed(torch_seed(seed, *(named or ("torch", worker))))
@@ -118,7 +118,7 @@ class Trainer:
     def next_batch(self) -> Any:
         """Return this worker's next batch, or its next micro-batch with gradient accumulation."""
         self._drawn += 1
-        with self._own_randomness():
+        with self._using_own_rng_state():
             return next(self._stream)
 
     def state_dict(self) -> dict[str, Any]:
@@ -165,7 +165,7 @@ class Trainer:
         """
         start_s = time.perf_counter()
         total = 0.0
-        with self._own_randomness():
+        with self._using_own_rng_state():
             self.optimizer.zero_grad()
             for batch in batches:
                 loss = self.task.loss(self._loss_model, batch) / len(batches)
@@ -220,7 +220,7 @@ class Trainer:
 
     def evaluate(self) -> dict[str, float]:
         """Return the task's metrics for the current model. Training is not affected."""
-        with self._own_randomness(), self.averaged() as model, torch.random.fork_rng([]):
+        with self._using_own_rng_state(), self.averaged() as model, torch.random.fork_rng([]):
             return self.task.evaluate(model)
 
     def batches(self, count: int) -> list[Any]:
@@ -238,7 +238,7 @@ class Trainer:
                 self.task.keep(model, self)
 
     @contextmanager
-    def _own_randomness(self) -> Iterator[None]:
+    def _using_own_rng_state(self) -> Iterator[None]:
         """Use this trainer's state of torch's CPU generator, then restore the caller's."""
         outside = torch.get_rng_state()  # twice as fast as fork_rng, which matters at every step
         torch.set_rng_state(self._random)

@@ -133,8 +133,10 @@ class Clipped(Affine):
 
 
 def neighbourhoods(relations: Relations, attackers: int) -> Matrix:
-    """Return the matrix [n, n] that replaces each model by the mean of the n − f nearest to it,
-    including itself."""
+    """Return the matrix [n, n] that averages each model's n − `attackers` nearest models.
+
+    The model itself is one of them.
+    """
     distances = relations.distances
     n = len(distances)
     nearest = np.argsort(distances, axis=1, kind="stable")[:, : n - attackers]

@@ -13,13 +13,16 @@ from decent.merge.joint import Affine, Relations, Vector
 
 @dataclass(frozen=True)
 class Slerp(Affine):
-    """Spherical linear interpolation. For two models with the angle Ω between them it is
+    """Merges models by spherical linear interpolation (SLERP).
+
+    For two models with the angle Ω between them it is
 
         x = sin(w_1·Ω)/sin Ω · x_1 + sin(w_2·Ω)/sin Ω · x_2
 
     (Shoemake, SIGGRAPH 1985). For more models it is the point u on the sphere with
     Σ w_i·log_u(x_i/‖x_i‖) = 0, times the mean length (Buss & Fillmore, ACM Trans. Graphics 2001).
-    For two models of equal length, both are the same."""
+    For two models of equal length, both are the same.
+    """
 
     name: ClassVar[str] = "slerp"
 

@@ -18,8 +18,11 @@ from decent.schedule import stream
 
 @dataclass(frozen=True)
 class TaskArithmetic(Joint):
-    """x_0 + `scale`·Σ w_i·τ_i (Ilharco et al., "Editing Models with Task Arithmetic", ICLR 2023).
-    The sum of the weights is 1; for the paper's sum of n vectors, set scale = n."""
+    """Adds the mean of the task vectors τ_i (fine-tuned model minus base) to the base model x_0.
+
+    The result is x_0 + `scale`·Σ w_i·τ_i (Ilharco et al., "Editing Models with Task Arithmetic",
+    ICLR 2023). The sum of the weights is 1; for the paper's sum of n vectors, set scale = n.
+    """
 
     scale: float = 1.0
 
@@ -33,9 +36,12 @@ class TaskArithmetic(Joint):
 
 @dataclass(frozen=True)
 class Ties(Joint):
-    """Keeps the share `density` of each τ_i, its largest values. For each value it chooses the sign
+    """TIES merging: sparsifies each model's difference τ_i from the base, then votes on signs.
+
+    Keeps the share `density` of each τ_i, its largest values. For each value it chooses the sign
     with more weight, and takes the mean of the models with this sign (Yadav et al., "TIES-Merging",
-    NeurIPS 2023). The largest values are chosen in each tensor separately."""
+    NeurIPS 2023). The largest values are chosen in each tensor separately.
+    """
 
     density: float = 0.2
     scale: float = 1.0
@@ -65,9 +71,12 @@ class Ties(Joint):
 
 @dataclass(frozen=True)
 class Dare(TaskArithmetic):
-    """Task arithmetic after random dropout: a share of 1 − `density` of each τ_i is dropped, drawn
+    """DARE merging: randomly sparsifies each model's difference τ_i from the base, then averages.
+
+    Task arithmetic after random dropout: a share of 1 − `density` of each τ_i is dropped, drawn
     from `seed`, and the rest is divided by `density` (Yu et al., "Language Models are Super Mario",
-    ICML 2024)."""
+    ICML 2024).
+    """
 
     density: float = 0.5
     seed: int = 0

@@ -65,8 +65,8 @@ Rank = Annotated[int, msgspec.Meta(ge=1)]
 Alpha = Annotated[float, msgspec.Meta(gt=0)]
 
 
-class _Scaling(msgspec.Struct, frozen=True):
-    """The settings on which ranks and scales depend."""
+class _LoraScaling(msgspec.Struct, frozen=True):
+    """The settings of a peft adapter that determine each LoRA layer's rank and scale."""
 
     r: Rank = 8
     lora_alpha: Alpha = 8
@@ -75,7 +75,7 @@ class _Scaling(msgspec.Struct, frozen=True):
     alpha_pattern: dict[str, Alpha] | None = None
 
 
-SCALING = _Scaling.__struct_fields__
+SCALING = _LoraScaling.__struct_fields__
 
 
 @dataclass(frozen=True)
@@ -86,8 +86,8 @@ class AdapterConfig:
     settings: dict[str, Any]
 
     @cached_property
-    def _scaling(self) -> _Scaling:
-        return msgspec.convert(self.settings, _Scaling)
+    def _scaling(self) -> _LoraScaling:
+        return msgspec.convert(self.settings, _LoraScaling)
 
     @property
     def has_factors(self) -> bool:
@@ -95,11 +95,11 @@ class AdapterConfig:
         return bool(self.settings.get("peft_type") == "LORA")
 
     def rank(self, module: str) -> int:
-        """Return the rank r of the factors of a module."""
+        """Return the LoRA rank r of a module."""
         return _pattern_value(self._scaling.rank_pattern, module, self._scaling.r)
 
     def scale(self, module: str) -> float:
-        """Return the scale s of a module's change s·B·A."""
+        """Return the factor by which a module's LoRA update B·A is scaled: α/r, or α/√r."""
         alpha = _pattern_value(self._scaling.alpha_pattern, module, self._scaling.lora_alpha)
         rank = self.rank(module)
         return alpha / (math.sqrt(rank) if self._scaling.use_rslora else rank)
@@ -142,10 +142,10 @@ def read_configs(models: Sequence[Path]) -> list[AdapterConfig]:
             continue
         with ModelError.about(path, remedy=SAVE_AGAIN):
             settings = msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
-            msgspec.convert(settings, _Scaling)
+            msgspec.convert(settings, _LoraScaling)
         configs.append(AdapterConfig(path, settings))
         _check_supported(configs[-1])
-        _check_agreement(configs[0], configs[-1])
+        _check_settings_match(configs[0], configs[-1])
     if configs and len(configs) < len(models):
         message = f"{len(configs)} of {len(models)} models are adapters with {ADAPTER_CONFIG}"
         raise ModelError(message, remedy="give only adapters with their configurations")
@@ -159,7 +159,7 @@ def write_config(config: AdapterConfig, model: Path) -> None:
 
 
 def check_config_fits(config: AdapterConfig, model: Path, first: AdapterConfig) -> None:
-    """Raise an error if an adapter in the file `model` could not be used with its configuration.
+    """Check that a merged adapter written to `model` would be loaded with the right configuration.
 
     A file with a name of its own gets no configuration, so it needs that of the first adapter.
     """
@@ -190,7 +190,7 @@ def _check_supported(config: AdapterConfig) -> None:
         raise ModelError(message, remedy=MERGE_INTO_BASE)
 
 
-def _check_agreement(first: AdapterConfig, other: AdapterConfig) -> None:
+def _check_settings_match(first: AdapterConfig, other: AdapterConfig) -> None:
     """Raise ModelError if two adapters differ in a setting that must match, such as `peft_type`."""
     for key in MUST_AGREE:
         one = _normalise_setting(first.settings.get(key))

@@ -64,7 +64,7 @@ class Layer(NamedTuple):
     @property
     def module(self) -> str:
         """The name of the module in the base model."""
-        return _without_peft(re.split(r"\.?\blora_", self.a)[0])
+        return _name_in_base_model(re.split(r"\.?\blora_", self.a)[0])
 
     @property
     def alpha(self) -> str:
@@ -108,8 +108,8 @@ class Adapter:
         return {self.model.tensor(name).dtype for name in layer}
 
     def changes(self, layer: Layer, dtype: torch.dtype) -> list[Change]:
-        """Return the change s·B·A of a layer; one for each group of a convolution."""
-        a, b = (self._read(name, dtype) for name in layer)
+        """Return a layer's scaled LoRA update s·B·A; a grouped convolution has one per group."""
+        a, b = (self._read_tensor(name, dtype) for name in layer)
         rank = self.rank(layer)
         groups = rank // b.shape[1] if b.dim() > 1 and b.numel() else 0
         if a.dim() < 2 or len(a) != rank or rank != groups * b.shape[1] or len(b) % groups:
@@ -120,7 +120,7 @@ class Adapter:
         pairs = zip(scaled.chunk(groups), a.flatten(1).chunk(groups), strict=True)
         return [Change(*pair) for pair in pairs]
 
-    def _read(self, name: str, dtype: torch.dtype) -> Tensor:
+    def _read_tensor(self, name: str, dtype: torch.dtype) -> Tensor:
         tensor = self.model.tensor(name).to(dtype)
         if not torch.isfinite(tensor).all():
             message = f"{self.model.path}: tensor {name} holds infinite values or NaN"
@@ -213,8 +213,10 @@ def find_layers(models: Sequence[MergeInput]) -> list[Layer]:
 
 
 def copies_of_base(models: Sequence[MergeInput]) -> dict[str, Tensor]:
-    """Return the tensors of the base that only some adapters have. peft saves those of an embedding
-    or a head that has an adapter, although they were not trained."""
+    """Return the base model's tensors that are stored in some adapter files, but not in all.
+
+    peft saves those of an embedding or a head that has an adapter, although they were not trained.
+    """
     copies = {}
     for model in reversed(models):
         for name in model.names:
@@ -254,7 +256,7 @@ def merge_layers(
     return MergedLayers(merged, config, adapters[0].scale(layers[0]) is not None)
 
 
-def _without_peft(name: str) -> str:
+def _name_in_base_model(name: str) -> str:
     """Remove peft's additions from a tensor name, which gives its name in the base model."""
     return name.removeprefix("base_model.model.").replace(".base_layer", "")
 
@@ -266,7 +268,7 @@ def _check_no_experts(layers: Sequence[Layer], model: MergeInput) -> None:
     """
     kinds = model.kinds()
     stacked = {
-        _without_peft(name).rpartition(".")[0]
+        _name_in_base_model(name).rpartition(".")[0]
         for name, (_, shape) in kinds.items()
         if len(shape) == 3
     }

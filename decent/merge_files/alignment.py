@@ -32,7 +32,7 @@ CHAIN_REMEDY = "align only networks whose layers form a chain"
 
 
 class Axis(NamedTuple):
-    """A dimension of a tensor along which the units of a layer lie, each with `span` entries."""
+    """A tensor dimension that indexes a layer's neurons, with `span` entries per neuron."""
 
     name: str
     dim: int
@@ -40,7 +40,7 @@ class Axis(NamedTuple):
 
 
 def hidden_layers(shapes: Mapping[str, tuple[int, ...]]) -> list[list[Axis]]:
-    """Return for each hidden layer the axes along which its units lie.
+    """Return for each hidden layer the tensor dimensions that index its neurons.
 
     `shapes` are those of all tensors, in the order of the network. Raises ModelError if the layers
     do not form a chain.
@@ -81,7 +81,7 @@ def find_permutations(
     for _ in range(ROUNDS):
         changed = False
         for k, axes in enumerate(layers):
-            order = _best_order(target, current, axes)
+            order = _best_permutation(target, current, axes)
             if not np.array_equal(order, np.arange(len(order))):
                 changed = True
                 found[k] = found[k][order]
@@ -93,7 +93,7 @@ def find_permutations(
     return {axis: order for axes, order in zip(layers, found, strict=True) for axis in axes}
 
 
-def _best_order(
+def _best_permutation(
     target: Mapping[str, NDArray[np.float64]],
     current: Mapping[str, NDArray[np.float64]],
     axes: list[Axis],
@@ -115,7 +115,7 @@ def _as_unit_matrix(values: NDArray[np.float64], axis: Axis) -> NDArray[np.float
 
 
 def expand_order(order: Order, axis: Axis) -> Order:
-    """Return the permutation of all entries along `axis`, from the `order` of the units."""
+    """Expand a permutation of neurons to one of tensor indices, `axis.span` for each neuron."""
     return (order[:, None] * axis.span + np.arange(axis.span)).reshape(-1)
 
 

@@ -71,7 +71,9 @@ def gram_matrices(
     """
     found: dict[str, Tensor] = {}
     hooks = [
-        module.register_forward_pre_hook(partial(_add_inputs, found, f"{name}.weight".lstrip(".")))
+        module.register_forward_pre_hook(
+            partial(_accumulate_gram_matrix, found, f"{name}.weight".lstrip("."))
+        )
         for name, module in model.named_modules()
         if isinstance(module, nn.Linear) or (isinstance(module, nn.Conv2d) and module.groups == 1)
     ]
@@ -85,7 +87,7 @@ def gram_matrices(
     return found
 
 
-def _add_inputs(
+def _accumulate_gram_matrix(
     grams: dict[str, Tensor], name: str, module: nn.Module, inputs: tuple[Tensor, ...]
 ) -> None:
     """Add the inputs of a layer to its Gram matrix."""

@@ -206,7 +206,7 @@ def column_blocks(rows: NDArray[np.floating]) -> Iterator[NDArray[np.float64]]:
 
 
 class _TensorMerger:
-    """Merges one tensor after the other. `kinds`: the dtype and shape of each merged tensor."""
+    """Merges model files one tensor at a time. `kinds` has each result's dtype and shape."""
 
     def __init__(
         self,
@@ -235,9 +235,9 @@ class _TensorMerger:
         self._numbers = {name: number for number, name in enumerate(sorted(self.kinds))}
         self._relations: Relations | None = None
         if self._joint is not None and self._joint.related:
-            self._relations = self._measure_relations()
+            self._relations = self._measure_model_distances()
 
-    def _measure_relations(self) -> Relations:
+    def _measure_model_distances(self) -> Relations:
         """Measure the distances between the models, over all tensors that the operator merges."""
         found = Relations(len(self._models))
         for name in filter(self._is_elementwise, self.kinds):
@@ -248,7 +248,7 @@ class _TensorMerger:
         return found
 
     def _prepared_rows(self, joint: Joint, *names: str) -> NDArray[np.floating]:
-        """Return the rows [n, m] that the operator combines for these tensors, one for each model.
+        """Flatten and preprocess the named tensors for the merge operator, one row per model.
 
         Random numbers depend on the last name. Rows are in single precision if the file is.
         """
@@ -262,13 +262,13 @@ class _TensorMerger:
         return np.stack(rows)
 
     def _base_values(self, *names: str) -> Vector | float:
-        """Return the base's values of these tensors; 0 if the operator does not use a base."""
+        """Return the named tensors of the base model as one vector; 0 if the merge uses no base."""
         if self._base is None or self._joint is None or not self._joint.based:
             return 0.0
         return flatten_tensors({name: self._base.tensor(name) for name in names})
 
     def _apply_operator(self, joint: Joint, *names: str) -> Vector:
-        """Return the operator's result for these tensors, as one vector."""
+        """Merge the named tensors of all models with `joint`, and return one flat vector."""
         shares = np.array(self._weights) / sum(self._weights)
         blocks = column_blocks(self._prepared_rows(joint, *names))
         combined = [joint.combine(block, shares, self._relations) for block in blocks]
@@ -385,7 +385,7 @@ class _TensorMerger:
         return merged[name]
 
     def _values_by_model(self, name: str, *related: str) -> Iterator[Vector]:
-        """Yield the values of these tensors as a vector for each model, `related` ones first."""
+        """Yield for each model its tensors `related` and `name`, concatenated into one vector."""
         for model in self._models:
             vector = flatten_tensors({each: model.tensor(each) for each in (*related, name)})
             if np.isnan(vector).any():

@@ -28,7 +28,7 @@ MergeFiles = Callable[[Sequence[Path], Path, Path | None], MergedFile]
 
 
 class MergedFolder(NamedTuple):
-    """The `files` with merged weights, the names of those that were `copied`, and `warnings`."""
+    """The report of a merge of model folders: merged weight files, copied files and warnings."""
 
     files: dict[Path, MergedFile]
     copied: list[str]

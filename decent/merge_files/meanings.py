@@ -19,7 +19,7 @@ Rows = dict[str, int]
 """the row of each label or token"""
 HEAD = re.compile(r"(classifier|score|classification_head|logits_proj|\bhead|\bfc)\b(?!\.dense)")
 EMBEDDING = re.compile(
-    r"(word|token|tok|\b)_?embed(dings?|_tokens|_in|_out)\b|\bwte\b|lm_head|\bshared\b|"
+    r"(word|token|tok|\b)_?embed(dings?|_read_vocabulary|_in|_out)\b|\bwte\b|lm_head|\bshared\b|"
     r"predictions\.(decoder|bias)|vocab_projector|final_logits_bias|^output\."
 )
 NOT_TOKENS = re.compile(r"position|token_type|[nN]orm|dense|lora_A|lora_embedding_B")
@@ -45,9 +45,9 @@ def align_meanings(models: Sequence[MergeInput]) -> list[str]:
 
 
 def compare_settings(first: Path | None, other: Path | None) -> Iterator[str]:
-    """Yield a warning if two files of settings differ in what the model computes."""
-    ours = _read_table(first)
-    theirs = _read_table(other)
+    """Yield a warning if two models' JSON configurations differ in keys that affect the output."""
+    ours = _read_json_object(first)
+    theirs = _read_json_object(other)
     keys = [key for key in ours if theirs.get(key, ours[key]) != ours[key]]
     keys = [key for key in keys if not NO_MEANING.search(key)]
     if keys:
@@ -55,8 +55,8 @@ def compare_settings(first: Path | None, other: Path | None) -> Iterator[str]:
 
 
 def _align_labels(first: MergeInput, other: MergeInput) -> Iterator[str]:
-    ours = _labels(first)
-    theirs = _labels(other)
+    ours = _class_label_rows(first)
+    theirs = _class_label_rows(other)
     if not (ours and theirs) or ours == theirs:
         return
     heads = [
@@ -83,8 +83,8 @@ def _align_labels(first: MergeInput, other: MergeInput) -> Iterator[str]:
 
 
 def _align_tokens(first: MergeInput, other: MergeInput) -> Iterator[str]:
-    ours = _tokens(first)
-    theirs = _tokens(other)
+    ours = _read_vocabulary(first)
+    theirs = _read_vocabulary(other)
     if not (ours and theirs) or ours == theirs:
         return
     embeddings = [*_embeddings(other, max(theirs.values()) + 1)]
@@ -133,24 +133,28 @@ def _row_mismatch_error(
     )
 
 
-def _labels(model: MergeInput) -> Rows:
-    labels = _read_table(_companion_file(model, "config.json")).get("id2label") or {}
+def _class_label_rows(model: MergeInput) -> Rows:
+    labels = _read_json_object(_companion_file(model, "config.json")).get("id2label") or {}
     with ModelError.about(f"id2label of {model.path.parent}"):
         rows = {str(label): int(row) for row, label in labels.items()}
     return rows if len(rows) == len(labels) else {}  # equal names cannot be told apart
 
 
-def _tokens(model: MergeInput) -> Rows:
+def _read_vocabulary(model: MergeInput) -> Rows:
     """Return the vocabulary of the tokenizer next to a model; empty if there is none."""
-    tokenizer = _read_table(_companion_file(model, "tokenizer.json"))
+    tokenizer = _read_json_object(_companion_file(model, "tokenizer.json"))
     with ModelError.about(f"the tokenizer in {model.path.parent}"):
-        vocabulary = tokenizer.get("model", {}).get("vocab") or _read_table(
+        vocabulary = tokenizer.get("model", {}).get("vocab") or _read_json_object(
             _companion_file(model, "vocab.json")
         )
         if not isinstance(vocabulary, Mapping):  # pairs of a token and its score
             vocabulary = {token: row for row, (token, _) in enumerate(vocabulary)}
         added = {each["content"]: each["id"] for each in tokenizer.get("added_tokens", ())}
-        rows = {**vocabulary, **_read_table(_companion_file(model, "added_tokens.json")), **added}
+        rows = {
+            **vocabulary,
+            **_read_json_object(_companion_file(model, "added_tokens.json")),
+            **added,
+        }
         return {token: row for token, row in rows.items() if isinstance(row, int)}
 
 
@@ -159,7 +163,7 @@ def _companion_file(model: MergeInput, name: str) -> Path | None:
     return model.path.parent / name if model.path.name.partition(".")[0] in MODELS else None
 
 
-def _read_table(path: Path | None) -> dict[str, Any]:
+def _read_json_object(path: Path | None) -> dict[str, Any]:
     """Read a JSON object from a file; {} if it is missing or invalid."""
     try:
         content = None if path is None else json.loads(path.read_bytes())

@@ -73,7 +73,7 @@ def running_mean_of(variance: str, names: Collection[str]) -> str | None:
 
 
 def tensors_by_kind(model: nn.Module) -> dict[str, Tensors]:
-    """Return all tensors of `model` except its learnable parameters, for each of `KINDS`."""
+    """Group the buffers and frozen parameters of `model` by kind, such as norm statistics."""
     not_saved = {
         id(module._buffers.get(name))
         for module in model.modules()
@@ -236,7 +236,7 @@ def merge_buffers(
 
 
 def _digests_of_shapes(model: nn.Module, tensors: Tensors) -> list[bytes]:
-    """Return two digests of the tensors' names and shapes: without precisions, and with them."""
+    """Hash the tensors' names, shapes and dtypes twice: without float precision, and with it."""
     exact = _describe_shapes(model, tensors)
     rough = {name: without_precision(each) for name, each in exact.items()}
     return [hashlib.blake2b(repr(each).encode()).digest() for each in (rough, exact)]
@@ -320,8 +320,9 @@ def policy_report(
 def _equal_across_workers(
     digests: Iterable[list[bytes]], mean: Mean, workers: int
 ) -> NDArray[np.bool_]:
-    """Return for each digest whether it is the same at all workers; `digests` has one list per
-    replica.
+    """Check by an all-reduce which hashes are identical at all workers.
+
+    `digests` has a list of hashes for each model in this process.
 
     Workers average the first bits of a digest as ±1. The mean is ±1 if all agree on a bit;
     otherwise it differs from ±1 by at least 2/n.
@@ -343,7 +344,7 @@ def _describe_shapes(model: nn.Module, tensors: Tensors) -> dict[str, str]:
 
 
 def _tensor_digest(name: str, tensors: Tensors) -> bytes:
-    """Return the digest of a tensor; for norm statistics that of mean and variance together."""
+    """Hash a tensor's values. A norm layer's running mean and variance are hashed together."""
     stem = name.removesuffix(VARIANCE).removesuffix(MEAN)
     both = [stem + MEAN, stem + VARIANCE]
     if not set(both) <= tensors.keys():

@@ -15,19 +15,19 @@ HasArrived = Callable[[], bool]
 
 
 class Copies(Protocol):
-    """Copies between a device and the host. Only the training thread calls these methods."""
+    """An interface for copying tensors between GPU and host, used only by the training thread."""
 
     def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
         """Allocate a host buffer for copies to and from the device."""
 
     def to_device(self, memory: Tensor, device: torch.device) -> Tensor:
-        """Return a copy of host memory on the device, for work that is queued from now on.
+        """Copy a host buffer to `device`; kernels that are queued afterwards can use the result.
 
         The memory must not change until a later `to_host` has arrived, or until `wait` returns.
         """
 
     def to_host(self, values: Tensor, memory: Tensor) -> HasArrived:
-        """Begin to copy `values` to host memory. They must not change any more."""
+        """Start copying `values` to the host buffer `memory`. Do not modify `values` afterwards."""
 
     def wait(self) -> None:
         """Wait until all copies are complete."""

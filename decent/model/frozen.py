@@ -61,7 +61,7 @@ def packed_names(model: nn.Module) -> list[str]:
 
 
 def is_part(name: str, of: Collection[str]) -> bool:
-    """Return whether `name` is a parameter in `of`, or belongs to one, as its scales do."""
+    """Return whether `name` is in `of` or nested under one, like a weight's quantisation scales."""
     while name and name not in of:
         name = name.rpartition(".")[0]
     return bool(name)

@@ -44,7 +44,7 @@ class Change(NamedTuple):
         return len(self.a)
 
     def double(self) -> Change:
-        """Return the same change in double precision."""
+        """Return this low-rank update in float64, on the CPU."""
         return Change(self.b.cpu().double(), self.a.cpu().double())
 
 
@@ -99,7 +99,7 @@ def mean_of_factors(changes: Sequence[Change], weights: Sequence[float]) -> Chan
 
 
 def in_shared_basis(changes: Sequence[Change]) -> tuple[Change, list[Change]]:
-    """Return a basis b, a, and small changes s_i so that each change is b·s_i·a.
+    """Express low-rank updates in one basis (b, a), each as b·s_i·a; return it and the s_i.
 
     The columns of b and the rows of a are orthonormal. So the small changes, with a size of the sum
     of all ranks, have the same norms, distances and singular values, and are faster to work with.
@@ -147,7 +147,7 @@ def inner_product(one: Change, other: Change) -> float:
 
 
 def distance(one: Change, other: Change) -> float:
-    """Return the Frobenius norm of the difference between two changes.
+    """Return the Frobenius norm of the difference between two low-rank updates.
 
     Rounding limits it to about 1e-8 of their norms in double precision, and 3e-4 in single.
     """
@@ -156,5 +156,5 @@ def distance(one: Change, other: Change) -> float:
 
 
 def norm(change: Change) -> float:
-    """Return the Frobenius norm of a change."""
+    """Return the Frobenius norm of a low-rank update B·A."""
     return math.sqrt(max(inner_product(change, change), 0))

@@ -48,16 +48,16 @@ class SomeValues:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._tensors = tensors
-        self._values = [*map(self._values_of, tensors)]
+        self._values = [*map(self._sample_values, tensors)]
 
-    def _values_of(self, tensor: Tensor) -> Tensor:
+    def _sample_values(self, tensor: Tensor) -> Tensor:
         flat = local_part(tensor).detach().reshape(-1)
         return flat[:: max(1, len(flat) // self.COUNT)].to("cpu", copy=True)
 
     def have_changed(self) -> bool:
         """Return whether a sampled value has changed. A new dtype or device does not count."""
         for tensor, before in zip(self._tensors, self._values, strict=True):
-            now = before if tensor.is_meta else self._values_of(tensor)
+            now = before if tensor.is_meta else self._sample_values(tensor)
             if not torch.equal(now, before.to(now.dtype)):
                 return True
         return False
@@ -84,7 +84,10 @@ def overlapping_pairs(tensors: Mapping[str, Tensor]) -> Iterator[tuple[str, str]
             start, _, name = span
             open_spans = [earlier for earlier in open_spans if earlier[1] > start]
             for _, _, earlier_name in open_spans:
-                if np.shares_memory(_as_array(tensors[earlier_name]), _as_array(tensors[name])):
+                if np.shares_memory(
+                    _as_address_only_array(tensors[earlier_name]),
+                    _as_address_only_array(tensors[name]),
+                ):
                     yield earlier_name, name
             open_spans.append(span)
 
@@ -103,7 +106,7 @@ def _memory_extent(tensor: Tensor) -> int:
     return 1 + sum((n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True))
 
 
-def _as_array(tensor: Tensor) -> NDArray[np.void]:
+def _as_address_only_array(tensor: Tensor) -> NDArray[np.void]:
     """Return an array with the tensor's address and strides, for `np.shares_memory` alone.
 
     It must never be read: the memory may be that of another device.

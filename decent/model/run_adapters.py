@@ -82,10 +82,13 @@ def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, Change]:
     parts = dict(zip(layout.names, layout.parts(vector), strict=True))
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
 
-    def matrix(name: str) -> Tensor:  # the factors of convolutions have more dimensions
+    def factor_as_matrix(name: str) -> Tensor:  # the factors of convolutions have more dimensions
         return torch.from_numpy(parts[name].astype(np.float64)).view(shapes[name][0], -1)
 
-    return {a: Change(matrix(b), matrix(a)) for a, b in _factor_names(layout).items()}
+    return {
+        a: Change(factor_as_matrix(b), factor_as_matrix(a))
+        for a, b in _factor_names(layout).items()
+    }
 
 
 def _write_low_rank(layout: Layout, vector: Vector, changes: dict[str, Change]) -> None:
@@ -189,7 +192,7 @@ def _orthonormal_basis(matrix: Tensor) -> Tensor:
 
 
 def _with_fixed_signs(change: Change) -> Change:
-    """Return the same change, with a positive sum in each column of its first factor.
+    """Flip signs in both LoRA factors so that each column of B has a positive sum.
 
     Singular vectors are unique except for their signs.
     """

@@ -35,8 +35,10 @@ DTYPES = ("float32", "float64", "bfloat16", "float16")
 
 @dataclass(frozen=True)
 class Layout:
-    """The names, shapes and order of the parameters in the vector. Two models match if their
-    layouts are equal."""
+    """The names, shapes and order of a model's parameters in its flat parameter vector.
+
+    Two models match if their layouts are equal.
+    """
 
     names: tuple[str, ...]
     shapes: tuple[tuple[int, ...], ...]
@@ -78,7 +80,7 @@ class Layout:
 
     @property
     def digest(self) -> str:
-        """Sixteen hexadecimal digits that differ if names, shapes, order or dtype differ."""
+        """A hash of the parameters' names, shapes, order and dtype, as 16 hexadecimal digits."""
         text = repr((self.dtype, tuple(zip(self.names, self.shapes, strict=True))))
         return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 

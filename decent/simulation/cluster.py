@@ -154,7 +154,7 @@ class Cluster:
         self._followers[worker.me] = Follower()
         worker.start(self.now_s)
         self._after_event(worker)
-        self._next_step(worker)
+        self._schedule_next_step(worker)
 
     def at(self, time_s: float, act: Callable[[], None]) -> None:
         """Call `act` at this time."""
@@ -192,7 +192,7 @@ class Cluster:
 
     def restart(self, me: int) -> None:
         """Start a new process for the worker, without its state."""
-        self._replace(me, self.workers[me].context.epoch + 1)
+        self._replace_worker(me, self.workers[me].context.epoch + 1)
         self._start_worker(self.workers[me])
 
     def resume_all(self) -> dict[int, Span]:
@@ -213,7 +213,7 @@ class Cluster:
             self.saved[me] = [tree for tree in self.saved[me] if tree["cut"] <= span.cut]
             tree = self.saved[me][-1]
             lines = tree["ledger"]["lines"] if "ledger" in tree else 0
-            self._replace(me, tree["epoch"], lines)
+            self._replace_worker(me, tree["epoch"], lines)
             self.workers[me].restore(tree)
         for worker in self.workers.values():
             self._start_worker(worker)
@@ -221,12 +221,12 @@ class Cluster:
 
     def rejoin(self, me: int) -> None:
         """Start a new process for the worker, from its latest checkpoint or a neighbour's model."""
-        self._replace(me, self.workers[me].context.epoch + 1, ALL_LINES)
+        self._replace_worker(me, self.workers[me].context.epoch + 1, ALL_LINES)
         tree = self.saved[me][-1] if self.saved[me] else None
         self.workers[me].rejoin(tree, self.now_s)
         self._start_worker(self.workers[me])
 
-    def _replace(self, me: int, epoch: int, lines: int | None = None) -> None:
+    def _replace_worker(self, me: int, epoch: int, lines: int | None = None) -> None:
         """Make a new worker in place of the old one, without starting it."""
         assert self._make is not None
         self.down.pop(me, None)
@@ -259,7 +259,7 @@ class Cluster:
         for me in self.alive:
             self.workers[me].close(self.now_s)
 
-    def _next_step(self, worker: Worker) -> None:
+    def _schedule_next_step(self, worker: Worker) -> None:
         """Plan the worker's next step, or let it join the merge after its last one."""
         planned = worker.steps or 0
         progress = worker.run_progress
@@ -268,7 +268,9 @@ class Cluster:
             step = follower.next_step(progress.step, planned, progress.lead(), self.now_s)
             progress.training = replace(progress.training, ahead=step - worker.context.clock.steps)
         if worker.joining:  # it has no parameters yet
-            self.at(self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._next_step))
+            self.at(
+                self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._schedule_next_step)
+            )
         elif self.learner is not None and progress.step < planned:
             slowdown = self.slowdown.get(worker.me, 1.0)
             duration_s = slowdown * next(self._durations[worker.me])
@@ -289,7 +291,7 @@ class Cluster:
         with worker.measured_step():
             self.learner(worker)
         worker.advance(worker.context.clock.steps + 1, self.now_s)
-        self._next_step(worker)
+        self._schedule_next_step(worker)
 
     def _act_if_alive(self, worker: Worker, act: Callable[[Worker], None]) -> None:
         """Call `act` unless the worker is dead or replaced; if it is paused, the call waits."""
@@ -337,13 +339,13 @@ class Cluster:
         """Deliver a packet, unless all processes have been killed since it was sent."""
         receiver = packet.message.dst
         if isinstance(packet.message, m.Look):
-            packet = packet._replace(payload=self._shared_chunk(packet.message))
+            packet = packet._replace(payload=self._read_shared_memory_chunk(packet.message))
         if receiver in self.workers and generation == self._generation:
             self._act_if_alive(
                 self.workers[receiver], lambda worker: worker.receive(packet, self.now_s)
             )
 
-    def _shared_chunk(self, look: m.Look) -> Array | None:
+    def _read_shared_memory_chunk(self, look: m.Look) -> Array | None:
         """Simulate a shared-memory read: return the sender's current values of a chunk."""
         slots = self.workers[look.src].slots
         if look.src in self.down or look.chunk >= slots.chunks:

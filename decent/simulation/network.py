@@ -50,7 +50,7 @@ class Network:
         link = self.link(pair)
         loss = link.loss or self.loss
         jitter = link.jitter or self.jitter
-        sent_s = self._sent_s(pair, packet, now_s)
+        sent_s = self._transmission_end_s(pair, packet, now_s)
         copies = 1
         if self.duplicate and rng.random() < self.duplicate:
             copies += 1
@@ -80,7 +80,7 @@ class Network:
             return self.default
         return self.topology.links[index]
 
-    def _sent_s(self, pair: tuple[int, int], packet: Packet, now_s: float) -> float:
+    def _transmission_end_s(self, pair: tuple[int, int], packet: Packet, now_s: float) -> float:
         """Return the time at which the last byte is sent; packets of a link wait in a queue."""
         size = packet.nbytes + self.header_bytes
         self.bytes_carried += size

@@ -97,7 +97,7 @@ class NetworkRun:
         )
 
     def _make_network(self) -> Network:
-        """Return the modelled network, with the configuration's values for undescribed links."""
+        """Build the simulated network, with default latency and bandwidth from `[simulation]`."""
         table = self.config.simulation
         bandwidth_bps = None if table.bandwidth_mbps is None else 1e6 * table.bandwidth_mbps
         default = Link(table.latency_s, bandwidth_bps)
@@ -259,8 +259,10 @@ class NetworkRun:
     def _compare_on_held_out(
         self, vectors: Sequence[Vector], among: Sequence[int]
     ) -> HeldOut | None:
-        """Compare models with these parameters, and the merged one, on all workers' held-out data,
-        if there are any."""
+        """Evaluate each parameter vector and the merged model on every worker's held-out data.
+
+        Returns None if there are no held-out data.
+        """
         model = self.trainers[among[0]].model
         merged = to_vector(model)
         totals = np.zeros((len(vectors) + 1, len(among)))

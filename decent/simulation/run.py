@@ -96,7 +96,7 @@ def _simulation_class(config: Config) -> Callable[..., NetworkRun | StackedRun]:
 
 
 def compare(config: Config) -> dict[str, Any]:
-    """Return the results of other methods with the same steps on the same data.
+    """Train baselines with the steps and data of `config`, and return their results.
 
     `alone` is one machine that has the data of all. `isolated` has no exchanges before the merge.
     `all-reduce` is synchronous data-parallel SGD at the best of several learning rates. `sites`

@@ -69,27 +69,29 @@ class LogisticObjective(Convex):
         self.optimal_value = float(self.values(self.optimum[None]))
 
     def gradients(self, points: Tensor, workers: Tensor, drawn: Tensor) -> tuple[Tensor, None]:
-        parts = self._split_points(points, workers)
+        parts = self._split_into_batches(points, workers)
         return torch.cat([_gradient(self._signed[i], x, self._l2) for x, i in parts]), None
 
     def dual_gradients(self, y: Tensor, workers: Tensor) -> Tensor:
         found = []
-        for part, i in self._split_points(y, workers):
+        for part, i in self._split_into_batches(y, workers):
             slope = partial(_gradients_and_hessians, self._signed[i], self._l2)
             found.append(newton(slope, self.optimum.expand_as(part), part))
         return torch.cat(found)
 
     def values(self, points: Tensor) -> Tensor:
         everyone = self._signed.reshape(-1, self.size).T
-        parts = torch.split(points, self._points_at_once(self.n * self._samples))
+        parts = torch.split(points, self._points_per_batch(self.n * self._samples))
         losses = torch.cat([-logsigmoid(x @ everyone).mean(1) for x in parts])
         return losses + self._l2 / 2 * points.square().sum(1)
 
-    def _split_points(self, points: Tensor, workers: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        rows = self._points_at_once(self._samples)
+    def _split_into_batches(
+        self, points: Tensor, workers: Tensor
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        rows = self._points_per_batch(self._samples)
         return zip(torch.split(points, rows), torch.split(workers, rows), strict=True)
 
-    def _points_at_once(self, samples: int) -> int:
+    def _points_per_batch(self, samples: int) -> int:
         """Return how many points to process at once, each with `samples` of its own."""
         return max(1, CHUNK // (samples * self.size))
 
@@ -125,7 +127,7 @@ class Logistic(ConvexTask):
 
 
 def newton(slope: Slope, start: Tensor, gradient: Tensor | float = 0.0) -> Tensor:
-    """Return x [k, d] at which the gradient g of each row equals `gradient`, by Newton's method.
+    """Solve ∇f(x) = `gradient` by Newton's method, for k problems at once; return x [k, d].
 
     `slope(x)` returns g [k, d] and its Jacobian H [k, d, d]. A step is H⁻¹ (g − wanted), and is
     halved while ‖g − wanted‖ would not decrease. Iteration ends when steps are below the rounding

@@ -61,7 +61,9 @@ def bench_exchange(
     ledger: bool = True,
     peers: Sequence[str] = ("gloo",),
 ) -> dict[str, Any]:
-    """Return the times of each kind of exchange, their ratios to those of `peers`, and peak memory.
+    """Benchmark averaging a vector between two processes, against the libraries in `peers`.
+
+    Returns the time of each kind of exchange, the ratios to those libraries, and peak memory.
 
     By default, `chunk_kib` is that of a run on one machine. Raises MissingExtra if hivemind is not
     installed.
@@ -203,7 +205,7 @@ class ExchangeEnd:
 
 
 class Measured(NamedTuple):
-    """An `exchange` to measure, and a function that prepares each one."""
+    """A benchmark case: the `exchange` function to time, and an untimed setup function."""
 
     exchange: Callable[[], object]
     prepare: Callable[[], object] = lambda: None

@@ -53,9 +53,9 @@ def bench_files(
             save_file(tensors, path)
         for k in range(rounds):
             note(f"round {k + 1} of {rounds}")
-            copying_s.append(_time_s(lambda: _read_all_and_write_one(paths, copy)))
+            copying_s.append(_wall_time_s(lambda: _read_all_and_write_one(paths, copy)))
             with _watch_memory(memory_kb):
-                merging_s.append(_time_s(lambda: merge_files(paths, out, operator=operator)))
+                merging_s.append(_wall_time_s(lambda: merge_files(paths, out, operator=operator)))
             out.unlink()
     ratios = [merging / copying for merging, copying in zip(merging_s, copying_s, strict=True)]
     return {
@@ -66,7 +66,7 @@ def bench_files(
     }
 
 
-def _time_s(action: Callable[[], object]) -> float:
+def _wall_time_s(action: Callable[[], object]) -> float:
     start_s = time.perf_counter()
     action()
     return time.perf_counter() - start_s

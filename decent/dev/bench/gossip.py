@@ -48,8 +48,11 @@ def bench_gossip(
     dtype: str = "float32",
     averaging: str = "pairs",
 ) -> dict[str, Any]:
-    """Return the times of worker 0: medians of a step with and without gossip in milliseconds,
-    their ratio, how long `gossip.step()` took, and how long it waited for the communicator."""
+    """Benchmark how much `gossip.step()` slows down a training step.
+
+    Return the times of worker 0: medians of a step with and without gossip in milliseconds, their
+    ratio, how long `gossip.step()` took, and how long it waited for the communicator.
+    """
     find_devices(device)
     arguments = [case, device, dtype, *map(str, (parameters, batch, steps, rounds))]
     tables: dict[str, Any] = {"workers": 2, "averaging": averaging, "runtime": {"threads": 1}}
@@ -63,7 +66,7 @@ def bench_gossip(
         measured = json.loads((Path(folder) / FILE).read_text())
         stats = outcome["results"][0]["stats"]
     return {
-        **_derive_figures(measured, stats),
+        **_summarise_timings(measured, stats),
         "case": case,
         "batch": batch,
         "averaging": averaging,
@@ -74,7 +77,7 @@ def bench_gossip(
     }
 
 
-def _derive_figures(measured: dict[str, Any], stats: dict[str, Any]) -> dict[str, Any]:
+def _summarise_timings(measured: dict[str, Any], stats: dict[str, Any]) -> dict[str, Any]:
     """Compute step times, overhead ratios and wait percentiles from worker 0's raw timings."""
     rounds = list(zip(measured["gossip_rounds"], measured["alone_rounds"], strict=True))
     ratios = [statistics.median(gossip) / statistics.median(alone) for gossip, alone in rounds]
@@ -127,7 +130,7 @@ def train(
     used_cpu_s = {"alone": 0.0, "gossip": 0.0}
     calls_s: list[float] = []
 
-    def loop(name: str) -> None:
+    def time_training_steps(name: str) -> None:
         times_s = []
         start_cpu_s = time.process_time()
         for _ in range(steps):
@@ -148,8 +151,8 @@ def train(
     gossip = decent.Gossip(model, optimizer)
     if case == "packed" or world.me == 0:
         for _ in range(rounds):
-            loop("alone")
-            loop("gossip")
+            time_training_steps("alone")
+            time_training_steps("gossip")
     gossip.merge()
     gossip.close()
     if world.me == 0 and world.folder is not None:

@@ -65,12 +65,14 @@ def _time_direct_connection(size: int) -> Copy:
 def _time_relay(size: int) -> Copy:
     with _ForwardingProcess(_run_relay) as between:
 
-        def wait() -> socket.socket:
+        def accept_through_relay() -> socket.socket:
             connection = _connect_to_relay(between.place, "wait")
             connection.sendall(b"go\n")
             return connection
 
-        seconds = _time_transfer(size, wait, lambda: _connect_to_relay(between.place, "to"))
+        seconds = _time_transfer(
+            size, accept_through_relay, lambda: _connect_to_relay(between.place, "to")
+        )
         return Copy(size / seconds / 1e6, between.cpu_s() / size * 1e9)
 
 
@@ -95,7 +97,7 @@ def _time_transfer(
         accepted = pool.submit(accept)
         with connect() as sender, accepted.result() as receiver:
             start_s = time.perf_counter()
-            received = pool.submit(_receive, receiver, size)
+            received = pool.submit(_receive_and_discard, receiver, size)
             block = bytes(BLOCK)
             for sent in range(0, size, BLOCK):
                 sender.sendall(block[: size - sent])
@@ -103,7 +105,7 @@ def _time_transfer(
             return time.perf_counter() - start_s
 
 
-def _receive(connection: socket.socket, size: int) -> None:
+def _receive_and_discard(connection: socket.socket, size: int) -> None:
     block = bytearray(BLOCK)
     while size:
         size -= connection.recv_into(block, min(size, BLOCK))
@@ -168,13 +170,13 @@ def _run_copy_loop(pipe: Connection) -> None:
         pipe.send(listener.getsockname())
         target = socket.create_connection(pipe.recv())
         source = listener.accept()[0]
-    copying = threading.Thread(target=_copy, args=(source, target), daemon=True)
+    copying = threading.Thread(target=_forward_bytes, args=(source, target), daemon=True)
     copying.start()
     pipe.recv()
     pipe.send(time.process_time() - start_s)
 
 
-def _copy(source: socket.socket, target: socket.socket) -> None:
+def _forward_bytes(source: socket.socket, target: socket.socket) -> None:
     block = memoryview(bytearray(BLOCK))
     while count := source.recv_into(block):
         target.sendall(block[:count])

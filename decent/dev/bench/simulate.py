@@ -63,8 +63,10 @@ def bench_simulate(
 
 
 def measure_events(rounds: int, seeds: int = 512) -> Figures:
-    """Return events per second: of a loop over single events, and of our engine with one run and
-    with `seeds` runs at once."""
+    """Benchmark the simulator's events per second against a naive event-by-event loop.
+
+    The simulator is measured with one run, and with `seeds` runs at once.
+    """
     topology = family("ring", 16, rate=2.4815322)  # χ₁χ₂ = ½
     task = Ridge(samples=45)
     problem = task.objective(16)
@@ -147,7 +149,7 @@ def measure_training(rounds: int, workers: int) -> Figures:
 
 
 def measure_growth(most: int) -> Figures:
-    """Return the microseconds of an event for 64, 256, … workers, up to `most`."""
+    """Measure the simulator's microseconds per event for 64, 256, … workers, up to `most`."""
     rows: list[Figures] = []
     workers = 64
     while workers <= most or not rows:

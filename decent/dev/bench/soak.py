@@ -115,20 +115,20 @@ class Sampler:
         early = self._early
         end = self._latest
         if early is None or end is None or early is end:
-            raise RuntimeFault("the workers stopped before there were two samples to compare")
+            raise RuntimeFault("the workers stopped before their resource use was measured twice")
         exchanges = end["exchanges"] - early["exchanges"]
         early["exchanges_per_s"] = early["exchanges"] / early["at_s"]
         end["exchanges_per_s"] = exchanges / (end["at_s"] - early["at_s"])
-        return {"early": early, "end": end, "difference": _growth_of_figures(early, end)}
+        return {"early": early, "end": end, "difference": _resource_growth(early, end)}
 
     def _sample_resources(self, at_s: float, statuses: list[Status]) -> Figures:
         sample: Figures = {"at_s": at_s}
         sample["exchanges"] = sum(each.get("completed", 0) for each in statuses)
         for each in statuses:
             me = each["worker"]
-            sample[f"training_{me}"] = _process_figures(each["pid"])
+            sample[f"training_{me}"] = _process_resource_use(each["pid"])
             for child in children(each["pid"]):
-                sample[f"communicator_{me}"] = _process_figures(child)
+                sample[f"communicator_{me}"] = _process_resource_use(child)
             for journal in JOURNALS:
                 file = RunFolder(self._folder).worker(me).path / f"{journal}.jsonl"
                 size = file.stat().st_size if file.exists() else 0
@@ -136,7 +136,7 @@ class Sampler:
         return sample
 
 
-def _process_figures(pid: int) -> Figures:
+def _process_resource_use(pid: int) -> Figures:
     return {
         "rss_mb": resident_mb(pid),
         "pss_mb": proportional_mb(pid),
@@ -144,12 +144,12 @@ def _process_figures(pid: int) -> Figures:
     }
 
 
-def _growth_of_figures(early: Figures, end: Figures) -> Figures:
+def _resource_growth(early: Figures, end: Figures) -> Figures:
     """Return `end` minus `early` for each resource measurement, also in nested dicts."""
     found: Figures = {}
     for name, value in end.items():
         if isinstance(value, dict) and name in early:
-            found[name] = _growth_of_figures(early[name], value)
+            found[name] = _resource_growth(early[name], value)
         elif name in early:
             found[name] = value - early[name]
     return found

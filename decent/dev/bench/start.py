@@ -25,8 +25,9 @@ FIRST_STEP = "first_step"
 
 
 def bench_start(workers: int, rounds: int) -> dict[str, Any]:
-    """Return medians in seconds: from the start of `decent launch` to the first step of all
-    workers, and for `import torch`. Also the median of their ratios in each round.
+    """Benchmark the time from `decent launch` to all workers' first step, against `import torch`.
+
+    Returns the median seconds of both, and the median of their ratios.
 
     A first round, in which Python may have to compile modules, does not count.
     """
@@ -37,7 +38,7 @@ def bench_start(workers: int, rounds: int) -> dict[str, Any]:
         start_s = time.perf_counter()
         subprocess.run([sys.executable, "-c", "import torch"], check=True, env=environment)
         import_s = time.perf_counter() - start_s
-        pairs.append((_first_steps_s(workers, environment), import_s))
+        pairs.append((_time_to_first_step_s(workers, environment), import_s))
     first_step_s, import_s = map(statistics.median, zip(*pairs[1:], strict=True))
     return {
         "workers": workers,
@@ -47,7 +48,7 @@ def bench_start(workers: int, rounds: int) -> dict[str, Any]:
     }
 
 
-def _first_steps_s(workers: int, environment: dict[str, str]) -> float:
+def _time_to_first_step_s(workers: int, environment: dict[str, str]) -> float:
     """Launch workers, and return the seconds until the last one has done its first step."""
     with tempfile.TemporaryDirectory() as folder:
         out = Path(folder) / "run"

@@ -83,7 +83,7 @@ DRAWS = 50
 
 @dataclass(frozen=True)
 class FaultSettings:
-    """Which faults there are, how many per second, and for how long.
+    """The kinds of faults to inject, their rate per second, and how long to inject them.
 
     They last `duration_s`, which is the planned time of the training, and `tail_s` more, for the
     merge.
@@ -169,7 +169,7 @@ def plan_faults(
     step_s: float = 0.05,
     dead_s: float = 15.0,
 ) -> list[Fault]:
-    """Return `settings.rate` faults for each second, in the order of their planned times.
+    """Draw the random faults of a chaos test, `settings.rate` per second, in time order.
 
     There are fewer if no kind is possible at some time, as when no edge may be silent any more.
     `step_s` is the planned time of a step, and `dead_s` the time after which a worker declares a
@@ -177,7 +177,7 @@ def plan_faults(
     """
     count = math.ceil(settings.rate * (settings.duration_s + settings.tail_s))
     victims = _choose_victims(seed, topology, count) if "kill" in settings.kinds else {}
-    unreliable = _choose_unreliable(seed, topology, victims.values())
+    unreliable = _choose_byzantine_worker(seed, topology, victims.values())
     survivors = _Survivors(topology, unreliable, dead_s)
     silences = Silences(topology.edges, dead_s)
     kinds: list[Kind] = [kind for kind in settings.kinds if kind != "kill"]
@@ -197,14 +197,14 @@ def plan_faults(
             faults.append(replace(kill, worker=victims[index], target=str(rng.choice(PROCESSES))))
         elif kinds and survivors.edges:
             for _ in range(DRAWS):
-                fault = survivors.draw(replace(kill, kind=_draw_kind(kinds, rng)), rng)
+                fault = survivors.draw(replace(kill, kind=_draw_fault_kind(kinds, rng)), rng)
                 if silences.allow(fault, at_s):
                     faults.append(fault)
                     break
     return faults
 
 
-def _draw_kind(kinds: Sequence[Kind], rng: Generator) -> Kind:
+def _draw_fault_kind(kinds: Sequence[Kind], rng: Generator) -> Kind:
     weights = np.array([RARITY if kind in RARE else 1.0 for kind in kinds])
     return kinds[int(rng.choice(len(kinds), p=weights / weights.sum()))]
 
@@ -223,7 +223,7 @@ def _choose_victims(seed: int, topology: Topology, count: int) -> dict[int, int]
     return dict(zip(indices, chosen, strict=True))
 
 
-def _choose_unreliable(seed: int, topology: Topology, victims: Iterable[int]) -> int | None:
+def _choose_byzantine_worker(seed: int, topology: Topology, victims: Iterable[int]) -> int | None:
     """Choose the worker that will send huge updates; None if too few survive to outvote it."""
     survivors = sorted({*range(topology.n)} - {*victims})
     if len(survivors) < MAJORITY:

@@ -92,7 +92,7 @@ class FaultInjector:
             threading.Thread(
                 target=self._repeat_until_stopped, args=(job,), name="fault injector", daemon=True
             )
-            for job in (self._carry_messages, self._answer_step)
+            for job in (self._forward_messages, self._answer_step)
         ]
 
     def __enter__(self) -> FaultInjector:
@@ -121,10 +121,10 @@ class FaultInjector:
             self._statuses = [each.copy() for each in statuses]
             for worker, pid in self.killed.items():
                 # the launcher restarts every worker, until that has no restarts left
-                if not self._has_ended(worker) and statuses[worker]["pid"] != pid:
+                if not self._worker_has_ended(worker) and statuses[worker]["pid"] != pid:
                     _send_signal([statuses[worker]["pid"]], signal.SIGKILL)
 
-    def _has_ended(self, worker: int) -> bool:
+    def _worker_has_ended(self, worker: int) -> bool:
         return self._statuses[worker].get("state") in ENDED
 
     def _repeat_until_stopped(self, job: Callable[[], None]) -> None:
@@ -136,12 +136,12 @@ class FaultInjector:
 
     # the thread for messages
 
-    def _carry_messages(self) -> None:
+    def _forward_messages(self) -> None:
         """Forward messages between workers, through links that may delay, drop or corrupt them."""
         now_s = time.perf_counter()
         if now_s >= self._next_refresh_s:
             self._next_refresh_s = now_s + REFRESH_S
-            self._follow_restarts()
+            self._renew_proxy_address_on_restart()
         with self._lock:
             due_s = min((link.next_s() for link in self.links.values()), default=math.inf)
         self._proxy.wait(min(due_s - now_s, MAX_WAIT_S))
@@ -153,9 +153,11 @@ class FaultInjector:
                 for direction, frames in link.take_due(now_s):
                     self._proxy.send(direction, frames)
 
-    def _follow_restarts(self) -> None:
-        """Give the proxy a new address when a worker has restarted. Without a proxy, that worker's
-        own new address makes its peers connect again at once."""
+    def _renew_proxy_address_on_restart(self) -> None:
+        """Give the proxy a new address after a worker restarts, so that peers reconnect at once.
+
+        Without a proxy, the worker's own new address has this effect.
+        """
         self._proxy.refresh()
         epochs = [self._endpoints.find(worker).epoch for worker in range(len(self._epochs))]
         if any(0 < before < now for before, now in zip(self._epochs, epochs, strict=True)):
@@ -173,7 +175,7 @@ class FaultInjector:
             self._in_merge = [each for each in self._in_merge if each[0] > now_s]
             for fault in due:
                 self._record_fault(
-                    fault, self._may_begin(fault, now_s) and self._begin_fault(fault, now_s)
+                    fault, self._may_inject_fault(fault, now_s) and self._begin_fault(fault, now_s)
                 )
             self._resume_paused(now_s)
 
@@ -192,15 +194,15 @@ class FaultInjector:
                     later.append(fault)
                 elif fault.after_s:
                     self._in_merge.append((now_s + fault.after_s, fault))
-                elif self._may_begin(fault, now_s):
+                elif self._may_inject_fault(fault, now_s):
                     begun = replace(fault, step=step.number)
                     self._record_fault(begun, self._begin_fault(begun, now_s))
                 else:
                     later.append(fault)
             self._planned[worker] = later
-            return self._damage_for_fault(step)
+            return self._corruption_for_step(step)
 
-    def _damage_for_fault(self, step: Step) -> Damage:
+    def _corruption_for_step(self, step: Step) -> Damage:
         fault = self._damages.get(step.worker)
         if fault is None or step.number >= fault.step + max(1, fault.span_steps):
             return Damage()
@@ -208,15 +210,15 @@ class FaultInjector:
             return Damage(values=fault.target)
         return Damage(factor=fault.amount)
 
-    def _may_begin(self, fault: Fault, now_s: float) -> bool:
-        """Return whether the run can survive `fault` now, and its processes are known."""
+    def _may_inject_fault(self, fault: Fault, now_s: float) -> bool:
+        """Return whether the target of `fault` is up, and the run can survive the fault now."""
         if fault.edge is None:
             step = self._steps[fault.worker]
             if fault.worker in self._restarting or self._communicator_pid(fault.worker) is None:
                 return False
-            if fault.kind in DAMAGING and self._damage_for_fault(step) != Damage():
+            if fault.kind in DAMAGING and self._corruption_for_step(step) != Damage():
                 return False
-        if fault.kind in RESTARTING and not all(map(self._has_ended, self._restarting)):
+        if fault.kind in RESTARTING and not all(map(self._worker_has_ended, self._restarting)):
             return False
         return self._silences.allow(fault, now_s)
 
@@ -225,7 +227,7 @@ class FaultInjector:
         worker = fault.worker
         if fault.edge is not None:
             self.links[fault.edge].start(fault, now_s)
-            return not all(map(self._has_ended, fault.edge))
+            return not all(map(self._worker_has_ended, fault.edge))
         if worker in self.killed:
             return False
         if fault.kind in RESTARTING:

@@ -47,7 +47,7 @@ def render_chaos_result(result: Result) -> RenderableType:
         Text(headline(result), "bold green" if result["ok"] else "bold red"),
         Text(setup, "dim"),
         Padding(kinds, (1, 0, 0, 0)),
-        Padding(make_label_table(_figure_rows(result)), (1, 0, 0, 0)),
+        Padding(make_label_table(_statistics_rows(result)), (1, 0, 0, 0)),
     ]
     if result["notices"]:
         parts.append(
@@ -69,7 +69,7 @@ def headline(result: Result) -> str:
     return f"failed with {faults}, for {format_count(len(result['findings']), 'reason')}"
 
 
-def _figure_rows(result: Result) -> dict[str, str]:
+def _statistics_rows(result: Result) -> dict[str, str]:
     """Return the statistics of a chaos run as table rows, label → formatted value."""
     exchanges = result["exchanges"]
     audit = result["audit"]

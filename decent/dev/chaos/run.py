@@ -93,7 +93,7 @@ def run_chaos(
     loss_within: float | None = None,
     on_status: Callable[[list[Status], int], None] = lambda statuses, injected: None,
 ) -> dict[str, Any]:
-    """Make a run in the folder `out`, and return the verdict, which is also written to chaos.json.
+    """Train under injected faults; return the verdict, and write it to `out`/chaos.json.
 
     `config` comes from `prepare`. With `loss_within`, the loss of the merged model may differ by
     that share from the loss of an undisturbed run. `on_status` gets the statuses of the workers,

@@ -25,7 +25,7 @@ ANSWER_S = 60.0
 
 
 class Step(msgspec.Struct, frozen=True):
-    """The training process `pid` of `worker` is about to make its update number `number`."""
+    """A worker's message to the fault injector that it is about to take an optimizer step."""
 
     worker: int
     number: int
@@ -41,7 +41,7 @@ class Damage(msgspec.Struct, frozen=True):
     """the parameters that are overwritten afterwards, and with what, such as "one nan" """
 
 
-class _Address(msgspec.Struct):
+class _InjectorAddress(msgspec.Struct):
     port: int
 
 
@@ -70,10 +70,12 @@ class StepListener:
 
 
 def announce_step(run: Path, worker: int, number: int) -> Damage:
-    """Tell the injector of the run about a step, and return its answer. Without an injector there
-    is no damage. Raises RuntimeFault if it does not answer."""
+    """Announce an optimizer step to the fault injector, and return how to corrupt the step.
+
+    Without an injector nothing is corrupted. Raises RuntimeFault if the injector does not answer.
+    """
     try:
-        address = msgspec.json.decode((run / FILE).read_bytes(), type=_Address)
+        address = msgspec.json.decode((run / FILE).read_bytes(), type=_InjectorAddress)
     except FileNotFoundError:
         return Damage()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as connection:

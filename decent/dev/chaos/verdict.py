@@ -61,8 +61,11 @@ def judge(
     hang: str = "",
     limit: LossLimit | None = None,
 ) -> dict[str, Any]:
-    """Return the verdict on a run, as chaos.json has it: `ok`, the `findings` if it is not, and
-    figures. `hang` describes how the run hung, if it did."""
+    """Decide whether a run has survived its injected faults, and return the content of chaos.json.
+
+    That is `ok`, the problems as `findings`, and statistics. `hang` describes how the run hung, if
+    it did.
+    """
     restarts = [
         each for each in outcome.get("restarts", ()) if each["worker"] not in injector.killed
     ]
@@ -91,15 +94,15 @@ def judge(
         "ok": not findings,
         "findings": findings,
         "hang": bool(hang),
-        **_fault_figures(injector),
+        **_fault_statistics(injector),
         "killed": sorted(injector.killed),
         "restarts": len(restarts),
         "survivors": survivors,
-        "means": _count_means(run, workers),
+        "means": _count_averaging_rounds(run, workers),
         "loss": loss if loss is not None and math.isfinite(loss) else None,
         "undisturbed_loss": None if limit is None else limit.undisturbed,
-        "exchanges": _exchange_figures(results.values()),
-        "audit": None if report is None else _audit_figures(report),
+        "exchanges": _exchange_statistics(results.values()),
+        "audit": None if report is None else _audit_statistics(report),
         "merged_among": next(iter(merged.values()), []),
     }
     return compat.with_former_keys("chaos", found)
@@ -166,7 +169,7 @@ def _audit_findings(survivors: set[int], restarted: set[int], report: AuditRepor
 
 
 def _merge_findings(merged: Mapping[int, Sequence[int]]) -> Iterator[str]:
-    """Yield which survivors were not merged with all others.
+    """Yield an error for each surviving worker whose merged model lacks another survivor.
 
     `merged` has for each survivor the workers whose models are in its merged model.
     """
@@ -198,8 +201,8 @@ def _loss_findings(loss: float | None, limit: LossLimit | None) -> Iterator[str]
 # figures
 
 
-def _fault_figures(injector: FaultInjector) -> dict[str, Any]:
-    """Return the faults by kind, and the messages that were carried."""
+def _fault_statistics(injector: FaultInjector) -> dict[str, Any]:
+    """Count the injected faults by kind, and the messages that the proxy has forwarded."""
     injected = Counter(fault.kind for fault in injector.injected)
     links = injector.links.values()
     affected = sum((link.affected for link in links), Counter[str]())
@@ -220,19 +223,19 @@ def _fault_figures(injector: FaultInjector) -> dict[str, Any]:
     }
 
 
-def _count_means(run: Path, workers: int) -> int:
+def _count_averaging_rounds(run: Path, workers: int) -> int:
     """Count the completed global averages from traces, since counters reset on a restart."""
     events = (event for worker in range(workers) for event in read_events(run, worker))
     return len({event.number for event in events if event.event == "mean"})
 
 
-def _exchange_figures(results: Iterable[Mapping[str, Any]]) -> dict[str, float]:
+def _exchange_statistics(results: Iterable[Mapping[str, Any]]) -> dict[str, float]:
     """Sum the exchange counters of all workers that have a result."""
     stats = [each.get("stats") or {} for each in results]
     return {name: round(sum(each.get(name, 0) for each in stats), 3) for name in COUNTED}
 
 
-def _audit_figures(report: AuditReport) -> dict[str, Any]:
+def _audit_statistics(report: AuditReport) -> dict[str, Any]:
     figures = {
         "balanced": report.balanced,
         "off": report.off,

@@ -32,7 +32,7 @@ Settings = dict[str, Any]
 
 
 class Description(Strict, frozen=True):
-    """The content of `run.toml`; `fast` has the settings in which a fast run differs."""
+    """An experiment's `run.toml`: title, claim, full settings, and overrides for a fast run."""
 
     title: str
     claim: str
@@ -41,7 +41,7 @@ class Description(Strict, frozen=True):
 
 
 class Bounds(Strict, frozen=True):
-    """The values that a figure may have: from `at_least` to `at_most`, or `about` ± `within`."""
+    """The accepted range of a measurement: `at_least` to `at_most`, or `about` ± `within`."""
 
     at_least: float | None = None
     at_most: float | None = None
@@ -73,7 +73,7 @@ class Bounds(Strict, frozen=True):
 
 
 class Check(Bounds, frozen=True, kw_only=True):
-    """Bounds for a figure; `says` is the statement that is true if they hold."""
+    """The accepted range of one named measurement, and the claim (`says`) that it supports."""
 
     figure: str
     says: str
@@ -81,13 +81,13 @@ class Check(Bounds, frozen=True, kw_only=True):
 
 
 class Checks(Strict, frozen=True):
-    """The content of `expect.toml`."""
+    """The expected results of an experiment, as listed in its `expect.toml`."""
 
     check: list[Check]
 
 
 class CheckResult(msgspec.Struct, frozen=True):
-    """A check and the measured value, which is None if there is no such number."""
+    """The result of checking a measurement against its range; `value` is None if it is missing."""
 
     figure: str
     says: str
@@ -117,7 +117,7 @@ class Experiment:
 
     @property
     def installed(self) -> bool:
-        """Whether it belongs to an installed wheel, whose files must not be changed."""
+        """Whether this experiment is part of an installed wheel, and so must not be modified."""
         return "_share" in self.folder.parts
 
     def describe(self) -> Description:
@@ -160,7 +160,7 @@ def find_experiment(name: str) -> Experiment:
 
 
 def check_figures(checks: list[Check], figures: Mapping[str, Any], fast: bool) -> list[CheckResult]:
-    """Compare the figures of a full or a fast run with what is expected."""
+    """Check an experiment's measurements against their accepted ranges, for a full or fast run."""
     results = []
     for check in checks:
         bounds: Bounds | bool = check
@@ -177,7 +177,7 @@ def check_figures(checks: list[Check], figures: Mapping[str, Any], fast: bool) -
 
 
 def find_figure(figures: Any, path: str) -> Any:
-    """Return the figure at a path such as "ring.0.slope", or None if there is none."""
+    """Look up a measurement by a dotted path such as "ring.0.slope"; None if it is missing."""
     for key in path.split("."):
         if isinstance(figures, Mapping):
             figures = figures.get(key)

@@ -46,7 +46,7 @@ def _format_number(value: float) -> str:
 
 
 def _format_estimate(mean: float, spread: float) -> str:
-    """Return both numbers, rounded to the first digit of the spread."""
+    """Format "mean ± spread", rounded to the first significant digit of the spread."""
     if spread == 0:
         return _format_number(mean)
     digits = max(0, -math.floor(math.log10(spread)))

@@ -62,7 +62,7 @@ def set_address(worker: int, host: str) -> None:
 
 
 def create_testbed() -> tuple[int, int]:
-    """Create the first host of a new testbed. Return the number of the testbed, and its lock.
+    """Create the first network namespace of a new testbed; return the testbed's id and lock.
 
     Hosts of killed testbeds are removed. Raises ConfigError if hosts cannot be created here.
     """

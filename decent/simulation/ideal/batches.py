@@ -137,7 +137,7 @@ def _count_without_small_tail(sizes: list[tuple[int, int]]) -> int:
 
 
 def split(plan: Plan, most: int) -> Iterator[tuple[slice, list[tuple[int, int]]]]:
-    """Yield groups of successive batches, as the span of their rows and their sizes.
+    """Group consecutive event batches; yield each group's slice of `plan` and its batch sizes.
 
     A group has at most `most` rows, unless a single batch has more.
     """

@@ -54,7 +54,7 @@ class Changing(Superposed):
 
 
 def mean_topology(varying: Varying, models: float, rounds: int) -> Topology:
-    """Return the mean graph of the first `rounds` rounds: every edge at its average rate.
+    """Average a time-varying graph over its first `rounds` rounds, into one with mean edge rates.
 
     Raises TopologyError if these edges do not connect all workers.
     """
@@ -67,5 +67,5 @@ def mean_topology(varying: Varying, models: float, rounds: int) -> Topology:
 
 
 def _edge_rate(varying: Varying, models: float, edges: int) -> float:
-    """Return the rate of each edge of a round with `edges` edges."""
+    """Return the rate per edge that gives a mean of `models` exchanges per worker and time unit."""
     return models * varying.n / (2 * max(edges, 1))

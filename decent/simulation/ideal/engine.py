@@ -102,7 +102,9 @@ class Engine:
             )
         self._to_check: list[Tensor] = []  # a number for each gradient, finite if the gradient is
         self._outer_done = 0.0  # all outer steps before this time are done
-        self.rows = _transform_slots(state.transpose(0, 1).to(self.device), self._drift.basis)
+        self.rows = _transform_state_vectors(
+            state.transpose(0, 1).to(self.device), self._drift.basis
+        )
         if self.rows.data_ptr() == state.data_ptr():
             self.rows = self.rows.clone()  # do not change the caller's tensor
         self._buffer = self.rows[:0]
@@ -115,15 +117,18 @@ class Engine:
 
     @property
     def has_modes(self) -> bool:
-        """Whether the rows are stored in a basis of eigenvectors. Another kind of processor may
-        find other eigenvectors, and then cannot continue with these rows."""
+        """Whether the workers' states are stored in the eigenbasis of their ODE.
+
+        Another kind of processor may find other eigenvectors, and then cannot continue with these
+        states.
+        """
         return isinstance(self._drift, Modes)
 
     def convert_rows(self, rows: Tensor, basis: Floats) -> Tensor:
         """Convert worker states from the coordinates `basis` to those that this engine uses."""
         if np.array_equal(basis, self.basis):
             return rows
-        return _transform_slots(rows, self.basis @ np.linalg.inv(basis))
+        return _transform_state_vectors(rows, self.basis @ np.linalg.inv(basis))
 
     @property
     def gradients(self) -> int:
@@ -145,7 +150,7 @@ class Engine:
         return max(visits / (self.workers * max(self.source.rate, 1e-9)), 1e-6)
 
     def run(self, until: float, watch: Callable[[], object] | None = None) -> None:
-        """Carry out all events before `until`. `watch` is called between windows.
+        """Simulate all events before the time `until`, and call `watch` periodically.
 
         Raises RuntimeFault, with worker and time, at the first value that is not finite.
         """
@@ -169,17 +174,17 @@ class Engine:
         outer_steps = self.system.steps(self._outer_done, self.time)
         self._outer_done = self.time
         # Of a mean and an outer step at the same time, the mean comes first.
-        common = [(at, 0, self._take_mean) for at in means]
+        common = [(at, 0, self._average_all_workers) for at in means]
         common += [(at, 1, self._take_outer_step) for at in outer_steps]
         for at, _, act in sorted(common, key=lambda each: each[:2]):
             before = events.time <= at
             self._apply_in_batches(events.select(before), whole=True)
-            self.rows, self.last = self._drift_rows(self.rows, self.last, at)
+            self.rows, self.last = self._advance_states_by_ode(self.rows, self.last, at)
             act()
             events = events.select(~before)
         self._apply_in_batches(events, whole)
 
-    def _drift_rows(
+    def _advance_states_by_ode(
         self, rows: Tensor, since: Floats, time: float | Floats
     ) -> tuple[Tensor, Floats]:
         """Advance each worker's state by its linear ODE, from the times `since` to `time`.
@@ -198,9 +203,9 @@ class Engine:
         """Return all workers' states after a step of the outer optimizer, as in DiLoCo."""
         assert self.system.outer is not None
         basis = self._drift.basis
-        return _transform_slots(rows, basis @ self.system.outer @ np.linalg.inv(basis))
+        return _transform_state_vectors(rows, basis @ self.system.outer @ np.linalg.inv(basis))
 
-    def _take_mean(self) -> None:
+    def _average_all_workers(self) -> None:
         """Average over all workers, separately in each replica of the simulation.
 
         An exchange moves two workers by `mix` times the difference of their messages. The mean
@@ -223,23 +228,23 @@ class Engine:
         Workers drift to a common `time`, or to one for each worker. By default each worker is as of
         its latest event.
         """
-        return self._slots_at(slice(None), time).transpose(0, 1)
+        return self._state_vectors_at(slice(None), time).transpose(0, 1)
 
     def points(self, time: float | None = None) -> Tensor:
         """Return the parameters of all workers at `time`, by default the present time, [n, d]."""
-        return self._slots_at(slice(1), self.time if time is None else time)[:, 0]
+        return self._state_vectors_at(slice(1), self.time if time is None else time)[:, 0]
 
-    def _slots_at(self, which: slice, time: float | Floats | None) -> Tensor:
+    def _state_vectors_at(self, which: slice, time: float | Floats | None) -> Tensor:
         """Return the state vectors `which` of all workers at `time`, [workers, vectors, d]."""
         rows = self.rows.clone()
         since = self.last
         if time is not None and not np.ndim(time):
             for at in self.system.steps(self._outer_done, float(time)):
-                rows, since = self._drift_rows(rows, since, at)
+                rows, since = self._advance_states_by_ode(rows, since, at)
                 rows = self._after_outer_step(rows)
         if time is not None:
-            rows, _ = self._drift_rows(rows, since, time)
-        return _transform_slots(rows, np.linalg.inv(self._drift.basis)[which])
+            rows, _ = self._advance_states_by_ode(rows, since, time)
+        return _transform_state_vectors(rows, np.linalg.inv(self._drift.basis)[which])
 
     def _drift_coefficients(self, elapsed: Floats) -> list[Tensor]:
         """Return the coefficients that advance the state's ODE by `elapsed`, on the device."""
@@ -251,14 +256,14 @@ class Engine:
             events, self.last, patient=self._patient, whole=whole, clock=self._clock
         )
         for span, sizes in split(planned, GROUP_ROWS):
-            self._run_group(planned, span, sizes)
+            self._run_batch_group(planned, span, sizes)
         self._check_finite(planned)
         counts = np.bincount(
             self.workers * planned.side + planned.worker, minlength=self.tally.size
         )
         self.tally += counts.reshape(self.tally.shape)
 
-    def _run_group(self, planned: Plan, span: slice, sizes: list[tuple[int, int]]) -> None:
+    def _run_batch_group(self, planned: Plan, span: slice, sizes: list[tuple[int, int]]) -> None:
         """Run successive batches of events, with data and ODE coefficients prepared once."""
         worker = planned.worker[span]
         is_gradient = planned.side[span] == 0
@@ -282,7 +287,10 @@ class Engine:
     def _run_in_tiles(
         self, workers: Tensor, drifts: Sequence[Tensor], drawn: Tensor, g: int, e: int
     ) -> None:
-        """Run a batch in parts that fit into the cache. The order does not matter in a batch."""
+        """Apply `g` gradient steps and `e` exchanges, in tiles that fit into the cache.
+
+        The order of events does not matter within a batch.
+        """
         positions = torch.arange(len(workers), device=self.device)
         for tile in torch.split(positions[:g], self._tile):
             tile_drifts = [each[tile] for each in drifts]
@@ -350,7 +358,8 @@ class Engine:
             return
         raise RuntimeFault(
             f"worker {worker}, {when}: a value is no longer finite. Lower the learning rate, check "
-            "the data, or, with DADAO, check that the rates are not far below those it was made for"
+            "the data, or, with DADAO, check that the exchange rates are not far below those "
+            "that its constants assume"
         )
 
 
@@ -360,7 +369,7 @@ def initial_state(dynamics: Dynamics, points: Tensor) -> Tensor:
     return torch.from_numpy(dynamics.initial(flat)).reshape(-1, *points.shape)
 
 
-def _transform_slots(rows: Tensor, matrix: NDArray[np.floating]) -> Tensor:
+def _transform_state_vectors(rows: Tensor, matrix: NDArray[np.floating]) -> Tensor:
     """Multiply each worker's S state vectors, `rows` [n, S, d], by `matrix` [T, S]."""
     if np.array_equal(matrix, np.eye(rows.shape[1])):
         return rows.contiguous()

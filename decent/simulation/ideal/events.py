@@ -106,12 +106,12 @@ class Scheduled:
         self._steps: list[_EventBuffer] = []
         if gradients:
             self._steps = [
-                _EventBuffer(_steps(paces[i], stream(own_seed, "pace", i), most))
+                _EventBuffer(_gradient_step_times(paces[i], stream(own_seed, "pace", i), most))
                 for own_seed, i in seeds_and_workers
             ]
         views = [View.of(topology, i, own_seed, steps) for own_seed, i in seeds_and_workers]
         self._contacts = [
-            _contacts(schedule, view, partial(self._progress, k, steps))
+            _scheduled_exchanges(schedule, view, partial(self._progress, k, steps))
             for k, view in enumerate(views)
         ]
         self.moment = views[0].moment  # all workers have the same clocks
@@ -188,12 +188,17 @@ class _EventBuffer:
         return self._latest, peers
 
     def count_until(self, time: float) -> int:
-        """Count the events up to `time`, which must not precede the last `until`'s interval."""
+        """Count this worker's events from the start up to `time`.
+
+        `time` must not precede the interval that the last call of `until` returned.
+        """
         before_latest = self._returned - len(self._latest)
         return before_latest + int(np.searchsorted(self._latest, time, "right"))
 
 
-def _steps(pace: Pace, rng: np.random.Generator, most: int | None) -> Iterator[WorkerEvents]:
+def _gradient_step_times(
+    pace: Pace, rng: np.random.Generator, most: int | None
+) -> Iterator[WorkerEvents]:
     """Yield the times of a worker's gradient steps in blocks, at most `most` steps in total."""
     time = 0.0
     left = np.inf if most is None else most
@@ -204,10 +209,10 @@ def _steps(pace: Pace, rng: np.random.Generator, most: int | None) -> Iterator[W
         yield times, np.full(len(times), GRADIENT)
 
 
-def _contacts(
+def _scheduled_exchanges(
     schedule: Schedule, view: View, progress: Progress
 ) -> Callable[[float], WorkerEvents]:
-    """Return a function that gives the exchanges that a worker starts next, up to a time.
+    """Return a function that lists a worker's next scheduled exchanges, up to a given time.
 
     They come in blocks if the schedule offers that, and otherwise one by one, as in a real run.
     """

@@ -48,7 +48,7 @@ Arrays = dict[str, NDArray[Any]]
 
 
 def replay(path: Path) -> dict[str, Any]:
-    """Return the largest relative deviations from the file's error curve and final state.
+    """Replay a recorded DADAO run; return how far its error curve and final state deviate.
 
     Raises ConfigError for a file that is not of this kind, TaskError for data that are not finite,
     and ScheduleError for invalid events.

@@ -248,14 +248,14 @@ def _delayed_interrupt() -> Iterator[Callable[[], bool]]:
     """
     received = False
 
-    def handler(number: int, frame: Any) -> None:
+    def on_sigint(number: int, frame: Any) -> None:
         nonlocal received
         if received:
             raise KeyboardInterrupt
         received = True
 
     try:
-        previous = signal.signal(signal.SIGINT, handler)
+        previous = signal.signal(signal.SIGINT, on_sigint)
     except ValueError:  # signals can only be handled in the main thread
         yield lambda: False
         return

@@ -52,7 +52,7 @@ class GradientTracking:
 
     def rounds(self, problem: Problem) -> Iterator[Round]:
         """Yield the workers' parameters and total costs, initially and after every round."""
-        eta = self._safe_step(problem) if self.step is None else self.step
+        eta = self._default_step_size(problem) if self.step is None else self.step
         x = problem.start
         messages = 0.0
         yield Round(x, 0, 0)
@@ -67,7 +67,7 @@ class GradientTracking:
             gradient = problem.gradient(x)
             q = mixed + gradient - previous
 
-    def _safe_step(self, problem: Problem) -> float:
+    def _default_step_size(self, problem: Problem) -> float:
         """Return the default step size, (1 + λ_min(W))²/(4L) for the mixing matrix W.
 
         Raises ConfigError unless W is symmetric and constant.
@@ -226,7 +226,7 @@ def chebyshev(matrix: Tensor, gap: float, K: int, points: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class Continuized:
-    """Continuized acceleration of the dual: one random edge after another, with two dual gradients.
+    """Accelerated dual descent in continuous time, which updates one random edge at a time.
 
         drift       y' = η (z − y)           z' = η (y − z)
         event       d = ∇f_i*(y_i) − ∇f_j*(y_j)                 edge (i, j), at rate p_ij, Σ p = 1

@@ -93,7 +93,7 @@ class Problem:
         return gradients
 
     def mix(self, k: int, points: Tensor) -> Tensor:
-        """Return W X for the mixing matrix of round k, [n, d]."""
+        """Multiply the workers' parameters `points` [n, d] by the gossip matrix of round `k`."""
         return points.new_tensor(self.mixing.weights(k)) @ points
 
     def mean(self, points: Tensor) -> Tensor:
@@ -200,7 +200,7 @@ class RandomEdges:
         return pairs
 
     def gaps(self, count: int) -> Floats:
-        """Draw the times between the next events, [count]."""
+        """Draw `count` exponential waiting times between edge activations."""
         return self._random.exponential(size=count)
 
 

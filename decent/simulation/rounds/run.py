@@ -75,7 +75,7 @@ class RoundsRun(StackedRun):
         return varying.static(self.topology)
 
     def train(self, watch: Watch) -> None:
-        """Run all rounds, and record some of them."""
+        """Run all rounds, and record metrics at regular intervals."""
         steps = self.config.steps
         every = steps / self.config.simulation.records
         for latest in rounds_to_record(self.method, self.problem, gradients=steps, every=every):
@@ -88,7 +88,7 @@ class RoundsRun(StackedRun):
         return {
             **super().details(),
             "topology": self._summarise_graph(),
-            "notices": self._unused_keys(),
+            "notices": self._unused_key_warnings(),
         }
 
     def _summarise_graph(self) -> TopologySummary:
@@ -114,7 +114,7 @@ class RoundsRun(StackedRun):
             "models_per_step": 2 * self.latest.messages / self.n / (self.latest.gradients or 1),
         }
 
-    def _unused_keys(self) -> list[str]:
+    def _unused_key_warnings(self) -> list[str]:
         """Return a warning if the user has set keys that have no effect on the method."""
         config = self.config
         unused = [key for key in ("schedule.name", "dynamics.name") if key not in config.defaulted]

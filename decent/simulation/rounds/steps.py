@@ -54,7 +54,9 @@ class AllReduce:
 
 @dataclass(frozen=True)
 class DPSGD:
-    """D-PSGD: in each round, one vector goes each way over each edge in use.
+    """Decentralised parallel SGD: in each round, workers take a step and average with neighbours.
+
+    One vector goes each way over each edge in use.
 
         x_i ← Σ_j W_ij x_j − η g_i(x_i)        `adapt_first`: x_i ← Σ_j W_ij (x_j − η g_j(x_j))
 

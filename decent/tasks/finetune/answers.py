@@ -19,7 +19,7 @@ OPENING = 12
 def question_of(sample: Sample) -> str:
     """Return a sample's prompt: the message before the first answer, or a text's first words."""
     if sample.messages:
-        return sample.messages[_first_answer(sample) - 1].content
+        return sample.messages[_first_answer_index(sample) - 1].content
     words = sample.text.split()
     return " ".join(words[: min(OPENING, max(1, len(words) // 2))])
 
@@ -30,7 +30,7 @@ def answer_all(model: Any, tokenizer: Any, samples: Sequence[Sample]) -> Iterato
     for sample in samples:
         prompt = question_of(sample)
         if sample.messages:
-            asked = sample.messages[: _first_answer(sample)]
+            asked = sample.messages[: _first_answer_index(sample)]
             prompt = template.apply(asked, sample.variables, add_generation_prompt=True)
         is_complete = sample.messages or prompt.startswith(tokenizer.bos_token or ())
         ids = tokenizer(prompt, add_special_tokens=not is_complete, return_tensors="pt")
@@ -50,5 +50,5 @@ def answer_all(model: Any, tokenizer: Any, samples: Sequence[Sample]) -> Iterato
         yield tokenizer.decode(written[0, ids.shape[1] :], skip_special_tokens=True).strip()
 
 
-def _first_answer(sample: Sample) -> int:
+def _first_answer_index(sample: Sample) -> int:
     return next(k for k, message in enumerate(sample.messages) if k and message.is_learned)

@@ -76,7 +76,7 @@ class Message(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """A piece of text, or a conversation with at least one answer."""
+    """A training example: a passage of text, or a conversation with at least one answer."""
 
     source: str
     """the subfolder or file that it comes from"""
@@ -157,7 +157,7 @@ def _take_messages(cells: _UnparsedFields) -> list[Any] | None:
         if not isinstance(messages, list):
             raise UnusableRow("conversations that are not lists of messages")
         chosen = cells.take("chosen")
-        return messages if chosen is None else [*_as_context(messages), *_as_messages(chosen)]
+        return messages if chosen is None else [*_masked_from_loss(messages), *_as_messages(chosen)]
     has_question = any(cells.left.get(name) for name in (*QUESTIONS, *DETAILS))
     is_whole = isinstance(cells.left.get("chosen"), list)  # it may have its question too
     if not ((has_question or is_whole) and cells.left.keys() & ANSWERS):
@@ -170,7 +170,7 @@ def _take_messages(cells: _UnparsedFields) -> list[Any] | None:
     if any(_role_of(each) == "user" for each in answer[:2]) or not questions:
         return answer
     if isinstance(questions[0], list):
-        return [*_as_context(questions[0]), *answer]
+        return [*_masked_from_loss(questions[0]), *answer]
     if not all(isinstance(each, str) for each in questions):
         raise UnusableRow("questions or answers that are not text")
     return [*_history_messages(cells), {"role": "user", "content": "\n\n".join(questions)}, *answer]
@@ -187,7 +187,7 @@ def _as_messages(answer: Any) -> list[Any]:
     return [{"role": "assistant", "content": str(answer)}]
 
 
-def _as_context(messages: list[Any]) -> list[Any]:
+def _masked_from_loss(messages: list[Any]) -> list[Any]:
     """Return the messages with weight 0, so that the loss ignores them."""
     return [each | {"weight": 0} if isinstance(each, dict) else each for each in messages]
 
@@ -226,10 +226,10 @@ def _conversation_sample(
             cells.take(*SYSTEM)
     variables = _from_json(cells.take("chat_template_kwargs") or {})
     tools = _from_json(cells.take("tools", "functions") or [])
-    if not (isinstance(variables, dict) and _is_list_of_tables(tools)):
-        raise UnusableRow("tools or chat_template_kwargs that are not tables")
+    if not (isinstance(variables, dict) and _is_list_of_dicts(tools)):
+        raise UnusableRow("tools or chat_template_kwargs that are not JSON objects")
     if tools:
-        variables = variables | {"tools": [*map(_as_function, tools)]}
+        variables = variables | {"tools": [*map(_normalise_tool, tools)]}
     return Sample(source, messages=tuple(messages), variables=_without_none(variables) or None)
 
 
@@ -251,7 +251,7 @@ def _parse_message(written: Any, ignored: Problems) -> Message:
     fields = {name: cells.take(name) for name in (*REASONING, *FOR_TEMPLATE)}
     fields = {name: each for name, each in fields.items() if each and isinstance(each, str)}
     if calls:
-        fields["tool_calls"] = _parse_calls(calls)
+        fields["tool_calls"] = _parse_tool_calls(calls)
     if isinstance(content, list):  # parts, of which some may be images
         parts = [each.get("text") if isinstance(each, Mapping) else each for each in content]
         texts = [each for each in parts if isinstance(each, str)]
@@ -268,21 +268,21 @@ def _parse_message(written: Any, ignored: Problems) -> Message:
     return Message(_role_of(written), content, fields or None, is_wanted)
 
 
-def _parse_calls(written: Any) -> list[Any]:
+def _parse_tool_calls(written: Any) -> list[Any]:
     """Convert tool calls to the format of transformers, with their arguments as a dict."""
     calls = _from_json(written)
     calls = [calls] if isinstance(calls, dict) else calls
-    if not _is_list_of_tables(calls):
-        raise UnusableRow("calls of tools that are not tables")
+    if not _is_list_of_dicts(calls):
+        raise UnusableRow("tool calls that are not JSON objects")
     found = []
-    for call in map(_as_function, calls):
+    for call in map(_normalise_tool, calls):
         function = call["function"]
         arguments = _from_json(function.get("arguments") or {})
         found.append(call | {"function": function | {"arguments": arguments}})
     return found
 
 
-def _as_function(written: dict[str, Any]) -> Any:
+def _normalise_tool(written: dict[str, Any]) -> Any:
     """Return a tool or its call as {"type": "function", "function": {"name": …}}."""
     found = _without_none(written)
     if not isinstance(found.get("function"), dict):
@@ -292,7 +292,7 @@ def _as_function(written: dict[str, Any]) -> Any:
     return found
 
 
-def _is_list_of_tables(value: Any) -> bool:
+def _is_list_of_dicts(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(each, dict) for each in value)
 
 

@@ -62,7 +62,7 @@ def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> Window
 
 
 def pack_on_disk(texts: Iterable[Tokens], context: int, together: bool, enough: float) -> Windows:
-    """Pack `texts` into windows in memory-mapped temporary files, until there are `enough`."""
+    """Pack `texts` into memory-mapped sequences of `context` tokens; stop at `enough` sequences."""
     count = left_out = 0
     with ExitStack() as stack:
         files = [stack.enter_context(TemporaryFile()) for _ in range(3)]
@@ -101,7 +101,7 @@ def _group_into_blocks(texts: Iterable[Tokens], least: int) -> Iterator[list[Tok
 
 
 def _cut_into_pieces(text: Tokens, context: int) -> Iterator[Tokens]:
-    """Yield pieces of at most `context` tokens; only the first one of a conversation."""
+    """Split a text into chunks of at most `context` tokens; a conversation is truncated instead."""
     is_conversation = not text.counted.all()
     end = context if is_conversation else len(text.ids)
     for start in range(0, min(end, len(text.ids)), context):

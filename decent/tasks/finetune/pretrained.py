@@ -97,7 +97,7 @@ def keeps_texts_apart(model: Any) -> bool:
     size = model.get_input_embeddings().num_embeddings
     one, other, last = torch.randint(size, (3, 1, 4), generator=torch.Generator().manual_seed(0))
 
-    def effect(positions: Tensor) -> float:
+    def leak_between_texts(positions: Tensor) -> float:
         """Return how much the logits of the second packed text depend on the first text."""
         given = {"position_ids": positions[None].to(model.device), "use_cache": False}
         windows = [torch.cat([first, last], 1).to(model.device) for first in (one, other)]
@@ -106,6 +106,8 @@ def keeps_texts_apart(model: Any) -> bool:
 
     with evaluation_mode(model):
         try:
-            return effect(torch.arange(8) % 4) <= LEAK * effect(torch.arange(8))
+            return leak_between_texts(torch.arange(8) % 4) <= LEAK * leak_between_texts(
+                torch.arange(8)
+            )
         except TypeError:  # it takes no positions
             return False

@@ -115,13 +115,13 @@ class RowReader:
         if isinstance(data, str):
             yield from ((data, row) for row in self._read_splits(_load_from_hub(data)))
             return
-        for path in self._find_parts(data):
+        for path in self._find_data_files(data):
             source = path.relative_to(data).parts[0] if path != data else path.name
             with TaskError.about(path, remedy="check that this file is complete, or remove it"):
                 for row in self._read_path(path):
                     yield source, row
 
-    def _find_parts(self, root: Path) -> Iterator[Path]:
+    def _find_data_files(self, root: Path) -> Iterator[Path]:
         """Yield the data files under `root`; a folder from `save_to_disk` is yielded as a whole."""
         files = find_files(root)
         saved = [
@@ -166,7 +166,7 @@ class RowReader:
         with opener() as file:
             if suffix == ".parquet":
                 parquet = import_extra("pyarrow.parquet", name.name, "datasets")
-                yield from self._read_batches(parquet.ParquetFile(file).iter_batches(1000))
+                yield from self._read_arrow_batches(parquet.ParquetFile(file).iter_batches(1000))
                 return
             if not text_files.is_text(file.read(text_files.SAMPLE)):
                 self.problems[f"files that are not text ({name.suffix or name.name})"] += 1
@@ -177,7 +177,7 @@ class RowReader:
             elif suffix == ".json":
                 yield from self._read_json(text)
             elif suffix in (".csv", ".tsv"):
-                yield from self._read_table(text)
+                yield from self._read_csv(text)
             else:
                 yield from self._read_text(text)
 
@@ -196,14 +196,14 @@ class RowReader:
             for values in zip(*columns.values(), strict=True):
                 yield dict(zip(columns, values, strict=True))
 
-    def _read_batches(self, batches: Iterable[Any]) -> Iterator[Row]:
+    def _read_arrow_batches(self, batches: Iterable[Any]) -> Iterator[Row]:
         for batch in batches:
             kept = [number for number in range(len(batch)) if self.keep()]
             yield from batch.take(kept).to_pylist() if kept else ()
 
     # JSON
 
-    def _parse_lines(self, lines: Iterable[str]) -> Iterator[Row]:
+    def _parse_json_lines(self, lines: Iterable[str]) -> Iterator[Row]:
         for line in lines:
             if self.keep() and line.strip():
                 try:
@@ -211,7 +211,7 @@ class RowReader:
                 except ValueError:
                     self.problems["lines that are not JSON"] += 1
                 else:
-                    yield from self._as_row(value)
+                    yield from self._json_value_as_row(value)
 
     def _read_lines_of_json(self, file: TextIO) -> Iterator[Row]:
         """Yield the rows of a JSON Lines file, also if it turns out to be ordinary JSON."""
@@ -219,30 +219,30 @@ class RowReader:
         if ONE_VALUE.match(start):
             yield from self._read_json(file, start)
         else:
-            yield from self._parse_lines(chain((start + file.readline()).split("\n"), file))
+            yield from self._parse_json_lines(chain((start + file.readline()).split("\n"), file))
 
     def _read_json(self, file: TextIO, start: str = "") -> Iterator[Row]:
         start = start or file.read(CHUNK).lstrip()
         if start.startswith("["):
-            values = self._list_items(start[1:], file)
+            values = self._stream_json_array(start[1:], file)
         else:
             start += file.readline()
             first_line, _, rest = start.partition("\n")
-            if rest.strip() and _parse_or_none(first_line) is not None:
-                yield from self._parse_lines(chain(start.split("\n"), file))
+            if rest.strip() and _parse_json_or_none(first_line) is not None:
+                yield from self._parse_json_lines(chain(start.split("\n"), file))
                 return
             start += file.read()
-            content = _parse_or_none(start)
+            content = _parse_json_or_none(start)
             if content is None:
-                yield from self._parse_lines(start.split("\n"))
+                yield from self._parse_json_lines(start.split("\n"))
                 return
-            values = iter(_rows_in(content))
+            values = iter(_rows_in_json(content))
         for value in values:
             if self.keep():
-                yield from self._as_row(value)
+                yield from self._json_value_as_row(value)
 
-    def _list_items(self, text: str, file: TextIO) -> Iterator[Any]:
-        """Yield the items of a list in JSON. `text` is their beginning, and `file` has the rest."""
+    def _stream_json_array(self, text: str, file: TextIO) -> Iterator[Any]:
+        """Stream the items of a JSON array that begins in `text` and continues in `file`."""
         decoder = json.JSONDecoder()
         between = re.compile(r"[\s,]*")
         place = 0
@@ -262,17 +262,17 @@ class RowReader:
             else:
                 yield value
 
-    def _as_row(self, value: Any) -> Iterator[Row]:
+    def _json_value_as_row(self, value: Any) -> Iterator[Row]:
         if isinstance(value, dict):
             yield value
         elif isinstance(value, str):
             yield {"text": value}
         else:
-            self.problems["values that are neither tables nor text"] += 1
+            self.problems["values that are neither JSON objects nor text"] += 1
 
     # other text
 
-    def _read_table(self, file: TextIO) -> Iterator[Row]:
+    def _read_csv(self, file: TextIO) -> Iterator[Row]:
         top = [*islice(file, TITLE_LINES)]
         number, delimiter = self._find_header(top)
         titles = [line for line in top[:number] if line.strip(f'{DELIMITERS}" \n')]
@@ -281,7 +281,7 @@ class RowReader:
             self.problems["lines above the names of the columns"] += len(titles)
         is_spaced = bool(top) and f"{delimiter} " in top[number]
         lines = chain(top[number:], file)
-        with _allowing_long_cells():
+        with _allowing_long_csv_cells():
             for row in csv.DictReader(lines, delimiter=delimiter, skipinitialspace=is_spaced):
                 if None in row:
                     self.problems["rows with more cells than columns"] += 1
@@ -293,16 +293,16 @@ class RowReader:
         declared = re.match(r'"?sep=(.)', lines[0] if lines else "", re.IGNORECASE)
         delimiters = declared[1] if declared else DELIMITERS
 
-        def known_columns(place: tuple[int, str]) -> int:
+        def count_known_columns(place: tuple[int, str]) -> int:
             number, delimiter = place
             [cells] = csv.reader([lines[number][:10_000]], delimiter=delimiter)
             return len({column_name(cell.strip(' "')) for cell in cells} & {*self.columns})
 
         places = [(number, each) for number in range(len(lines)) for each in delimiters]
-        best = max(places, key=known_columns, default=None)
+        best = max(places, key=count_known_columns, default=None)
         if best is None:
             return 0, ","
-        number = best[0] if known_columns(best) else min(bool(declared), len(lines) - 1)
+        number = best[0] if count_known_columns(best) else min(bool(declared), len(lines) - 1)
         return number, max(delimiters, key=lines[number].count)
 
     def _read_text(self, file: TextIO) -> Iterator[Row]:
@@ -319,14 +319,14 @@ class RowReader:
             yield {"text": text}
 
 
-def _parse_or_none(text: str) -> Any:
+def _parse_json_or_none(text: str) -> Any:
     try:
         return json.loads(text)
     except ValueError:
         return None
 
 
-def _rows_in(content: Any) -> list[Any]:
+def _rows_in_json(content: Any) -> list[Any]:
     """Return the rows in a JSON object: its only list of objects, or else the object itself."""
     if not isinstance(content, dict) or {"messages", "conversations"} & content.keys():
         return [content]
@@ -336,7 +336,7 @@ def _rows_in(content: Any) -> list[Any]:
 
 
 @contextmanager
-def _allowing_long_cells() -> Iterator[None]:
+def _allowing_long_csv_cells() -> Iterator[None]:
     before = csv.field_size_limit(LONGEST_CELL)
     try:
         yield

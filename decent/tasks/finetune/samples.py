@@ -35,11 +35,13 @@ class Samples(Sequence[Sample]):
         self.sources = set[str]()
         self._database = sqlite3.connect("", check_same_thread=False)  # in a temporary file
         self._database.execute("CREATE TABLE samples (digest INTEGER, sample TEXT)")
-        added = self._database.executemany("INSERT INTO samples VALUES (?, ?)", self._rows(samples))
+        added = self._database.executemany(
+            "INSERT INTO samples VALUES (?, ?)", self._database_rows(samples)
+        )
         self._length = added.rowcount
         self._database.execute("CREATE INDEX in_order ON samples (digest)")
 
-    def _rows(self, samples: Iterator[Sample]) -> Iterator[tuple[int, str]]:
+    def _database_rows(self, samples: Iterator[Sample]) -> Iterator[tuple[int, str]]:
         for sample in samples:
             self.sources.add(sample.source)
             yield sample.digest - 2**63, json.dumps(sample)

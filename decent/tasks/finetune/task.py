@@ -142,13 +142,13 @@ class Finetune:
         return f"not installed: {install_command('finetune')}"
 
     @property
-    def _base(self) -> Any:
+    def _base_model(self) -> Any:
         return load_base(self.settings.model, self.settings.load_in_4bit)
 
     def model(self) -> nn.Module:
         import peft
 
-        base = self._base
+        base = self._base_model
         if self.settings.full:
             model: Any = copy.deepcopy(base).float()
         else:
@@ -190,7 +190,7 @@ class Finetune:
         if self.settings.epochs and world.here().folder is None:
             message = "epochs is ignored: a simulation always trains for the configured steps"
             warnings.warn(message, InputWarning, stacklevel=2)
-        share = self._share_of_rows(workers)
+        share = self._needed_fraction_of_rows(workers)
         windows = self._training_windows(self._cached_samples(share), worker, workers, share < 1)
         while share < 1 and len(windows.tokens) < self._enough:
             share = min(1.0, 4 * share)
@@ -202,7 +202,7 @@ class Finetune:
             )
         return TensorDataset(*map(torch.from_numpy, windows[:3]))
 
-    def _share_of_rows(self, workers: int) -> float:
+    def _needed_fraction_of_rows(self, workers: int) -> float:
         """Estimate the fraction of the data set that the workers of this machine need."""
         settings = self.settings
         tokens = self._enough * settings.context * len(world.here().here or range(workers))
@@ -257,7 +257,7 @@ class Finetune:
     @cached_property
     def _can_pack_texts(self) -> bool:
         """Whether several texts may be packed into one sequence for this model."""
-        packs = keeps_texts_apart(self._base)
+        packs = keeps_texts_apart(self._base_model)
         if not packs:
             show_progress("this model does not support packing, so each sequence holds one text")
         return packs
@@ -349,7 +349,7 @@ class Finetune:
         show_progress("writing some answers of the base and of the result")
         after = [*answer_all(model, self._tokenizer, samples)]
         with nullcontext() if self.settings.full else model.disable_adapter():
-            base = self._base if self.settings.full else model
+            base = self._base_model if self.settings.full else model
             before = [*answer_all(base, self._tokenizer, samples)]
         rows = zip(map(question_of, samples), before, after, strict=True)
         answers = [dict(zip(("question", "base", "result"), row, strict=True)) for row in rows]

@@ -28,7 +28,7 @@ Variables = dict[str, Any] | None
 
 
 class Formatted(NamedTuple):
-    """A conversation as text, and where its answers are."""
+    """A conversation rendered as text, with the character spans of the assistant's answers."""
 
     text: str
     answers: list[slice]
@@ -117,7 +117,7 @@ class Template:
                 start, end = _find_answer(message.content, text, after)
             if message.calls or not message.content.strip():
                 so_far = self.apply(messages[: number + 1], variables)
-                end = _end_of_calls(message, text, after, so_far, self.special)
+                end = _end_of_tool_calls(message, text, after, so_far, self.special)
             if message.calls or message.reasoning:
                 start = after
             closing = self.special.match(text, end)
@@ -179,11 +179,13 @@ def _find_answer(answer: str, text: str, after: int) -> tuple[int, int]:
     return start, end
 
 
-def _end_of_calls(
+def _end_of_tool_calls(
     message: Message, text: str, after: int, so_far: str, special: re.Pattern[str]
 ) -> int:
-    """Return where an answer with calls of tools ends in `text`, before its last special token.
-    `so_far` is the conversation up to this answer."""
+    """Return the offset in `text` at which an assistant message with tool calls ends.
+
+    Its last special token is excluded. `so_far` is the conversation up to this message.
+    """
     for call in message.calls:
         after = max(after, text.find(call["function"]["name"], after))
     end = _common_prefix_length(so_far, text)

@@ -73,7 +73,7 @@ def _tokenize_conversation(
     text = template.apply(sample.messages, sample.variables)
     missing = [*template.left_out(sample.messages, sample.variables, text)]
     if "calls of tools" in missing:  # the model would learn to answer with nothing
-        raise ValueError("the template leaves out calls of tools")
+        raise ValueError("the chat template leaves out calls of tools")
     problems.update(f"{kind} that the chat template leaves out" for kind in missing)
     formatted = None
     if template.marks_answers(sample.variables):
