@@ -30,7 +30,7 @@ FILES = {
 
 @dataclass(frozen=True)
 class Setting:
-    """A setting as it is declared."""
+    """The type, default and description of a configuration setting, read from its source code."""
 
     type: str
     """its annotation, such as "Whole | None\""""
@@ -52,7 +52,7 @@ def settings(root: str = "Config") -> dict[str, Setting]:
 
 
 def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str, Setting]:
-    """Return the settings in the class `name`, and in the tables that are its fields."""
+    """Return the settings that the configuration class `name` and its nested sections declare."""
     found: dict[str, Setting] = {}
     for base in classes[name].bases:
         if isinstance(base, ast.Name) and base.id in classes:
@@ -67,7 +67,7 @@ def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str,
             inner = _declared_settings(classes, tables.pop())
             found |= {f"{key}.{inner_key}": setting for inner_key, setting in inner.items()}
             continue
-        description = _description_in(below)
+        description = _field_docstring(below)
         if not description and key in found:  # a class that only changes the default
             description = found[key].description
         default = None
@@ -80,8 +80,8 @@ def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str,
     return found
 
 
-def _description_in(statement: ast.stmt) -> str:
-    """Return the string that `statement` consists of, in one line; "" if it is something else."""
+def _field_docstring(statement: ast.stmt) -> str:
+    """Return a field's docstring `statement` as one line; "" if it is not a literal."""
     if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant):
         return " ".join(str(statement.value.value).split())
     return ""

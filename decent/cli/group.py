@@ -20,7 +20,7 @@ INTERRUPTED = 130
 
 
 class Decent(click.Group):
-    """Commands in the order in which they were added. Expected errors print no traceback."""
+    """A click group that lists commands unsorted, and prints expected errors without tracebacks."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)
@@ -78,7 +78,7 @@ class Decent(click.Group):
 def _show_warning(
     otherwise: Callable[..., None], message: Warning | str, kind: type[Warning], *more: Any
 ) -> None:
-    """Print a warning about the user's input like other messages, without a line of our code."""
+    """Print an InputWarning without its source line; pass other warnings to `otherwise`."""
     if issubclass(kind, InputWarning):
         click.echo(f"decent: warning: {message}", err=True)
     else:

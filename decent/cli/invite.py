@@ -141,7 +141,9 @@ def launch_with_places(
     if changed:
         text = f"Changed since it stopped: {_list_names(changed)}. It continues if the model fits."
         click.echo(f"{text}\n", err=True)
-    code = _choose_code(invite.rendezvous, folders.read_code(plan.out) if plan.out else None)
+    code = _choose_invitation_code(
+        invite.rendezvous, folders.read_code(plan.out) if plan.out else None
+    )
     try:
         return _run_as_inviter(invite, plan, own, code, offering, command)
     except ModelError as error:
@@ -174,7 +176,7 @@ def _run_as_inviter(
     from decent.runtime.shared.processes import as_interrupts
     from decent.transport.local_network import LocalNetwork
 
-    def again(folder: Path) -> list[str]:
+    def resume_command(folder: Path) -> list[str]:
         return ["decent", "launch", *([] if own.out else ["-o", str(folder)]), *command]
 
     def on_complete(offer: Offer) -> None:
@@ -201,12 +203,14 @@ def _run_as_inviter(
             offering=offering,
         )
         offering.on_complete = on_complete
-        return run.execute(plan, participant.launch, own, again)
+        return run.execute(plan, participant.launch, own, resume_command)
 
 
 def _start_server(invite: Invite, plan: Plan, code: Code, earlier: Path | None) -> Entrance:
-    """Start this machine's rendezvous server. The router is asked to forward its port if the user
-    wants that, or if the run in the `earlier` folder had it forwarded."""
+    """Start this machine's rendezvous server, with port forwarding if it is wanted.
+
+    It is wanted if the user asks for it, or if the run in the `earlier` folder used it.
+    """
     from decent.launcher.friends import folders
     from decent.launcher.friends.entrance import Entrance
     from decent.launcher.servers import places_in
@@ -247,7 +251,7 @@ def _resume_if_unfinished(plan: Plan) -> Plan:
     return replace(plan, out=out, resumes=True)
 
 
-def _choose_code(rendezvous: str | None, before: Code | None) -> Code:
+def _choose_invitation_code(rendezvous: str | None, before: Code | None) -> Code:
     """Return the run's invitation code, reusing the name and token of `before` if it is given.
 
     Without a relay, its addresses only say which port to use.

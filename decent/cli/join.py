@@ -117,8 +117,8 @@ def join(
         environment = _ask_for_consent(found, workplace, own, arguments, yes, not no_install)
         if environment is not None:
             stack.close()
-            _restart_in_environment(environment, again, _digest_of(found))
-        _receive(workplace)
+            _restart_in_environment(environment, again, _digest_of_received_code(found))
+        _receive_files(workplace)
         plan = _make_plan(found, workplace, own, earlier)
         before = folders.own_machine(earlier) if earlier else None
         port = next((port for _, port in places_in(before.addresses[-1:] if before else [])), None)
@@ -246,7 +246,7 @@ def _find_latest_run(
     from decent.launcher.friends import folders, join
 
     code = folders.latest_of_line(code, out)
-    with _progress() as tell:
+    with _progress_display() as tell:
         try:
             earlier = _earlier_folder(code, out)
             return code, _find_run(code, network, earlier, tell), earlier
@@ -276,7 +276,7 @@ def _is_inviter_in_local_network(found: FoundRun) -> bool:
     return False
 
 
-def _progress() -> AbstractContextManager[Callable[..., None]]:
+def _progress_display() -> AbstractContextManager[Callable[..., None]]:
     from decent.observe.console import make_console
     from decent.observe.live import progress_line
 
@@ -323,7 +323,7 @@ def _ask_for_consent(
 
     offer = found.offer
     needs = offer.requirements
-    if os.environ.pop(AGREED, "") == _digest_of(found):
+    if os.environ.pop(AGREED, "") == _digest_of_received_code(found):
         needs.check(arguments, own.settings)
         return None
     environment = Environment(needs) if installs and needs.missing_from_index() else None
@@ -342,7 +342,7 @@ def _ask_for_consent(
     return environment
 
 
-def _digest_of(found: FoundRun) -> str:
+def _digest_of_received_code(found: FoundRun) -> str:
     return hashlib.sha256(repr((found.offer, found.terms.arguments)).encode()).hexdigest()
 
 
@@ -367,16 +367,16 @@ def _restart_in_environment(
     from decent.system import shell
 
     if not environment.exists:
-        with _progress() as tell:
+        with _progress_display() as tell:
             for warning in environment.install(tell):
                 click.echo(f"decent: warning: {printable(warning)}", err=True)
     shell.continue_as([str(environment.python), "-P", "-m", *command], {AGREED: agreed})
 
 
-def _receive(workplace: Workplace) -> None:
+def _receive_files(workplace: Workplace) -> None:
     from decent.launcher.friends.data import format_size
 
-    with _progress() as tell:
+    with _progress_display() as tell:
         workplace.fill(tell)
     if workplace.shipments:
         received = format_size(workplace.download.received)
@@ -384,7 +384,7 @@ def _receive(workplace: Workplace) -> None:
 
 
 def _make_plan(found: FoundRun, workplace: Workplace, own: Options, earlier: Path | None) -> Plan:
-    """Return the plan of a run to which the user has agreed."""
+    """Build the execution plan for joining a run, after the user has consented to its code."""
     from decent import execution
     from decent.config import NAMED
     from decent.inputs import trust

@@ -35,9 +35,11 @@ LAUNCHER_ONLY = ("--hosts", "--engine", "-n", "--workers", "--until")
 
 
 class ScriptCommand(click.Command):
-    """A command that can run a script. Its options may stand anywhere before `SCRIPT.py`,
-    `-m MODULE` or `COMMAND`; all words after these are the script's arguments, and are put in
-    `ctx.meta`."""
+    """A click command that passes all arguments after a script's name on to that script.
+
+    Its own options may stand anywhere before `SCRIPT.py`, `-m MODULE` or `COMMAND`. The script's
+    arguments are put in `ctx.meta`.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = self._words_up_to_script(args)
@@ -262,7 +264,7 @@ def _print_dry_run(
 
 
 def arguments_for_workers(ctx: click.Context) -> list[str]:
-    """Return the words of this command line that `decent worker` takes on another machine."""
+    """Return the command-line arguments to forward to `decent worker` on other machines."""
     ours, script = ctx.meta[COMMAND_LINE]
     words = iter(ours)
     kept: list[str] = []
@@ -279,7 +281,7 @@ def arguments_for_workers(ctx: click.Context) -> list[str]:
 def config_and_script(
     targets: tuple[str, ...], module: str | None, arguments: tuple[str, ...]
 ) -> tuple[options.Target, Script]:
-    """Return the configuration (a name, a file or both) and the script of a command line."""
+    """Split a command's positional arguments into the configuration and the script to run."""
     from decent.inputs.script import NONE, PYTHON, Script, command_name
 
     words = [each for each in targets if not PYTHON.fullmatch(each)]

@@ -152,7 +152,7 @@ def _read_rank(text: str | None) -> Rank:
 
 
 def _describe_adapter_merge(layers: MergedLayers) -> Iterator[str]:
-    """Yield what was done with the low-rank layers, line by line."""
+    """Yield lines that report the rank and approximation error of the merged LoRA layers."""
     ranks = f"rank {min(layers.ranks)}"
     if len(layers.ranks) > 1:
         ranks = f"ranks {min(layers.ranks)} to {max(layers.ranks)}"

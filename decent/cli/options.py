@@ -38,7 +38,7 @@ def flag_name(key: str) -> str:
 def flag_for(
     key: str, *names: str, settings: str = "Config", **changes: Any
 ) -> Callable[[Command], Command]:
-    """Return the option that sets the key `key`, with the type and the description of the key.
+    """Return a click option for the setting `key`, with that setting's type and description.
 
     In brackets, the help shows the key, whose value counts if the option is not given. `names` are
     by default --NAME, `settings` is "Config" or "Settings" (of experts), and `changes` are further
@@ -57,7 +57,7 @@ def flag_for(
 
 
 def _read_bandwidth(_: click.Context, option: click.Parameter, text: str | None) -> float | None:
-    """Return the bits per second that an option gives, if it is given."""
+    """Parse a bandwidth option into bits per second; None if the option is not given."""
     from decent.inputs.numbers import parse_rate
 
     return None if text is None else 8 * parse_rate(option.opts[0], text)
@@ -182,7 +182,7 @@ def place_option(**changes: Any) -> Callable[[Command], Command]:
 
 
 def target_of(words: Sequence[str]) -> Target:
-    """Return the configuration that these arguments of a command name."""
+    """Return the configuration (a name, a file or both) given by the positional arguments."""
     from decent.inputs.finder import included_files
 
     if len(words) == 2 and words[0] in included_files("launch") and Path(words[1]).is_file():

@@ -91,7 +91,7 @@ def _write_page(runs: Sequence[Path], out: Path | None) -> None:
     from decent.observe import report as reports
 
     if out is None and len(runs) > 1:
-        raise ConfigError("a page about several runs needs a file name", remedy="give -o FILE")
+        raise ConfigError("a report on several runs needs a file name", remedy="give -o FILE")
     if out is not None:
         check_file(out)
     page = out or RunFolder(runs[0]).report

@@ -51,8 +51,9 @@ def make_plan(
     real: bool = True,
     scripts: bool = False,
 ) -> Plan:
-    """Return the plan for `target` (a configuration, a name or a script), a `script`, or both.
+    """Build a run's execution plan from its configuration, script and command-line options.
 
+    `target` is a configuration, a name or a script.
     `real` is true if real processes train, false for a simulation. `scripts` says whether the
     command can run a script. Raises InputError if the run is not possible.
     """
@@ -86,7 +87,7 @@ def with_default_workers(target: Target, options: Options, script: Script) -> Op
 def plan_to_take_part(
     target: Target, options: Options, script: Script, workers: Sequence[int]
 ) -> Plan:
-    """Return the plan of a command that runs some `workers` of a run on this machine.
+    """Build the execution plan for running only the given `workers` of a run on this machine.
 
     If the same command was interrupted before, `-o` names a folder that has this run already.
     """
@@ -117,7 +118,7 @@ def plan_to_resume(folder: Path, options: Options) -> Plan:
 def execute(
     plan: Plan, engine: Engine, options: Options, again: CommandFor = command_to_resume
 ) -> int:
-    """Carry out the plan, print the result, and return the exit code.
+    """Execute the planned run, print its results, and return the exit code.
 
     `again` returns the command that continues an interrupted run, given its folder.
     """
@@ -133,7 +134,7 @@ def execute(
 
 
 def _add_comparison(plan: Plan, result: Result) -> Result:
-    """Carry out `--compare`, and show its progress."""
+    """Train the baselines that `--compare` asks for, and add their metrics to `result`."""
     with progress_line(make_console(stderr=True)) as tell:
         if not plan.config.script.is_set:
             tell("training alone, without communication, and with all-reduce")
@@ -172,7 +173,7 @@ class Title:
         self._due_s = time.perf_counter() + (TITLE_WAIT_S if plan.config.script.is_set else 0.0)
 
     def update(self, statuses: Sequence[Status], may_wait: bool) -> bool:
-        """Put the averaging method that workers report into the title; return whether it shows."""
+        """Add the workers' averaging method to the title; return whether the title is visible."""
         method = next((each["method"] for each in statuses if "method" in each), None)
         if method is not None:
             self._view.title = self._plan.title_with(method)

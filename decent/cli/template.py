@@ -60,7 +60,7 @@ def template(
         "processors": plan.config.runtime.threads + 1,
         "folder": str(Path.cwd()).replace("%", "%%"),  # only systemd's unit has these two
         "python": _quote_for_systemd([sys.executable]),
-        "source": json.dumps(_clone_path(), ensure_ascii=False),
+        "source": json.dumps(_source_checkout_path(), ensure_ascii=False),
         "words": shlex.join(words),
         "command": COMMANDS.get(cluster, shlex.join)(command),
     }
@@ -70,8 +70,8 @@ def template(
             click.echo(_fill_placeholders(line, {**values, "worker": worker}))
 
 
-def _clone_path() -> str:
-    """Return the clone that decent runs from, or a placeholder if it was installed as a copy."""
+def _source_checkout_path() -> str:
+    """Return the path of decent's source checkout, or a placeholder if it does not run from one."""
     root = included_folder("launch").parent
     if (root / "pyproject.toml").is_file():
         return str(root)

@@ -76,7 +76,7 @@ def worker(
         token = hosts.read_token(die_with_parent=attached == "ray")
     common_folder: Path | None = None
 
-    def again(folder: Path) -> list[str]:
+    def resume_command(folder: Path) -> list[str]:
         return [*command, "--resume", str(common_folder or folder)]
 
     with ExitStack() as stack:
@@ -97,4 +97,4 @@ def worker(
             plan = run.plan_to_resume(resume, own)
         else:
             plan = run.plan_to_take_part(target, own, script, place)
-        ctx.exit(run.execute(plan, share.launch, own, again))
+        ctx.exit(run.execute(plan, share.launch, own, resume_command))

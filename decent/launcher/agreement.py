@@ -73,8 +73,10 @@ OWN_FILES = ("task.options.data", "task.options.model")
 
 
 class Terms(msgspec.Struct, frozen=True):
-    """The version, settings and code with which a machine was started. All versions read the first
-    four fields (see `other_versions`)."""
+    """The version, settings and code with which a machine was started.
+
+    All versions read the first four fields (see `other_versions`).
+    """
 
     decent: str
     """the version of decent"""
@@ -169,7 +171,7 @@ class Terms(msgspec.Struct, frozen=True):
                 )
 
     def check_version(self, whose: str) -> None:
-        """Raise ConfigError if the machine `whose` has another protocol or file format."""
+        """Raise ConfigError if a remote machine, named `whose`, has another protocol or format."""
         if (self.protocol, self.format) != (OWN.protocol, FORMAT):
             theirs = Version(self.decent, self.protocol)
             raise ConfigError(
@@ -180,7 +182,10 @@ class Terms(msgspec.Struct, frozen=True):
 
 
 def must_agree(key: str, value: Any) -> bool:
-    """Return whether the setting has to be equal on all machines. Folders of a task need not."""
+    """Return whether a setting has to be equal on all machines of a run.
+
+    Paths among a task's options may differ.
+    """
     is_path = isinstance(value, str) and ("/" in value or "\\" in value)
     if (is_path and key.startswith("task.options.")) or key in OWN_FILES:
         return False
@@ -199,7 +204,7 @@ def _printable(text: str) -> str:
 
 
 def _remedy_for_setting(key: str, value: Any) -> str:
-    """Return what to do on this machine if the setting `key` has to be `value`."""
+    """Return advice on how to make the setting `key` match another machine's `value`."""
     if value is None or not re.fullmatch(r"[\w.]+", key):
         return "use the same configuration and options on all machines"
     text = value if isinstance(value, str) else json.dumps(value)
@@ -252,7 +257,7 @@ class Agreement:
 
         That is the one with the lowest worker. If others train already, it is the first of those.
         """
-        first = self._first_machine()
+        first = self._reference_worker()
         if first is None:
             return
         theirs = self._read_terms(first)
@@ -296,8 +301,8 @@ class Agreement:
                 stacklevel=2,
             )
 
-    def _first_machine(self) -> int | None:
-        """Return the lowest worker of the machine to compare our settings with, or None."""
+    def _reference_worker(self) -> int | None:
+        """Return the lowest worker number of the machine whose settings we must match, or None."""
         others = [
             worker
             for worker in range(self._workers)

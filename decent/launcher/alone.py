@@ -24,20 +24,22 @@ NO_METRIC = (
 def train_alone(
     config: Config, run: Path, together: Outcome, on_status: Callable[[list[Status]], object] | None
 ) -> tuple[dict[str, Figures], list[str]]:
-    """Return the metrics that the workers reach alone, by their ids, and warnings. `together` is
-    the outcome of their run in the folder `run`."""
+    """Train each worker without peers, as a baseline; return metrics by worker id, and warnings.
+
+    `together` is the outcome of their joint run in the folder `run`.
+    """
     if not together["merged"]:
         return {}, [NO_METRIC]
     try:
-        config = _config_alone(config, together["wall_s"])
-        here = _workers_here(together)
-        outcome = launch(config, _make_folder(run), on_status=on_status, here=here)
+        config = _baseline_config(config, together["wall_s"])
+        here = _local_workers(together)
+        outcome = launch(config, _make_baseline_folder(run), on_status=on_status, here=here)
     except (DecentError, OSError) as error:
         return {}, [f"the workers could not be trained alone: {error}"]
-    return _metrics_alone(outcome, together, skips_steps=config.work.until is not None)
+    return _baseline_metrics(outcome, together, skips_steps=config.work.until is not None)
 
 
-def _config_alone(config: Config, run_s: float) -> Config:
+def _baseline_config(config: Config, run_s: float) -> Config:
     """Return the configuration in which each worker trains on all of its own data, without peers.
 
     If the run had a deadline, the workers get as much time as it has taken, `run_s`.
@@ -56,7 +58,7 @@ def _config_alone(config: Config, run_s: float) -> Config:
     )
 
 
-def _make_folder(run: Path) -> Path:
+def _make_baseline_folder(run: Path) -> Path:
     """Create and return an empty subfolder of `run` for the baseline that trains alone."""
     path = RunFolder(run).alone
     shutil.rmtree(path, ignore_errors=True)
@@ -65,13 +67,13 @@ def _make_folder(run: Path) -> Path:
     return path
 
 
-def _workers_here(outcome: Outcome) -> list[int]:
+def _local_workers(outcome: Outcome) -> list[int]:
     """Return the workers that this machine has run."""
     here = [me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]]
     return here or [result["id"] for result in outcome["results"]]
 
 
-def _metrics_alone(
+def _baseline_metrics(
     outcome: Outcome, together: Outcome, skips_steps: bool
 ) -> tuple[dict[str, Figures], list[str]]:
     """Return the metrics of each worker that has trained alone, and warnings about the others."""
@@ -82,7 +84,7 @@ def _metrics_alone(
     faults = {fault["worker"]: fault["what"] for fault in outcome["faults"]}
     metrics: dict[str, Figures] = {}
     warnings = []
-    for me in _workers_here(together):
+    for me in _local_workers(together):
         result = results.get(me, {})
         own_steps = result.get("own_steps", 0)
         lacks_steps = own_steps < min(result.get("steps", 0), made.get(me, 0))

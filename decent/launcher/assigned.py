@@ -66,8 +66,7 @@ class Share:
     def launch(
         self, config: Config, out: Path, *, on_status: supervisor.OnStatus = lambda statuses: None
     ) -> Outcome:
-        """Run the workers in the folder `out`, or resume the run that is there. Return the outcome
-        as `supervisor.launch` does, but of all workers."""
+        """Start or resume this machine's workers in `out`; return the outcome of all machines."""
         topology = config.make_topology()
         for worker in self.workers:
             if not 0 <= worker < topology.n:

@@ -20,18 +20,23 @@ START_EACH_S = 5.0
 
 
 def memory_mb(workers: int, apart: bool = False) -> int:
-    """Return the minimum memory for this number of workers. `apart`: they exchange nothing."""
+    """Return the minimum memory in MB that this many workers need.
+
+    Workers that train `apart`, without communication, need less.
+    """
     return workers * (TRAINING_MB + (0 if apart else COMMUNICATOR_MB))
 
 
 def open_files(workers: int, neighbours: int) -> int:
-    """Return the most files that one process opens, given the numbers of workers and neighbours."""
+    """Return the maximum number of file descriptors that one process of a run needs."""
     return FILES + max(FILES_PER_PEER * neighbours, FILES_PER_WORKER * workers)
 
 
 def starting_s(workers: int) -> float:
-    """Return the most seconds between the first and the last local worker becoming ready. The
-    others have to wait for it in addition to `runtime.start_s`."""
+    """Return the maximum delay between the first and the last local worker becoming ready.
+
+    Other workers have to wait this long in addition to `runtime.start_s`.
+    """
     return START_EACH_S * (workers - 1) / resources.cores()
 
 

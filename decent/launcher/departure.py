@@ -29,8 +29,10 @@ def all_wait(folder: Path) -> bool:
 
 
 def ask_to_finish(folder: Path) -> None:
-    """Ask the workers of the run in `folder` to end the training of all. Raises ConfigError if no
-    run trains there."""
+    """Ask the run in `folder` to finish training early, on all its machines.
+
+    Raises ConfigError if no run is active there.
+    """
     for worker in _worker_states(folder):
         RunFolder(folder).worker(worker).finish.touch()
 
@@ -57,7 +59,7 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
     config = configs.load(files.config)
     if config.apart or config.runtime.gpus_per_worker > 1:
         raise ConfigError(
-            "workers can leave only if they exchange models, and each has one process",
+            "cannot leave a run whose workers train independently or use several GPUs each",
             remedy="stop the run with Ctrl-C, and continue it with decent launch --resume",
         )
     unknown = {*workers} - {*here}

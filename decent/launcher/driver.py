@@ -54,14 +54,20 @@ class Connection(Protocol):
         """Do the connection's periodic work. `is_starting`: the workers do not train yet."""
 
     def on_place(self) -> Agreement:
-        """Publish this machine's settings once it has its worker numbers; return their checker."""
+        """Publish this machine's settings once its worker numbers are reserved.
+
+        Return the object that compares these settings with the other machines'.
+        """
 
     def reachable(self, config: Config) -> Config:
         """Return `config` with the address at which this machine's workers listen."""
 
 
 def own_machine(config: Config, out: Path, prefix: str = "") -> OwnMachine:
-    """Load this machine's record from the run folder, or create one whose id has `prefix`."""
+    """Load this machine's membership record from the run folder, or create a new one.
+
+    A new machine id starts with `prefix`.
+    """
     before = next((each for each in read_machines(out) if each.here), None)
     if before is None:
         before = Member(
@@ -147,7 +153,7 @@ class Driver(supervisor.Control):
             machine.on_results(outcomes.complete_results(outcome["results"], self._out))
             with suppress(OSError):  # a full disk
                 self._mirror.publish()
-            self._advance()
+            self._advance_state_machine()
             time.sleep(POLL_S)
         workers = machine.setup.workers
         least = self._config.runtime.min_workers or workers
@@ -164,7 +170,7 @@ class Driver(supervisor.Control):
     def _wait_for_start(self) -> Start:
         while True:
             self._poll(is_starting=True)
-            start = self._advance()
+            start = self._advance_state_machine()
             if start is not None:
                 return start
             time.sleep(POLL_S)
@@ -175,12 +181,12 @@ class Driver(supervisor.Control):
             results = [each["result"] for each in statuses if "result" in each]
             self._machine.on_results(outcomes.complete_results(results, self._out))
             with self._mirror.lock:
-                exchanged_s = _times_of_exchanges(statuses)
+                exchanged_s = _last_exchange_times(statuses)
                 self._machine.on_statuses(statuses, exchanged_s, time.perf_counter())
                 method = statuses[0].get("method")
                 if method and self._config.shares_progress_with(method["averaging"]):
                     self._machine.on_plan(statuses[0].get("steps") or 0)
-            self._advance()
+            self._advance_state_machine()
         self._on_status(statuses)
 
     def _poll(self, is_starting: bool) -> None:
@@ -193,19 +199,19 @@ class Driver(supervisor.Control):
         if is_starting and self._agreement is not None:
             self._agreement.check()
 
-    def _advance(self) -> Start | None:
-        """Advance the state machine and execute its actions. A `Start` is returned instead."""
+    def _advance_state_machine(self) -> Start | None:
+        """Advance the state machine and execute its actions; return any `Start` to the caller."""
         with self._mirror.lock:
             actions = self._machine.advance(time.perf_counter())
         for action in actions:
             if isinstance(action, Start):
                 return action
-            self._carry_out(action)
+            self._execute_action(action)
         return None
 
     # what it decides
 
-    def _carry_out(self, action: Action) -> None:
+    def _execute_action(self, action: Action) -> None:
         match action:
             case Say(text):
                 _print_notice(text)
@@ -245,7 +251,7 @@ class Driver(supervisor.Control):
             remove_published(self._out, own.workers, also_own=not start.follows)
             self._machine.on_start()
         for worker in run.returning:  # its epoch has to be higher than any before at this place
-            epochs = _epochs_in(self._mirror.versions_of(self._files.worker(worker).endpoint))
+            epochs = _endpoint_epochs(self._mirror.versions_of(self._files.worker(worker).endpoint))
             if epochs:
                 Endpoints(self._out).publish(worker, Endpoint(epoch=max(epochs)))
         return run
@@ -266,7 +272,7 @@ def _group_size(config: Config) -> int:
     return 1 if config.apart else config.make_topology().n
 
 
-def _times_of_exchanges(statuses: Sequence[Status]) -> dict[int, float]:
+def _last_exchange_times(statuses: Sequence[Status]) -> dict[int, float]:
     """Return the `perf_counter` time of the local workers' latest exchange with each peer."""
     now_s = time.perf_counter()
     unix_s = time.time()
@@ -279,7 +285,7 @@ def _times_of_exchanges(statuses: Sequence[Status]) -> dict[int, float]:
     return times
 
 
-def _epochs_in(endpoints: Sequence[str]) -> list[int]:
+def _endpoint_epochs(endpoints: Sequence[str]) -> list[int]:
     epochs = []
     for text in endpoints:
         with suppress(msgspec.DecodeError):

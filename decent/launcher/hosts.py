@@ -192,9 +192,11 @@ def host_address(host: str) -> str:
 
 
 def read_token(die_with_parent: bool) -> str:
-    """Return the run's token, which is the first line of our standard input. Each further line acts
-    as Ctrl-C. With `die_with_parent` this process is killed when its standard input ends, as
-    another process will run its workers."""
+    """Read the run's secret token from the first line of standard input.
+
+    Each further line acts as Ctrl-C. With `die_with_parent` this process is killed when its
+    standard input ends, as another process will run its workers.
+    """
 
     def listen() -> None:
         for _ in sys.stdin:
@@ -209,7 +211,7 @@ def read_token(die_with_parent: bool) -> str:
 
 @contextmanager
 def own_folder(out: Path, worker: int, launch: str) -> Iterator[Path]:
-    """Yield the run folder of this host, for the time of the block.
+    """Reserve a run folder for this host during a `with` block, and yield its path.
 
     It is `out`, or `out-2` and so on if several hosts have this folder in common, as on a shared
     home folder. `worker` is one of this host's, and `launch` identifies the command that has

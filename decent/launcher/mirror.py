@@ -107,7 +107,10 @@ class Mirror:
             self.publish(now=True)
 
     def close(self, leaving: Leaving = "") -> None:
-        """Stop syncing and disconnect. With `leaving` (see `Request`), send our status first."""
+        """Stop syncing and disconnect from the rendezvous servers.
+
+        If `leaving` is set (see `Request`), send our final status first.
+        """
         self.stop()
         self.servers.close(leaving)
 
@@ -134,11 +137,13 @@ class Mirror:
         while not self._closing.wait(SYNC_S):
             with suppress(OSError):  # a full disk
                 self.publish()
-            self._try_servers()
+            self._connect_to_peer_servers()
 
-    def _try_servers(self) -> None:
-        """Try the servers of other machines: of those that are present, and of those that may have
-        returned."""
+    def _connect_to_peer_servers(self) -> None:
+        """Try to connect to the rendezvous servers that the run's other machines host.
+
+        Absent machines may be tried too, as they may have returned.
+        """
         candidates = [*self.roster.present]
         if self._only_present:
             absent = [each for each in self.roster.others if each.state not in (*ACTIVE, "removed")]

@@ -28,9 +28,9 @@ ENDS = {
 def of_all_machines(
     outcome: Outcome, out: Path, mirror: Mirror, workers: int, least: int
 ) -> Outcome:
-    """Return the outcome of the whole run in `out`, given that of this machine. After that, the
-    folder does not change any more.
+    """Combine this machine's `outcome` with the results that other machines have published.
 
+    This stops the syncing, so the run folder `out` does not change afterwards.
     `workers` is the size of the run, and `least` the minimum number that have to be merged.
     """
     own = {result["id"]: result for result in outcome["results"]}
@@ -107,7 +107,7 @@ def _has_left(result: WorkerResult) -> bool:
 
 
 def _has_reported_leaving(machine: Member, results: Sequence[WorkerResult]) -> bool:
-    """Return whether the results say already that this machine has left."""
+    """Return whether a worker's result already records that `machine` has left the run."""
     left = [each["id"] for each in results if _has_left(each)]
     return machine.state == "left" and machine.workers[0] in left
 

@@ -35,7 +35,7 @@ OTHER_MACHINE = "198.51.100.1"
 
 
 class RendezvousAddress(NamedTuple):
-    """`host:port/name`: where the server is, and which of its runs is meant."""
+    """The address of a rendezvous server and the name of a run on it: `host:port/name`."""
 
     host: str
     port: int
@@ -165,8 +165,10 @@ class Rendezvous:
         self.mirror.publish(now=True)
 
     def check_token(self) -> None:
-        """Raise ConfigError if all other machines have another token. The machine of worker 0,
-        which the others need, is never the one to leave."""
+        """Raise ConfigError if our secret token differs from that of all other machines.
+
+        The machine of worker 0, which the others need, is never the one to leave.
+        """
         mirror = self.mirror
         if mirror.heard_others and not self._warned:
             self._warned = True

@@ -114,7 +114,7 @@ class Run(Strict, frozen=True):
 
     @property
     def group_size(self) -> int:
-        """How many workers exchange and merge with each other: 1 if they train apart."""
+        """The number of workers that average their models; 1 if they train independently."""
         return 1 if self.apart else self.workers
 
     def with_chunk_size(self, config: Config) -> Config:
@@ -229,8 +229,10 @@ def read_configuration(out: Path, overrides: Iterable[str] = ()) -> Config:
 
 
 def with_local_script(out: Path, config: Config) -> Config:
-    """If the run in `out` was copied from a machine that has its script in another place, return
-    `config` with the file of that name in the current folder."""
+    """Return `config` with its script's path fixed for a run copied from another machine.
+
+    If the stored path does not exist, the file of the same name in the current folder is used.
+    """
     stored = config.script.file
     if stored is None or Path(stored).is_file() or _is_original_folder(out):
         return config
@@ -304,7 +306,7 @@ def prepare_resume(out: Path, restarts: int = 0) -> Run:
 
 
 def _prefer_recent_checkpoints(out: Path, run: Run, spans: dict[int, Span]) -> dict[int, Span]:
-    """Return the checkpoints `spans`, or newer ones if resuming at `spans` loses much training.
+    """Return the checkpoints to resume from: `spans`, or newer ones if `spans` are far behind.
 
     That happens if some workers trained on for long after another one had left.
     """

@@ -145,8 +145,10 @@ class Servers:
         return self._links.setdefault(place, Link(place))
 
     def keep_in_touch(self, place: Place, rank: int = -1) -> None:
-        """Exchange messages with the server at `place` from now on, whenever it answers. See `Link`
-        for the `rank`."""
+        """Start a thread that syncs messages with the rendezvous server at the address `place`.
+
+        See `Link` for the `rank`.
+        """
         with self._lock:
             if place not in self._threads and not self._closing.is_set():
                 link = self.link_to(place)
@@ -156,7 +158,10 @@ class Servers:
                 thread.start()
 
     def close(self, leaving: Leaving = "") -> None:
-        """Disconnect from all servers. With `leaving` (see `Request`), sync once more first."""
+        """Disconnect from all rendezvous servers.
+
+        If `leaving` is set (see `Request`), sync once more first.
+        """
         self._closing.set()
         for link in self.in_use if leaving else []:
             self.exchange(link, leaving)
@@ -203,7 +208,7 @@ class Servers:
 
     def _exchange_texts(self, link: Link, leaving: Leaving) -> Response | None:
         if not link.server:
-            first = self._ask(link, Request(self._name, (), self._location, self.run))
+            first = self._send_request(link, Request(self._name, (), self._location, self.run))
             if first is None or self._avoid_legacy_run(link, first):
                 return first
         files = self.files
@@ -212,7 +217,7 @@ class Servers:
         request = Request(
             self._name, self.workers, self._location, self.run, text, link.count, leaving
         )
-        response = self._ask(link, request)
+        response = self._send_request(link, request)
         if response is None:
             return None
         link.refused = response.refused
@@ -236,7 +241,9 @@ class Servers:
         if status is not link.status:
             text = self._encrypt_message(status)
             location = self._location + STATUS
-            if self._ask(link, Request(self._name, (), location, self.run, text, ALL_KNOWN)):
+            if self._send_request(
+                link, Request(self._name, (), location, self.run, text, ALL_KNOWN)
+            ):
                 link.status = status
         return response
 
@@ -253,10 +260,12 @@ class Servers:
             return False
         for each in response.texts:
             self._receive(each, is_new=True)
-        self._ask(link, Request(self._name, (), self._location, text=str(OWN), since=ALL_KNOWN))
+        self._send_request(
+            link, Request(self._name, (), self._location, text=str(OWN), since=ALL_KNOWN)
+        )
         return True
 
-    def _ask(self, link: Link, request: Request) -> Response | None:
+    def _send_request(self, link: Link, request: Request) -> Response | None:
         try:
             link.client = link.client or RendezvousClient(*link.place, self._token)
         except OSError:  # an unknown host
@@ -280,19 +289,19 @@ class Servers:
     # documents
 
     def add_document(self, text: str) -> str:
-        """Store a document at the servers, and return its digest."""
-        digest = self._digest(text)
+        """Queue `text` for upload to the rendezvous servers; return the hash to fetch it by."""
+        digest = self._document_digest(text)
         self.documents[digest] = text
         return digest
 
     def fetch_document(self, digest: str) -> str | None:
-        """Return the document with this digest; None if no server has it."""
+        """Download the text with the hash `digest` from a rendezvous server; None if missing."""
         for link in self.in_use:
             with link.lock:
-                response = self._ask(link, Request(f"{self._name}/{digest}", (), ""))
+                response = self._send_request(link, Request(f"{self._name}/{digest}", (), ""))
             for sealed in response.texts if response else []:
                 text = self._decrypt(sealed)
-                if text is not None and self._digest(text) == digest:
+                if text is not None and self._document_digest(text) == digest:
                     return text
         return None
 
@@ -302,14 +311,14 @@ class Servers:
             if digest in link.documents:
                 continue
             request = Request(f"{self._name}/{digest}", (), "document", since=ALL_KNOWN)
-            response = self._ask(link, request)
+            response = self._send_request(link, request)
             if response is not None and not response.count:
                 request.text = self._encrypt(text)
-                response = self._ask(link, request)
+                response = self._send_request(link, request)
             if response is not None:
                 link.documents.add(digest)
 
-    def _digest(self, text: str) -> str:
+    def _document_digest(self, text: str) -> str:
         return hashlib.sha256(f"{self._token}\n{text}".encode()).hexdigest()[:32]
 
     # encryption and versions
@@ -369,7 +378,10 @@ class Servers:
 
 
 def accepts_connections(place: Place) -> bool:
-    """Return whether something listens at `place`. A ZeroMQ socket would keep on trying."""
+    """Return whether a TCP connection to the host and port `place` succeeds.
+
+    A ZeroMQ socket cannot tell, because it retries forever.
+    """
     try:
         socket.create_connection((place[0].strip("[]"), place[1]), ANSWER_S).close()
     except (OSError, UnicodeError):

@@ -25,8 +25,10 @@ MOST_KEPT = 3
 def read_stored(
     out: Path, run: str, workers: Iterable[int], group_size: int, damaged: list[str]
 ) -> Stored:
-    """Return the recent intact checkpoints of these workers of the `run` in `out`. What is wrong
-    with others is added to `damaged`."""
+    """Return the recent intact checkpoints of `workers` in the run folder `out`.
+
+    Error messages about damaged checkpoints are appended to `damaged`.
+    """
     spans = {}
     step = 0
     for worker in workers:
@@ -60,8 +62,10 @@ def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[Sp
 
 
 def keep_copy(out: Path, workers: Iterable[int], stored: Stored, group_size: int) -> Path | None:
-    """Keep the newest checkpoints and saved models of these workers in a run folder of their own,
-    and return it; None if they have none. Only the latest MOST_KEPT such folders remain."""
+    """Back up the workers' newest checkpoints and saved models, and return the backup folder.
+
+    Return None if there is nothing to back up. Only the latest MOST_KEPT backups remain.
+    """
     files = RunFolder(out)
     models = [files.worker(worker).model for worker in workers]
     for worker, spans in stored.spans.items():

@@ -178,8 +178,10 @@ class Supervisor:
             self._start_worker(process, self._run.spans.get(worker), self._run.rejoins(worker))
 
     def _start_worker(self, process: WorkerProcess, span: Span | None, rejoins: bool) -> None:
-        """Start a worker at the checkpoint `span`, if there is one. `rejoins`: it takes over a
-        neighbour's model, because the others run already."""
+        """Start a worker's process, resuming from the checkpoint `span` if one is given.
+
+        If it `rejoins`, it copies a neighbour's model, because the others are already running.
+        """
         assignment: Assignment = {
             "me": process.worker,
             "run": self._run.name,
@@ -216,7 +218,7 @@ class Supervisor:
                 if code is not None:
                     self._handle_exit(process, code)
             self._report_absent_workers()
-            self._record_early_ends()
+            self._record_early_exits()
             self._open_start_gate(control)
             self._end_workers_that_missed_the_merge()
             self._release_stopped_workers()
@@ -232,8 +234,7 @@ class Supervisor:
             process.receive()
 
     def _report_absent_workers(self) -> None:
-        """Tell the workers of this machine not to wait for workers that were not started on other
-        machines, once `runtime.min_workers` are there."""
+        """Tell local workers not to wait for absent peers, once `min_workers` have started."""
         least = self.config.runtime.min_workers
         starting = any(process.state == "starting" for process in self.processes)
         if not (self._here and least and starting):
@@ -281,7 +282,7 @@ class Supervisor:
         )
         patience_s = self.config.runtime.dead_s + FROZEN_S
         for process in running:
-            behind = self._is_behind(process)
+            behind = self._is_worker_behind(process)
             if not behind and not all_suspended:
                 continue
             event = "the others were merged" if behind else "all others had died"
@@ -293,11 +294,11 @@ class Supervisor:
             elif frozen and time.perf_counter() > process.reported_s + patience_s:
                 process.end(f"reported nothing for {patience_s:.0f} s after {event}")
 
-    def _is_behind(self, process: WorkerProcess) -> bool:
+    def _is_worker_behind(self, process: WorkerProcess) -> bool:
         """Return whether another worker is done, or has reached a later training phase."""
         return any(each.state == "done" or each.phase > process.phase for each in self.processes)
 
-    def _record_early_ends(self) -> None:
+    def _record_early_exits(self) -> None:
         """Record a fault for each worker whose script exited while others began another training
         phase, and tell the others not to wait for it."""
         if self._run.apart:
@@ -312,7 +313,7 @@ class Supervisor:
                 Endpoints(self.out).publish(process.worker, Endpoint(gone=what))
 
     def _release_stopped_workers(self) -> None:
-        """Let a worker exit that has saved its state after a signal that only it received.
+        """Let workers exit that were stopped individually by a signal and have saved their state.
 
         It waits until all workers have saved theirs. If the signal was meant for the whole run, the
         supervisor receives it too, within KEEP_S.
@@ -334,11 +335,11 @@ class Supervisor:
         """
         try:
             self._ask_to_stop()
-            self._wait_while({"training", "merging"}, KEEP_S, on_status)
-            self._wait_while({"keeping"}, WRITE_S, on_status)
+            self._wait_while_in_states({"training", "merging"}, KEEP_S, on_status)
+            self._wait_while_in_states({"keeping"}, WRITE_S, on_status)
             kept = any(process.state == "kept" for process in self._living_workers())
             self._ask_to_stop()
-            self._wait_while(None, WRITE_S if kept else GRACE_S, on_status)
+            self._wait_while_in_states(None, WRITE_S if kept else GRACE_S, on_status)
         except KeyboardInterrupt:
             pass
         self.kill()
@@ -350,7 +351,9 @@ class Supervisor:
         for process in self.running:
             process.child.interrupt()
 
-    def _wait_while(self, states: set[str] | None, at_most_s: float, on_status: OnStatus) -> None:
+    def _wait_while_in_states(
+        self, states: set[str] | None, at_most_s: float, on_status: OnStatus
+    ) -> None:
         """Wait while a living worker is in one of these states; `None` means any state."""
         end_s = time.perf_counter() + at_most_s
         while time.perf_counter() < end_s and any(
@@ -393,7 +396,7 @@ class Supervisor:
         if not reason.final and self._restart_worker(process):
             self.restarts.append(event)
         else:
-            if process.restarts_left and not reason.final and self._trains_again(process):
+            if process.restarts_left and not reason.final and self._is_past_first_phase(process):
                 event["what"] += f". {NOT_RESTARTED}"
             self.faults.append(event)
             Endpoints(self.out).publish(process.worker, Endpoint(gone=reason.text))
@@ -406,8 +409,8 @@ class Supervisor:
             process.status.pop(key, None)  # type: ignore[misc]
         self._start_worker(process, self._run.spans.get(worker), self._run.rejoins(worker))
 
-    def _trains_again(self, process: WorkerProcess) -> bool:
-        """Return whether a worker, or any that it exchanges with, has begun a second training."""
+    def _is_past_first_phase(self, process: WorkerProcess) -> bool:
+        """Return whether a worker or any of its peers has begun a second training phase."""
         others = [process] if self._run.apart else self.processes
         return any(each.phase > 1 for each in others)
 
@@ -422,7 +425,11 @@ class Supervisor:
         merged = self._files.merged.exists()
         merged = merged or any(each.state == "done" for each in self.processes)
         useless = merged or (span is None and self._run.workers == 1)
-        if not process.restarts_left or (useless and not apart) or self._trains_again(process):
+        if (
+            not process.restarts_left
+            or (useless and not apart)
+            or self._is_past_first_phase(process)
+        ):
             return False
         digests.remove_with_digest(process.folder.result)
         process.status.pop("result", None)
@@ -443,8 +450,7 @@ class Supervisor:
         }
 
     def _worker_result(self, process: WorkerProcess) -> WorkerResult:
-        """Return the result that a worker reported for the last training phase, or else a minimal
-        one with its last step and whether it created a `Gossip`."""
+        """Return a worker's result for the last training phase, or a stub if it sent none."""
         ended = "unsaid" if process.status.get("gossip") else "none"
         unreported: WorkerResult = {
             "id": process.worker,

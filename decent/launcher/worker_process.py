@@ -66,8 +66,10 @@ class WorkerProcess:
         return self.status.get("phase", 1)
 
     def receive(self) -> None:
-        """Read the status messages that have arrived. The result of a training is forgotten when
-        the next one begins."""
+        """Read the worker's pending status messages from its pipe.
+
+        The result of a training phase is dropped when the next phase begins.
+        """
         pipe = self.child.pipe
         try:
             while not pipe.closed and pipe.poll(0):

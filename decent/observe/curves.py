@@ -38,7 +38,7 @@ class Curve:
 def read_curves(run: Path) -> list[Curve]:
     """Return all curves in a run folder. Raises DamagedFile for a file that cannot be read."""
     found: dict[tuple[int | None, str], Curve] = {}
-    for worker, step, measures in _read_points(run):
+    for worker, step, measures in _read_metric_logs(run):
         for name, value in measures.items():
             if isinstance(value, int | float):  # null is a value that was not finite
                 curve = found.setdefault((worker, name), Curve(worker, name))
@@ -47,7 +47,7 @@ def read_curves(run: Path) -> list[Curve]:
     return [*found.values()]
 
 
-def _read_points(run: Path) -> Iterator[tuple[int | None, float, dict[str, Any]]]:
+def _read_metric_logs(run: Path) -> Iterator[tuple[int | None, float, dict[str, Any]]]:
     """Yield (worker, step, metrics) for each line of the run's metric logs."""
     files = RunFolder(run)
     for point in journal.read(files.curve, "curve", dict[str, Any]):
@@ -55,14 +55,13 @@ def _read_points(run: Path) -> Iterator[tuple[int | None, float, dict[str, Any]]
     for worker in files.existing_workers():
         for point in journal.read(worker.metrics, "metrics", dict[str, Any]):
             step = point.pop("step", None)
-            prefix = _measure_prefix(point.pop("merged", None))
+            prefix = _metric_prefix(point.pop("merged", None))
             if isinstance(step, int | float):  # a line about missing lines has no step
                 yield worker.me, step, {f"{prefix}{name}": value for name, value in point.items()}
 
 
-def _measure_prefix(merged: bool | None) -> str:
-    """Return the prefix for measures of the merged model (True), a worker's own model (False) or a
-    training step (None)."""
+def _metric_prefix(merged: bool | None) -> str:
+    """Return a metric's name prefix: "merged_", "local_", or "" if `merged` is None."""
     if merged is None:
         return ""
     return "merged_" if merged else "local_"

@@ -49,7 +49,7 @@ def format_count(number: int, noun: str) -> str:
 
 
 def format_share(share: float | None) -> str:
-    """Return a share in percent, rounded down so that only everything is 100 %."""
+    """Format a fraction as a percentage, rounded down so that 0.999 is not shown as 100 %."""
     return ABSENT if share is None else f"{math.floor(100 * share)} %"
 
 

@@ -41,7 +41,7 @@ class Harm(NamedTuple):
         )
 
     def how_to_remove(self) -> str:
-        """Return how the machine is taken out of the run."""
+        """Return instructions for the user on removing the harmful machine from the run."""
         if self.machine.here:
             return "That is this machine; Ctrl-C makes it leave"
         name = shlex.quote(self.machine.name)
@@ -63,18 +63,18 @@ def _compare_losses(machine: Member, others: Sequence[Member]) -> Harm | None:
     first_step, first_loss = machine.losses[0]
     last_step = machine.losses[-1][0]
     later = range((first_step + last_step) // 2, last_step + 1)
-    others = [each for each in others if _losses_in(each, later)]
+    others = [each for each in others if _losses_in_step_range(each, later)]
     if not others or last_step - first_step < LEAST_STEPS:
         return None
-    own = _losses_in(machine, later)
+    own = _losses_in_step_range(machine, later)
     loss = min(median(own), median(own[len(own) // 2 :]))  # the second shows a late fall
     others_first = fmean(each.losses[0][1] for each in others)
-    others_now = max(median(_losses_in(each, later)) for each in others)
+    others_now = max(median(_losses_in_step_range(each, later)) for each in others)
     stays = loss >= STAYS * max(first_loss, others_first)
     if stays and 0 <= others_now < min(FALLEN * others_first, loss / APART):
         return Harm(machine, loss, others_now)
     return None
 
 
-def _losses_in(machine: Member, steps: range) -> list[float]:
+def _losses_in_step_range(machine: Member, steps: range) -> list[float]:
     return [loss for step, loss in machine.losses if step in steps]

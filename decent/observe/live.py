@@ -80,7 +80,7 @@ def show_busy(console: Console, text: str) -> AbstractContextManager[object]:
 def progress_line(
     console: Console, clock: Callable[[], float] = time.perf_counter
 ) -> Iterator[Callable[..., None]]:
-    """Yield a function that shows what is going on now.
+    """Yield a callback that shows a progress message on the console.
 
     In a terminal each text replaces the last one, unless it is `lasting`. Elsewhere each new text
     is a line, but texts that differ only in their numbers come rarely, so that logs stay short.
@@ -152,7 +152,7 @@ class View:
         with self._guard:
             self._read_machines()
             self._speed_text = self._speed(statuses)
-            line = self._line()
+            line = self._progress_text()
             new_state = line.partition(" ")[0] != self._printed.partition(" ")[0]
             if new_state or self._clock() >= self._due_s:
                 self._print(line)
@@ -172,12 +172,12 @@ class View:
             self._console.print(warning, style="yellow", soft_wrap=True)
 
     def _latest_table(self) -> RenderableType:
-        """Return the table of the latest statuses; the one before if they cannot be shown."""
+        """Render the workers' status table; return the previous table if rendering fails."""
         with self._guard:
             self._shown = self.render(self._statuses)
         return self._shown
 
-    def _line(self) -> str:
+    def _progress_text(self) -> str:
         together = "" if self._console.is_terminal else self._describe_speedup()
         return ", ".join(filter(None, [self._describe(), self._speed_text, together, self.note]))
 
@@ -197,14 +197,14 @@ class View:
         return headings
 
     def _print(self, line: str) -> None:
-        """Print the line, unless a table shows the run or the line is the same as the last one."""
+        """Print a progress line if it has changed and the output is not a terminal."""
         if line != self._printed and not self._console.is_terminal:
             self._console.print(line, soft_wrap=True)
         self._printed = line
         self._due_s = self._clock() + LINE_EVERY_S
 
     def render(self, statuses: Sequence[Status]) -> RenderableType:
-        """Return the table that a terminal shows."""
+        """Return the live table of the workers' statuses."""
         rows = max(self._console.height - SPARE_LINES, 1)
         headings = self._headings()
         table = make_table(*headings)
@@ -224,7 +224,7 @@ class View:
             more += ["", Text(self._describe_speedup(), style="bold green")]
         elapsed = time.strftime("%H:%M:%S", time.gmtime(self._clock() - self._start_s))
         title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
-        return Group(title, "", table, *more, "", Text(self._line(), style="dim"))
+        return Group(title, "", table, *more, "", Text(self._progress_text(), style="dim"))
 
     def _row(self, status: Status) -> list[RenderableType]:
         worker = status.get("worker", 0)
@@ -254,7 +254,7 @@ class View:
         with self._guard:
             self._live.stop()
             if self._printed:
-                self._print(self._line())
+                self._print(self._progress_text())
 
 
 # one line
@@ -268,7 +268,7 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0) -> str:
     at their last exchange, ‖xᵢ − xⱼ‖.
     """
     if statuses and "events" in statuses[0]:
-        return _describe_ideal(statuses[0])
+        return _describe_ideal_simulation(statuses[0])
     dead = [each for each in statuses if each.get("state") in FAILED]
     left = [each for each in statuses if each.get("state") == "left"]
     alive = [each for each in statuses if each not in (*dead, *left)]
@@ -328,9 +328,11 @@ def _state_rank(status: Status) -> int:
     return STATES.index(state) if state in STATES else 0
 
 
-def _describe_ideal(status: Status) -> str:
-    """Return one line about an ideal simulation, such as "time 12 of 400: 1.2 M events, 340 k/s,
-    loss 0.31, consensus 2.1e-05"."""
+def _describe_ideal_simulation(status: Status) -> str:
+    """Return the progress line of an ideal simulation, in which exchanges take no time.
+
+    For example: "time 12 of 400: 1.2 M events, 340 k/s, loss 0.31, consensus 2.1e-05".
+    """
     figures = {"loss": status.get("loss"), **(status.get("measures") or {})}
     known = [f"{name} {value:.3g}" for name, value in figures.items() if value is not None]
     time_ = f"time {status['time']:.6g} of {status['end']:.6g}"
@@ -430,12 +432,12 @@ class Output:
         """Print new output of the workers. With `last`, also print lines that have no end yet."""
         for me, log in self._logs.items():
             with self._guard:
-                text = self._new_text(me, log, last)
+                text = self._read_new_output(me, log, last)
                 if text:
                     for line in text.decode(errors="replace").removesuffix("\n").split("\n"):
                         self._print(me, line.rstrip("\r").rpartition("\r")[2])
 
-    def _new_text(self, me: int, log: Path, last: bool) -> bytes:
+    def _read_new_output(self, me: int, log: Path, last: bool) -> bytes:
         try:
             with log.open("rb") as file:
                 file.seek(max(self._shown[me], _log_size(log) - MOST))

@@ -25,7 +25,7 @@ RUNNING = "training"
 
 
 class Metric(NamedTuple):
-    """A metric: its name, what it means, and how it follows from a worker's status.
+    """A Prometheus metric: its name, help text, and a function that reads a worker's status.
 
     `samples` returns the values by their further labels, such as `peer="1"`.
     """
@@ -103,7 +103,7 @@ TIMEOUT_S = 5.0
 
 @contextmanager
 def serve_metrics(port: int | None) -> Iterator[Callable[[Sequence[Status]], None]]:
-    """Serve the latest statuses on this port; with None, on no port.
+    """Serve the workers' metrics over HTTP in a `with` block, unless `port` is None.
 
     Yields the function that takes new statuses. Raises ConfigError if the port is in use.
     """

@@ -74,8 +74,10 @@ def convert_events(run: Path) -> Iterator[Dict]:
 
 
 def _step_events(trace: Iterator[Event]) -> Iterator[Dict]:
-    """Yield a slice for the local steps between two reports of them, and an instant for each event
-    that is neither a step nor part of an exchange."""
+    """Convert a worker's training steps and other non-exchange events to Perfetto events.
+
+    Steps become slices, and the other events become instants.
+    """
     last: Event | None = None
     for event in trace:
         if event.event == "gradient":

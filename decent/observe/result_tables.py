@@ -53,7 +53,7 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     parts: list[RenderableType] = [
         Text(headline(summary), style="bold"),
         Text(describe_duration(summary) + "\n", style="dim"),
-        _fitting_table(workers, width, summary["averaging"] == "pairs"),
+        _widest_table_that_fits(workers, width, summary["averaging"] == "pairs"),
     ]
     hidden = len(workers) - len(_shown_workers(workers))
     if hidden:
@@ -93,8 +93,10 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
 
 
 def _with_printable_texts(value: Any) -> Any:
-    """Return a part of a summary without characters that control a terminal. Some of its texts
-    come from other machines."""
+    """Return a nested value without terminal control characters in its strings.
+
+    Some of a summary's strings come from other machines.
+    """
     if isinstance(value, str):
         return "\n".join(map(printable, value.split("\n")))
     if isinstance(value, dict):
@@ -161,8 +163,10 @@ def describe_relayed(summary: Summary) -> str:
 
 
 def describe_last_point(ideal: IdealSummary) -> Text:
-    """Return the last point of an ideal simulation's curves, such as "at time 400: 400 gradients
-    per worker, 1,600 exchanges, consensus 1.2e-09"."""
+    """Describe the final counts and metrics of an ideal simulation (instant exchanges).
+
+    For example: "at time 400: 400 gradients per worker, 1,600 exchanges, consensus 1.2e-09".
+    """
     end = dict(ideal["last"])
     time = end.pop("time", 0.0)
     gradients = end.pop("gradients", 0.0)
@@ -232,8 +236,10 @@ def _describe_fault(summary: Summary, fault: Fault) -> str:
 
 
 def has_metrics(summary: Summary) -> bool:
-    """Return whether to show the table of metrics. If the run has a table of held-out losses, it is
-    shown only for a comparison with all-reduce."""
+    """Return whether a run's results should include the table of metrics.
+
+    Next to a table of held-out losses, it is needed only for a comparison with all-reduce.
+    """
     has_other_methods = "all-reduce" in (summary["compare"] or {})
     if summary.get("held_out"):
         return has_other_methods
@@ -274,8 +280,7 @@ def metrics_table(summary: Summary) -> Table:
 
 
 def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Table:
-    """Return the loss of each model on the held-out data of all workers and, if there is room, on
-    those of each worker."""
+    """Return a table of each model's held-out loss: overall, and per worker if `width` allows."""
     names = {str(each["id"]): each["name"] for each in summary["workers"]}
     workers = [*held_out["predictions"]]
     labels = {"initial": "before training", "merged": "merged model"}
@@ -297,7 +302,7 @@ def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Ta
 
 
 def sites_table(summary: Summary) -> Table:
-    """Return each worker's metrics of the starting model, its model alone, and the merged one."""
+    """Return a table of each worker's metrics: at the start, trained alone, and after the merge."""
     table = make_table("measured by", "", "at its start", "alone", "together")
     table.columns[1].justify = "left"
     table.columns[-1].style = "bold green"
@@ -311,7 +316,7 @@ def _shown_workers(workers: list[WorkerSummary]) -> list[WorkerSummary]:
     return workers if len(workers) <= MOST else workers[:FEW]
 
 
-def _fitting_table(workers: list[WorkerSummary], width: int, in_pairs: bool) -> Table:
+def _widest_table_that_fits(workers: list[WorkerSummary], width: int, in_pairs: bool) -> Table:
     """Return the widest table of workers that fits, or the narrowest one."""
     shown = _shown_workers(workers)
     columns = _worker_columns(shown, in_pairs)
@@ -342,8 +347,10 @@ def _worker_table(workers: list[WorkerSummary], columns: Columns, gap: int = 2) 
 
 
 def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
-    """Return the columns for these workers. Unless they average `in_pairs`, those for exchanges
-    are left out if there were none."""
+    """Return the columns of the per-worker results table.
+
+    Unless workers average `in_pairs`, the exchange columns are left out if there were no exchanges.
+    """
 
     def exchanges(key: Literal["started", "answered", "means"]) -> Callable[[WorkerSummary], str]:
         def cell(worker: WorkerSummary) -> str:

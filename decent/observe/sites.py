@@ -8,7 +8,7 @@ from decent.files.records import Figures, Summary
 
 
 class SiteMetric(NamedTuple):
-    """One metric of one worker: before its first step, trained alone, and of the merged model."""
+    """One worker's value of a metric: at the start, after training alone, and after the merge."""
 
     worker: str
     name: str
@@ -18,7 +18,10 @@ class SiteMetric(NamedTuple):
 
 
 def site_metrics(summary: Summary) -> list[SiteMetric]:
-    """Return the metrics of all workers; none if they would only repeat another table."""
+    """Return each worker's metrics at the start, after training alone, and after the merge.
+
+    The list is empty if it would only repeat another table.
+    """
     alone = (summary["compare"] or {}).get("sites", {})
     if summary["script"] is None:
         return _held_out_losses(summary, alone)
@@ -39,7 +42,7 @@ def site_metrics(summary: Summary) -> list[SiteMetric]:
 
 
 def _held_out_losses(summary: Summary, alone: dict[str, Figures]) -> list[SiteMetric]:
-    """Return the losses of the workers of a task that were also trained `alone`."""
+    """Return each worker's held-out loss at the start, after training alone, and after merging."""
     held_out = summary.get("held_out")
     if not held_out:
         return []

@@ -119,7 +119,7 @@ def summarise(
         "buffers": dict(buffers),
         "wall_s": outcome.get("wall_s"),
         "faults": faults,
-        "notices": notices + _rate_warning(outcome, graph),
+        "notices": notices + _exchange_rate_warning(outcome, graph),
         "how_to_merge": how_to_merge(outcome, config.apart),
         "restarts": list(outcome.get("restarts") or []),
         "interrupted": bool(outcome.get("interrupted")),
@@ -138,7 +138,7 @@ def summarise(
 
 
 def read_summary(path: Path) -> Summary:
-    """Return the summary in a file, in today's format.
+    """Read a run's summary file, converting older formats to the current one.
 
     Raises NewerFormat if a newer version of decent wrote it, DamagedFile if it is invalid, and
     OSError if the file cannot be read.
@@ -168,7 +168,7 @@ def environment() -> dict[str, str]:
 
 
 def without_non_finite(value: Any) -> Any:
-    """Return the value as strict JSON holds it: with None for numbers that are not finite."""
+    """Return `value` with NaN and infinity replaced by None, so that it is valid JSON."""
     text = json.dumps(value, default=lambda number: number.item())
     return json.loads(text, parse_constant=lambda name: None)
 
@@ -318,7 +318,7 @@ def _describe_missing_exchanges(result: WorkerResult, workers: int) -> str:
 
 
 def _completed_exchanges(stats: dict[str, Any]) -> float:
-    """Return how many exchanges, and means over all workers, have changed a worker's model."""
+    """Return how many pairwise exchanges and averaging rounds a worker has completed."""
     return sum(float(stats.get(kind) or 0) for kind in ("completed", "answered", "means"))
 
 
@@ -386,7 +386,7 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
                 f"the steps took as long as alone, and were not divided, because {because}"
             )
     found += _warn_of_unseen_data(_reported_results(outcome))
-    found += _warn_of_other_split(_reported_results(outcome))
+    found += _warn_of_different_datasets(_reported_results(outcome))
     found += changes.warn_of_changes(_reported_results(outcome))
     stats = [each["stats"] for each in _reported_results(outcome) if each.get("stats")]
     if len(stats) > 1 and not apart and not any(map(_completed_exchanges, stats)):
@@ -432,7 +432,7 @@ def _warn_of_unseen_data(results: list[WorkerResult]) -> list[str]:
     return []
 
 
-def _warn_of_other_split(results: list[WorkerResult]) -> list[str]:
+def _warn_of_different_datasets(results: list[WorkerResult]) -> list[str]:
     """Return a warning if workers' data sets have the same size but different samples."""
     known = [(each["id"], *each["data"]) for each in results if "data" in each]
     for (one, samples, ours), (other, as_many, theirs) in combinations(known, 2):
@@ -467,7 +467,7 @@ def _warn_if_trained_alone(results: list[WorkerResult]) -> list[str]:
 
 
 def _describe_departure(result: WorkerResult) -> str:
-    """Return when a worker has left the run, and whether others have what it had learned."""
+    """Describe when a worker left the run, and with which peers it exchanged before leaving."""
     text = f"worker {result['id']} left the run after {format_count(result['steps'], 'step')}"
     reached = result.get("left_to")
     if reached:
@@ -475,9 +475,11 @@ def _describe_departure(result: WorkerResult) -> str:
     return f"{text}, but could not exchange with any neighbour before that"
 
 
-def _rate_warning(outcome: Outcome, graph: TopologySummary) -> list[str]:
-    """Return a warning if the schedule has asked for more or fewer exchanges than the topology's
-    rates: by more than a fifth, and by more than chance explains."""
+def _exchange_rate_warning(outcome: Outcome, graph: TopologySummary) -> list[str]:
+    """Return a warning if the number of scheduled exchanges is far from the topology's rates.
+
+    Far means by more than a fifth, and by more than chance explains.
+    """
     results = _reported_results(outcome)
     complete = len(results) == graph["n"]
     if not complete or outcome.get("faults") or outcome.get("restarts"):

@@ -43,7 +43,7 @@ FIGURES = {
 
 
 def mixing_figures(topology: Topology) -> dict[str, float]:
-    """Return how fast the topology's rates mix the models, as in `FIGURES`."""
+    """Return the constants, such as χ₁ and χ₂, that say how fast gossip mixes on a topology."""
     return {
         "chi_1": topology.chi_1,
         "chi_2": topology.chi_2,
@@ -55,7 +55,7 @@ def mixing_figures(topology: Topology) -> dict[str, float]:
 def render_topology(
     topology: Topology, parameters: float | None = None, step_s: float = 1.0
 ) -> RenderableType:
-    """Return the figures of a topology, and a drawing of its edges.
+    """Render a topology's statistics and a drawing of its edges.
 
     With a number of `parameters`, also say how long an exchange of such a model takes.
     """
@@ -192,8 +192,7 @@ def _edge_as_dict(topology: Topology, k: int, edge: Edge) -> dict[str, Any]:
 
 
 def render_comparison(optimum: Optimum) -> RenderableType:
-    """Return the figures of equal and of optimised rates next to each other, and the edges by their
-    optimised rate."""
+    """Render tables that compare a topology's uniform and optimised exchange rates."""
     equal = mixing_figures(optimum.uniform)
     best = mixing_figures(optimum.optimised)
     table = _borderless_table("", "equal rates", "optimised", "ratio")

@@ -24,7 +24,7 @@ RESTARTED = "this worker has restarted"
 
 
 class Event(msgspec.Struct):
-    """A line of a trace. Fields that the line does not have are 0, -1, None or empty."""
+    """One event in a worker's trace file. Missing fields default to 0, -1, None or empty."""
 
     event: str
     t: float = 0.0

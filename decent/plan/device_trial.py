@@ -43,8 +43,11 @@ SETTINGS = {"schedule.scale_lr": False, "work.shared": False}
 
 
 class Trial(NamedTuple):
-    """One worker's result of the device test. `lag` and `error` are the relative errors of a test
-    parameter with a known average, before and after the merge."""
+    """One worker's result of the short training that tests averaging on a device.
+
+    `lag` and `error` are the relative errors of a test parameter with a known average, before and
+    after the merge.
+    """
 
     device: str
     loss: float
@@ -120,7 +123,7 @@ def _train_on_cpu(workers: int) -> float:
 def _time_step(
     model: Model, optimizer: torch.optim.Optimizer, step: int, gossip: Gossip | None = None
 ) -> float:
-    """Make a step, and return its time."""
+    """Run one training step, and return its duration in seconds."""
     me = here().me
     start_s = time.perf_counter()
     optimizer.zero_grad()

@@ -169,8 +169,10 @@ def _forecast_continuous(
 
 
 def _forecast_edge(rate: float, link: Link, seconds: float, step_s: float) -> dict[str, Any]:
-    """Return the planned exchanges per step on an edge, the `seconds` that one takes, and which
-    share of them is possible (`made`)."""
+    """Return the forecast for one edge: its latency, bandwidth, exchange rate and exchange time.
+
+    `made` is the fraction of the planned exchanges that the link can carry.
+    """
     return {
         "relayed": link.relayed,
         "round_trip_s": 2 * link.latency_s,
@@ -204,7 +206,7 @@ def _measure_step_s(trainer: Trainer) -> float:
 
 
 def _encoded_bytes_per_value(codec: Codec, dtype: str) -> float:
-    """Return the mean size of a value in a request and its reply."""
+    """Return the mean number of bytes per parameter that `codec` sends in a message."""
     values = np.random.default_rng(0).standard_normal(SAMPLE).astype(dtype)
     request = codec.encode_request(values, np.roll(values, 1))
     reply = codec.encode_reply(values, request)

@@ -96,8 +96,10 @@ def measure(
 
 
 def exchange_in_turn(seconds: float) -> None:
-    """Exchange with each other worker in turn, for `seconds`, and then with all at once. Of two
-    workers, the one with the lower number starts the exchanges."""
+    """Generate test traffic: between each pair of workers in turn, then between all at once.
+
+    A turn takes `seconds`. In a pair, the worker with the lower number starts the exchanges.
+    """
     turn = seconds / STEP_S
 
     def schedule(view: View) -> Iterator[tuple[float, int]]:

@@ -138,7 +138,10 @@ def _check_devices(config: Config) -> MachineFinding:
 
 
 def _check_averaging(config: Config) -> MachineFinding:
-    """Train with two workers on each accelerator of the run, or on all of this machine."""
+    """Check that averaging works on each accelerator, by a short training with two workers.
+
+    If the run uses the CPU, all of this machine's accelerators are checked.
+    """
     devices = find_devices(AUTO if config.runtime.device == "cpu" else config.runtime.device)
     remedy = "please report this, with all that this command has printed"
     try:

@@ -14,7 +14,7 @@ WIDTH = 40
 
 
 def render_models_sent(sent: Sequence[float], steps: int, topology: Topology) -> RenderableType:
-    """Return a bar for each part of the run, and below them the total.
+    """Render a bar chart of how many models a worker sends in each range of steps.
 
     `sent` is how many models a worker sends in each part.
     """

@@ -22,7 +22,7 @@ LEAST_BITS = 0.1
 
 def render_forecast(forecast: dict[str, Any]) -> RenderableType:
     """Render a run's estimated needs, its busiest edges, and advice if the links are too slow."""
-    rows = make_label_table(dict(_figure_rows(forecast)))
+    rows = make_label_table(dict(_summary_rows(forecast)))
     edges = sorted(forecast["edges"], key=lambda edge: edge["made"])
     if forecast["continuous"]:
         return Group(rows, "", _judge_link_speed(forecast["continuous"]["bits"]))
@@ -58,8 +58,8 @@ def _format_speed(mbps: float | None) -> str:
     return format_value(mbps, ".3g" if mbps is None or mbps < 1000 else ",.0f")
 
 
-def _figure_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the labels and values of the figures for the whole run."""
+def _summary_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the (label, value) rows of the forecast's summary table."""
     step = f"{forecast['step_s']:.3g} s"
     if forecast["step_s"] == forecast["measured_step_s"]:
         step += ", measured with one worker on this machine"
@@ -98,7 +98,7 @@ def _figure_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _advise_on_rate(forecast: dict[str, Any], busiest: dict[str, Any]) -> Iterator[str]:
-    """Yield a sentence if the busiest edge cannot make all exchanges that are asked for."""
+    """Yield advice to lower the exchange rate if the busiest link cannot keep up."""
     if busiest["made"] < 0.95 / (1 + IN_USE):
         most = forecast["step_s"] / busiest["exchange_s"]
         yield (

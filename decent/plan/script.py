@@ -47,7 +47,7 @@ def measure_script(config: Config) -> tuple[Measured, int | None]:
         launch(alone, Path(folder), on_status=watch)
     if len(seen) < 2 or "parameters" not in model:
         raise ConfigError(
-            f"{config.script.name} made too few steps to measure one",
+            f"{config.script.name} made too few steps to measure its step time",
             remedy="check that it runs, with `decent launch -n 1`, and that it calls gossip.step()",
         )
     (start_s, first), (end_s, last) = seen[0], seen[-1]

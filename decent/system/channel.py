@@ -11,7 +11,7 @@ from typing import Any
 
 
 class Channel(connection.Connection):
-    """A connection that takes over a `connected` socket, and can be polled on every system."""
+    """A multiprocessing connection over a socket, which can also be polled on Windows."""
 
     def __init__(self, connected: socket.socket) -> None:
         super().__init__(connected.detach())

@@ -37,9 +37,9 @@ class SpawnedChild:
 
 
 class Child:
-    """A process that runs `main(*arguments, pipe)`; `pipe` is its end of `self.pipe`. Raises
-    RuntimeFault if it cannot be started.
+    """A child process that runs `main(*arguments, pipe)`, with a pipe to its parent.
 
+    The parent's end is `self.pipe`. Raises RuntimeFault if the process cannot be started.
     `sentinel` can be read when the process has ended, and `interrupt()` acts as Ctrl-C there.
     """
 

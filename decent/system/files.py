@@ -32,7 +32,7 @@ def replace(source: Path, target: Path) -> None:
 
 
 def flush_to_disk(path: Path) -> None:
-    """Make a file, or the names in a folder, survive a loss of power."""
+    """Call fsync on a file or folder, so that it survives a power loss."""
     if WINDOWS and path.is_dir():  # it cannot be opened, and NTFS journals the names
         return
     descriptor = os.open(path, os.O_RDWR if WINDOWS else os.O_RDONLY)

@@ -59,8 +59,7 @@ class Fork:
 
 
 def _run_and_exit(main: Callable[[], object], keep: int) -> NoReturn:
-    """Run `main()` in a new copy of a process. Its functions of `atexit` are not called, because
-    they belong to the original."""
+    """Run `main()` in a forked child, and exit without calling the parent's `atexit` handlers."""
     code = FAILED
     try:
         os.closerange(3, keep)

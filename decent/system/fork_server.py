@@ -81,8 +81,10 @@ def prepare() -> None:
 
 
 def prepare_early() -> None:
-    """Start the fork server while this program still reads its input, because importing torch takes
-    long. If it never starts a worker, it ends the server at its own end."""
+    """Start the fork server ahead of time, because importing torch is slow.
+
+    If no worker is ever started, the server is stopped when this program exits.
+    """
     if FAST_PATHS:
         prepare()
         atexit.register(_end_unused_server)
@@ -123,8 +125,10 @@ def _run_in_own_group(main: Callable[..., None], *arguments: Any) -> None:
 
 
 class ForkedChild:
-    """A fork of the server that runs `main(*arguments, pipe)`; `pipe` is its end of `self.pipe`.
-    Raises RuntimeFault if it cannot be started."""
+    """A child process, forked by the fork server, that runs `main(*arguments, pipe)`.
+
+    The parent's end of the pipe is `self.pipe`. Raises RuntimeFault if it cannot be started.
+    """
 
     started = False
     """whether this program has started any"""

@@ -45,8 +45,10 @@ def fork_early(main: Main) -> None:
 
 
 def start(main: str, shared: int, lock: FamilyLock | None) -> tuple[Process, Connection]:
-    """Start a helper that calls `main`, given as "module:function". `shared` is a descriptor from
-    `memory.create`. Return the process and the channel to it."""
+    """Start a helper process that calls `main`; return the process and a channel to it.
+
+    `main` is "module:function", and `shared` is a descriptor from `memory.create`.
+    """
     if not FAST_PATHS:
         arguments = main, memory.name_of(shared), lock and lock.helper_path
         spawned = Spawned(_open_and_run, arguments, ONE_THREAD, own_group=False)

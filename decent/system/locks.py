@@ -24,7 +24,7 @@ else:
             self.descriptor = os.open(path, os.O_RDONLY)
 
         def acquire(self, wait: bool) -> bool:
-            """Take the lock; return False if another one holds it, unless told to `wait`."""
+            """Acquire the lock, blocking only if `wait` is true; return whether it succeeded."""
             try:
                 fcntl.flock(self.descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except BlockingIOError:
@@ -37,7 +37,10 @@ else:
             os.close(self.descriptor)
 
     def lock_byte(descriptor: int, byte: int) -> None:
-        """Wait for the lock on one byte of a file. A process may take it again."""
+        """Lock one byte of a file, blocking while another process holds that lock.
+
+        A process may lock the same byte again.
+        """
         fcntl.lockf(descriptor, fcntl.LOCK_EX, 1, byte)
 
     def try_lock_byte(descriptor: int, byte: int) -> bool:
@@ -49,7 +52,7 @@ else:
         return True
 
     def unlock_bytes(descriptor: int, first: int, count: int = 1) -> None:
-        """Release the locks on these bytes."""
+        """Unlock `count` bytes of a file, starting at the offset `first`."""
         fcntl.lockf(descriptor, fcntl.LOCK_UN, count, first)
 
 

@@ -31,7 +31,7 @@ _files: dict[int, Path] = {}
 def create(size: int) -> int:
     """Create `size` bytes of shared memory, and return its descriptor."""
     if FAST_PATHS:
-        descriptor = _create_without_name()
+        descriptor = _create_memfd()
     else:
         file = Path(tempfile.gettempdir(), f"decent-{secrets.token_hex(16)}")
         descriptor = os.open(file, FLAGS | os.O_CREAT | os.O_EXCL, 0o600)
@@ -43,7 +43,7 @@ def create(size: int) -> int:
     return descriptor
 
 
-def _create_without_name() -> int:
+def _create_memfd() -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create("decent")
     # The Python of conda lacks that function, although the system has it.
@@ -89,12 +89,12 @@ def map_memory(machine: str, pid: int, fd: int, length: int) -> mmap.mmap:
     the id of that process's machine. Raises OSError if that is not possible."""
     if machine != machine_id() or not machine:
         raise OSError(f"the memory of process {pid} is on another machine")
-    with open(f"/proc/{pid}/fd/{fd}", "rb", opener=_open_without_waiting) as file:
+    with open(f"/proc/{pid}/fd/{fd}", "rb", opener=_open_nonblocking) as file:
         if os.fstat(file.fileno()).st_size < length:
             raise OSError(f"descriptor {fd} of process {pid} is not memory shared by a worker")
         return mmap.mmap(file.fileno(), length, prot=mmap.PROT_READ)
 
 
-def _open_without_waiting(path: str, flags: int) -> int:
+def _open_nonblocking(path: str, flags: int) -> int:
     """Open a file with O_NONBLOCK, so that the call does not hang if the file is a pipe."""
     return os.open(path, flags | os.O_NONBLOCK)

@@ -42,7 +42,11 @@ def cores() -> int:
 
 def processor_model() -> str:
     """Return the model of the processor."""
-    return _linux_value("/proc/cpuinfo", "model name") or platform.processor() or platform.machine()
+    return (
+        _read_proc_field("/proc/cpuinfo", "model name")
+        or platform.processor()
+        or platform.machine()
+    )
 
 
 def has_nvidia_device() -> bool:
@@ -63,11 +67,11 @@ def machine_tag() -> str:
 
 
 def peak_mb() -> float:
-    """Return the most memory that this process has had since it began to run its program."""
+    """Return the peak resident memory (RSS) of this process, in MB."""
     if sys.platform == "win32":
         return psutil.Process().memory_info().peak_wset / MB
     # On Linux, getrusage would also count the memory of the parent at the time of the fork.
-    if found := _linux_value("/proc/self/status", "VmHWM"):
+    if found := _read_proc_field("/proc/self/status", "VmHWM"):
         return int(found.split()[0]) / 1024
     unit = 1024 if LINUX else 1
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / MB
@@ -101,7 +105,10 @@ def free_mb() -> float:
 
 
 def pinned_bytes() -> int:
-    """Return how much memory a worker may pin for copies to a GPU. WSL allows some 1 GB in all."""
+    """Return how many bytes of pinned memory a worker may use for copies to a GPU.
+
+    WSL allows about 1 GB in total.
+    """
     given = os.environ.get(PINNED)
     if given is None:
         return int(MB * (WSL_PINNED_MB if is_wsl() else free_mb() / 4))
@@ -162,7 +169,7 @@ def cpu_s() -> float:
     return total_s
 
 
-def _linux_value(file: str, key: str) -> str:
+def _read_proc_field(file: str, key: str) -> str:
     """Return the value in the line "key: value" of a file; empty if there is none."""
     with suppress(OSError):
         for line in Path(file).read_text("utf-8", "replace").splitlines():

@@ -51,7 +51,10 @@ def kill_self() -> None:
 
 
 def closing_window_interrupts() -> AbstractContextManager[None]:
-    """Return a context in which closing the console acts as Ctrl-C. Other systems send SIGHUP."""
+    """Return a context in which closing the console window acts as Ctrl-C on Windows.
+
+    Other systems send SIGHUP, so it does nothing there.
+    """
     if sys.platform == "win32":
         from decent.system.windows import before_window_closes
 

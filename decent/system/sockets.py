@@ -36,13 +36,13 @@ def set_keep_alive(connection: socket.socket, idle_s: int, again_s: int, times: 
 
 
 def limit_segments(listener: socket.socket, size: int) -> None:
-    """Limit the payload of packets on all later connections to `listener`. Only Linux can."""
+    """Set the maximum TCP segment size of future connections to `listener` (Linux only)."""
     if LINUX:
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size)
 
 
 class LocalAddress(NamedTuple):
-    """An address that only this machine can reach, for sockets of this `family`, and for ZeroMQ."""
+    """A machine-local socket address, in the forms that `socket` and ZeroMQ take."""
 
     family: socket.AddressFamily
     address: Any

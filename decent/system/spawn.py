@@ -42,9 +42,10 @@ FAILED, INTERRUPTED = 1, 130
 
 
 class Spawned:
-    """A `process` that calls `main(*arguments, channel)`, with these further environment
-    `variables`. Ctrl-C in the terminal does not reach it. Raises RuntimeFault if it does not start.
+    """A new Python process that calls `main(*arguments, channel)`.
 
+    `variables` are added to its environment. Ctrl-C in the terminal does not reach it. Raises
+    RuntimeFault if it does not start.
     `own_group` also gives it a process group, which its own children are in.
     """
 
@@ -73,7 +74,7 @@ class Spawned:
             self.channel.send((main, arguments))
 
     def _accept(self, listener: socket.socket, expected: bytes, own: bytes) -> socket.socket:
-        """Return the next connection that shows the `expected` secret."""
+        """Accept connections until one authenticates with the `expected` secret, and return it."""
         end_s = time.perf_counter() + START_S
         while self.process.poll() is None and time.perf_counter() < end_s:
             if wait([listener], 0.1):
@@ -124,7 +125,7 @@ def _peer_sends_secret(connection: socket.socket, secret: bytes) -> bool:
 
 def run_child(given: dict[str, Any]) -> NoReturn:
     """Connect to the parent, call the function that it sends, and end this process."""
-    connection, control = _connect(given), _connect(given)
+    connection, control = _connect_to_parent(given), _connect_to_parent(given)
     threading.Thread(target=_listen_for_interrupts, args=(control,), daemon=True).start()
     code = _call_main(Channel(connection.dup()))
     signals.ignore()
@@ -139,7 +140,7 @@ def run_child(given: dict[str, Any]) -> NoReturn:
     os._exit(code)
 
 
-def _connect(given: dict[str, Any]) -> socket.socket:
+def _connect_to_parent(given: dict[str, Any]) -> socket.socket:
     connection = socket.create_connection((LOOPBACK, given["port"]))
     connection.sendall(bytes.fromhex(given["child"]))
     wait([connection], START_S)

@@ -41,7 +41,10 @@ class _Overlapped(ctypes.Structure):
 
 
 def lock_byte(descriptor: int, byte: int) -> None:
-    """Wait for the lock on one byte of a file. A process may take it again."""
+    """Lock one byte of a file, blocking while another process holds that lock.
+
+    A process may lock the same byte again.
+    """
     if not _lock(descriptor, byte, EXCLUSIVE):
         raise ctypes.WinError(ctypes.get_last_error())
 
@@ -52,23 +55,25 @@ def try_lock_byte(descriptor: int, byte: int) -> bool:
 
 
 def unlock_bytes(descriptor: int, first: int, count: int = 1) -> None:
-    """Release the locks on these bytes."""
+    """Unlock `count` bytes of a file, starting at the offset `first`."""
     for byte in reversed(range(first, first + count)):
         _locked.discard((descriptor, byte))
-        _kernel.UnlockFileEx(_handle(descriptor), 0, 1, 0, ctypes.byref(_Overlapped(offset=byte)))
+        _kernel.UnlockFileEx(
+            _file_handle(descriptor), 0, 1, 0, ctypes.byref(_Overlapped(offset=byte))
+        )
 
 
 def _lock(descriptor: int, byte: int, flags: int) -> bool:
     if (descriptor, byte) in _locked:
         return True
     position = _Overlapped(offset=byte)
-    if not _kernel.LockFileEx(_handle(descriptor), flags, 0, 1, 0, ctypes.byref(position)):
+    if not _kernel.LockFileEx(_file_handle(descriptor), flags, 0, 1, 0, ctypes.byref(position)):
         return False
     _locked.add((descriptor, byte))
     return True
 
 
-def _handle(descriptor: int) -> wintypes.HANDLE:
+def _file_handle(descriptor: int) -> wintypes.HANDLE:
     return wintypes.HANDLE(msvcrt.get_osfhandle(descriptor))
 
 
@@ -87,7 +92,7 @@ class PathLock:
         self._lock = FileLock(file, thread_local=False)
 
     def acquire(self, wait: bool) -> bool:
-        """Take the lock; return False if another one holds it, unless told to `wait`."""
+        """Acquire the lock, blocking only if `wait` is true; return whether it succeeded."""
         try:
             self._lock.acquire(timeout=-1 if wait else 0)
         except TimeoutError:

@@ -39,7 +39,7 @@ def measurement(name: str, text: str, *options: click.Option, progress: bool = F
         if as_json:
             click.echo(json.dumps(figures, indent=2))
             return
-        for key, value in _named_figures(figures):
+        for key, value in _flatten_results(figures):
             shown = f"{value:.4g}" if isinstance(value, (int, float)) else value
             click.echo(f"{key:<58}{shown:>14}")
 
@@ -47,14 +47,14 @@ def measurement(name: str, text: str, *options: click.Option, progress: bool = F
     bench.add_command(click.Command(name, params=[*options, as_json], callback=measure, help=text))
 
 
-def _named_figures(figures: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield each figure with its full name, such as "gossip.step ms"."""
+def _flatten_results(figures: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
+    """Flatten nested benchmark results into (name, value), with names like "gossip.step ms"."""
     for name, value in figures.items():
         if isinstance(value, Mapping):
-            yield from _named_figures(value, f"{path}{name}.")
+            yield from _flatten_results(value, f"{path}{name}.")
         elif isinstance(value, list):
             for each in value:
-                yield from _named_figures(each, f"{path}{name}.{each['workers']}.")
+                yield from _flatten_results(each, f"{path}{name}.{each['workers']}.")
         else:
             yield f"{path}{name}".replace("_", " "), value
 

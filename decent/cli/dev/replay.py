@@ -90,14 +90,14 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
         where = f"step {stopped.training.trainer.steps}, {stopped.now_s:.3f} s"
         click.echo(f"{result} until worker {worker} reached {where}")
     if rounded:
-        click.echo(_why_rounded(replaying.recorded_on(run), workers))
+        click.echo(_explain_inexact_comparison(replaying.recorded_on(run), workers))
     if out is not None:
         with explaining_write_errors(out):
             save_model(out, workers[worker].training.trainer.model)
 
 
-def _why_rounded(machines: list[dict[str, str]], workers: list[Replayed]) -> str:
-    """Return why the models were compared only up to rounding, and how much they differ."""
+def _explain_inexact_comparison(machines: list[dict[str, str]], workers: list[Replayed]) -> str:
+    """Explain why a replay was compared within a rounding tolerance instead of bit by bit."""
     text = "the recording does not say on which kind of processor it was made"
     if machines:
         names = "; ".join(", ".join(machine.values()) for machine in machines)

@@ -62,7 +62,7 @@ def reproduce(
 
         outcome = experiments.reproduce(experiment, fast=fast, out=out, progress=progress)
     if as_json:
-        click.echo(json.dumps(_as_dict(outcome), indent=2, default=float))
+        click.echo(json.dumps(_outcome_as_dict(outcome), indent=2, default=float))
     else:
         _print_outcome(make_console(soft_wrap=True), outcome)
     ctx.exit(0 if outcome.ok else 1)
@@ -82,7 +82,7 @@ def _list_experiments(as_json: bool) -> None:
 
 
 def _print_outcome(console: Console, outcome: Outcome) -> None:
-    """Print the experiment's table, and each figure next to what was expected."""
+    """Print the experiment's table, and each measured value next to the expected one."""
     from rich.text import Text
 
     from decent.dev.reproduce.table import format_cell, is_numeric
@@ -107,8 +107,8 @@ def _print_outcome(console: Console, outcome: Outcome) -> None:
     console.print(f"\n{outcome.wall_s:.0f} s, written to {outcome.folder}")
 
 
-def _as_dict(outcome: Outcome) -> dict[str, Any]:
-    """Return the outcome as --json prints it."""
+def _outcome_as_dict(outcome: Outcome) -> dict[str, Any]:
+    """Return an experiment's outcome as the dict that --json prints."""
     import msgspec
 
     described = outcome.experiment.describe()

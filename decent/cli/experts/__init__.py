@@ -253,7 +253,7 @@ def distil(folder: Path, **given: Any) -> None:
 def _train_networks(
     folder: Path, names: Sequence[str], parallel: int | None = 1, **given: Any
 ) -> None:
-    """Train these modules and show the progress. Exits with 1 if some could not be finished.
+    """Train the named networks of an ensemble, with progress; exit with 1 if any is unfinished.
 
     `given` are further arguments of `experts.launch.parallel.train`.
     """

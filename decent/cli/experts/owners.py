@@ -199,7 +199,7 @@ def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str
 
 
 def _check_options(base: Base, given: dict[str, Any]) -> Size:
-    """Raise an error for options that this base cannot use. Return the size of the pictures."""
+    """Reject sampling options that the base model does not support; return the image size."""
     from decent.experts.owners.base import Size
 
     for name in ("text", "guidance", "size"):

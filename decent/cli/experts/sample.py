@@ -116,7 +116,7 @@ def sample(
         owners.sample_owners(folder, out, count, seed, given | {"batch": batch})
         return
     _reject_options(given, ("size", "base", "precision"), folder)
-    single = _single_model(hosts is not None, report, given)
+    single = _chosen_single_model(hosts is not None, report, given)
     in_folder = image_files.is_folder(out)
     if in_folder and report:
         raise click.UsageError("--report needs a file as output: give one with -o")
@@ -166,7 +166,7 @@ def _reject_options(given: dict[str, Any], names: tuple[str, ...], folder: Path)
             raise click.UsageError(f"the kind of ensemble in {folder} does not support --{name}")
 
 
-def _single_model(served: bool, report: bool, given: dict[str, Any]) -> str | None:
+def _chosen_single_model(served: bool, report: bool, given: dict[str, Any]) -> str | None:
     """Return "student" or "dense" if --student or --dense is given, else None."""
     asked = [name for name in ("student", "dense") if given[name]]
     if not asked:
@@ -184,7 +184,7 @@ def _single_model(served: bool, report: bool, given: dict[str, Any]) -> str | No
 
 @dataclass(frozen=True)
 class Drawing:
-    """A model and everything that determines its samples."""
+    """A sampling job: the diffusion model, and all inputs that determine its samples."""
 
     pipeline: Pipeline
     model: Model
@@ -308,7 +308,7 @@ def _write_file(
 
 
 def _describe_samples(out: Path, metadata: dict[str, Any]) -> str:
-    """Return a line about the samples, and one for each expert that was lost."""
+    """Summarise the generated samples for the user, and list experts that became unavailable."""
     line = f"{out}: {metadata['shape'][0]} samples, {metadata['evaluations']} evaluations"
     if "strategy" not in metadata:
         return f"{line} of the {metadata['model']} model"

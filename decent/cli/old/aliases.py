@@ -42,7 +42,7 @@ def _find_subcommand(command: click.Command, path: list[str]) -> click.Command:
     return command
 
 
-def _warn(old: str, new: str) -> None:
+def _warn_deprecated(old: str, new: str) -> None:
     change = f"is now {new}" if new else "no longer has any effect"
     renamed.warn_about_flag(old, change)
 
@@ -54,7 +54,7 @@ def _old_command(old: str, new: str, command: click.Command) -> click.Command:
     run: Callable[..., Any] | None = command.callback
 
     def warn_and_run(*args: Any, **given: Any) -> Any:
-        _warn(f"decent {old}", f"decent {new}")
+        _warn_deprecated(f"decent {old}", f"decent {new}")
         if run is None:
             return None
         return run(*args, **given)
@@ -64,7 +64,7 @@ def _old_command(old: str, new: str, command: click.Command) -> click.Command:
 
 
 class OldFlag(click.Option):
-    """A flag that others have replaced: `new` is what to write today.
+    """A deprecated command-line flag, which warns and is translated to its replacement, `new`.
 
     `value` is the word that stands for the flag's value in `new`; empty if the flag takes no value.
     """
@@ -85,9 +85,9 @@ class OldFlag(click.Option):
     def handle_parse_result(
         self, ctx: click.Context, opts: Any, args: list[str]
     ) -> tuple[Any, list[str]]:
-        """Replace this flag in `opts`, the values as written by the user."""
+        """Warn if this deprecated flag was given, and set its replacement in the parsed `opts`."""
         if self.name in opts:
-            _warn(f"{self.opts[0]} {self._value}".strip(), self._new)
+            _warn_deprecated(f"{self.opts[0]} {self._value}".strip(), self._new)
             given = opts.pop(self.name)
             for value in given if self._value else [""]:
                 self._set_new_options(ctx.command, opts, value)

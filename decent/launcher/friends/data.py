@@ -82,7 +82,7 @@ class Outgoing:
         roots = sorted({Path(os.path.abspath(each)) for each in paths})
         for root in roots:
             if self.name_of(root) is None:
-                self._add(root, arguments)
+                self._add_path(root, arguments)
         self.listing = msgspec.msgpack.encode(self.files)
 
     @property
@@ -91,14 +91,14 @@ class Outgoing:
         return digest_of_listing(self.listing) if self.files else ""
 
     def name_of(self, path: str | Path) -> str | None:
-        """Return the path at which others find a file or folder; None if it is not sent."""
+        """Return the path that a sent file or folder has on receiving machines; None if unsent."""
         absolute = Path(os.path.abspath(path))
         for root, name in self._names.items():
             if absolute.is_relative_to(root):
                 return (name / PurePosixPath(*absolute.relative_to(root).parts)).as_posix()
         return None
 
-    def _add(self, root: Path, arguments: Sequence[str]) -> None:
+    def _add_path(self, root: Path, arguments: Sequence[str]) -> None:
         shown = os.path.relpath(root) if root.is_relative_to(Path.cwd()) else root
         if not root.exists():
             raise ConfigError(f"--send {shown}: no such file or folder", remedy="check the path")
@@ -147,7 +147,7 @@ class Outgoing:
     def _add_file(self, source: Path) -> None:
         name = str(self.name_of(source))
         if not is_valid_name(name):
-            raise ConfigError(f"the name {name!r} cannot be sent", remedy="rename the file")
+            raise ConfigError(f"the file name {name!r} cannot be sent", remedy="rename the file")
         status = source.stat()
         with source.open("rb") as file:  # so a file that cannot be read is an error at once
             content = file.read() if status.st_size <= CHECKED_BYTES else b""
@@ -203,7 +203,7 @@ def path_in(folder: Path, name: str) -> Path:
     for part in name.split("/"):
         path = path / part
         if path.is_symlink():
-            raise DamagedFile(f"{path} is a link, so {name!r} is not written", remedy="remove it")
+            raise DamagedFile(f"cannot write {name!r}: {path} is a symlink", remedy="remove it")
     return path
 
 

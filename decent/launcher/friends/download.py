@@ -117,7 +117,7 @@ class Download:
             connection = relay.connect(next(places), code.token, f"{relay_name(code)}/0")
             if connection is not None:
                 with connection, suppress(_ConnectionLost):
-                    self._receive(_DownloadSession(connection, code.token))
+                    self._receive_missing_files(_DownloadSession(connection, code.token))
             if before != (self._done, self.received):
                 heard_s = time.perf_counter()
             if self._left is None or self._left:
@@ -167,7 +167,7 @@ class Download:
 
     # the files
 
-    def _receive(self, session: _DownloadSession) -> None:
+    def _receive_missing_files(self, session: _DownloadSession) -> None:
         if self._left is None:
             session.ask([])
             length = session.read_number()
@@ -177,7 +177,8 @@ class Download:
             self._load_file_list(listing)
         while self._left:
             batch = [
-                (index, file, self._file_to_resume_from(file)) for index, file in self._next_files()
+                (index, file, self._file_to_resume_from(file))
+                for index, file in self._next_batch_of_files()
             ]
             session.ask([_file_request(index, file, beginning) for index, file, beginning in batch])
             for _, file, beginning in batch:
@@ -190,7 +191,7 @@ class Download:
     def _max_listing_bytes(self) -> int:
         return max(1 << 28, LISTED_BYTES * sum(each.files for each in self._shipments))
 
-    def _next_files(self) -> Iterator[tuple[int, File]]:
+    def _next_batch_of_files(self) -> Iterator[tuple[int, File]]:
         return islice(self._left or (), BATCH)
 
     def _incomplete_path(self, file: File) -> Path:
@@ -219,7 +220,7 @@ class Download:
             shutil.copyfile(beginning, incomplete)
         with incomplete.open("r+b" if start else "w+b") as out:
 
-            def written() -> Iterator[memoryview]:
+            def write_and_yield_chunks() -> Iterator[memoryview]:
                 out.seek(start)
                 for piece in session.pieces(file.size - start):
                     out.write(piece)
@@ -227,7 +228,7 @@ class Download:
                     self._show_progress(out.tell())
                     yield piece
 
-            digest = digest_of(chain(pieces_of(out, start), written()))
+            digest = digest_of(chain(pieces_of(out, start), write_and_yield_chunks()))
             out.truncate(file.size)
         if digest != b"".join(session.pieces(DIGEST_BYTES)):
             incomplete.unlink()

@@ -148,8 +148,11 @@ class Entrance:
         self._router_address = self._ask_router(address_of_router) or ""
 
     def map_port_unless_nearby(self, friends: int, tell: Callable[[str], None]) -> None:
-        """Ask the router to forward the port after NEARBY_S, unless all `friends` have joined from
-        the local network by then. `tell` gets the result."""
+        """Ask the router to forward our port after a delay, unless all peers are in the LAN.
+
+        The delay is NEARBY_S, `friends` is the number of expected machines, and the callback `tell`
+        gets the result.
+        """
 
         def wait_and_map() -> None:
             own = {host for _, host in sockets.all_addresses()}
@@ -169,7 +172,7 @@ class Entrance:
 
     @property
     def may_map_later(self) -> bool:
-        """True if the port is not forwarded yet, and forwarding it would let friends in."""
+        """True if the port is not forwarded yet, and forwarding would let remote machines join."""
         return self.mapping is None and self._has_public_router
 
     @property

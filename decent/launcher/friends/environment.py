@@ -55,7 +55,7 @@ class Environment:
 
         Raises RuntimeFault if a library that the run needs cannot be installed.
         """
-        self._create()
+        self._create_venv()
         warnings = []
         if not self._install([*self._wanted, *self._others], self._versions, tell):
             # One of them may not exist for this system, or not in that version.
@@ -74,7 +74,7 @@ class Environment:
             self._complete.touch()
         return warnings
 
-    def _create(self) -> None:
+    def _create_venv(self) -> None:
         builder = venv.EnvBuilder(symlinks=not WINDOWS, with_pip=find_spec("pip") is None)
         builder.create(self.folder)
         own = next(self.folder.glob("Lib/site-packages" if WINDOWS else "lib/*/site-packages"))

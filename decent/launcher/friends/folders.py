@@ -28,7 +28,10 @@ WHAT_TRAINS = "script.file ", "script.module ", "script.command ", "task.name "
 
 
 def invited_folders(also: Path | None = None) -> list[Path]:
-    """Return the user's run folders that have an invitation, here or at `also`; newest first."""
+    """Return the user's run folders that contain an invitation, newest first.
+
+    They are searched for below the current folder, and at the path `also`.
+    """
     name = RunFolder(Path()).invitation.name
     found = [file.parent for pattern in PATTERNS for file in Path().glob(pattern + name)]
     if also is not None and RunFolder(also).invitation.is_file():
@@ -69,19 +72,21 @@ def folders_of_friend(run: str, also: Path | None = None) -> list[Path]:
 def latest_joined_run(also: Path | None = None) -> Code | None:
     """Return the invitation code of the run last joined here; None if that run has ended."""
     folder = next((each for each in invited_folders(also) if not has_invited(each)), None)
-    return None if folder is None or _has_ended(folder) else read_code(folder)
+    return None if folder is None or _has_run_ended(folder) else read_code(folder)
 
 
-def _has_ended(folder: Path) -> bool:
+def _has_run_ended(folder: Path) -> bool:
     return any(each.state == "done" for each in read_machines(folder))
 
 
 def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
-    """Yield the folders of the unfinished runs that began here with the script or task of `config`,
-    each with the settings that have changed since."""
+    """Yield (folder, changed settings) for each unfinished run of the same script or task.
+
+    Only runs that this machine started with an invitation count.
+    """
     for folder in invited_folders():
         with suppress(OSError, InputError):
-            if not has_invited(folder) or _has_ended(folder):
+            if not has_invited(folder) or _has_run_ended(folder):
                 continue
             if not RunFolder(folder).identity.is_file():
                 continue  # it was interrupted before it began
@@ -92,7 +97,10 @@ def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
 
 
 def latest_of_line(code: Code, also: Path | None = None) -> Code:
-    """Return the code of the latest local run that this invitation led to (see `successors`)."""
+    """Return `code`, updated to the newest run that a local folder has for this invitation.
+
+    An invitation stays valid when a new run replaces the old one (see `successors`).
+    """
     for known in filter(None, map(read_code, invited_folders(also))):
         if (known.first_name, known.token) == (code.first_name, code.token):
             return replace(code, name=known.name)
@@ -112,7 +120,7 @@ def read_terms(folder: Path, own: Member) -> Terms:
 
 
 def copy_state(earlier: Path, out: Path) -> None:
-    """Copy what a machine needs to continue from its `earlier` folder into a new one."""
+    """Copy the workers' checkpoints and the run's metadata from an `earlier` folder to `out`."""
     source = RunFolder(earlier)
     if source.workers.is_dir():
         logs = shutil.ignore_patterns(source.worker(0).log.name)  # they would be shown again

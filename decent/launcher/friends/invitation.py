@@ -46,8 +46,10 @@ FOR_TRAINING = {"torch", "transformers", "accelerate", "lightning", "pytorch-lig
 
 
 class Code(msgspec.Struct, frozen=True, array_like=True):
-    """Where a run can be joined: `HOST:PORT` of its rendezvous server, in the order in which they
-    are tried; the run's name there; and its token."""
+    """An invitation code: the rendezvous addresses, name and secret token of a run.
+
+    The addresses are HOST:PORT, in the order in which they are tried.
+    """
 
     addresses: tuple[str, ...]
     name: str
@@ -55,7 +57,7 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def run(self) -> str:
-        """The id of the run, which anybody may know. It is the same in all its codes."""
+        """The run's public id: a hash of its name and token."""
         return hashlib.sha256(f"run {self.name} {self.token}".encode()).hexdigest()[:16]
 
     @property
@@ -107,7 +109,7 @@ def _incomplete_invitation_error() -> ConfigError:
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """The source files that joining machines receive. It also says how they take part."""
+    """The source files and run options that the inviting machine sends to joining machines."""
 
     files: dict[str, bytes] = {}
     """contents by path in the project's folder"""
@@ -140,9 +142,9 @@ class Offer(msgspec.Struct, frozen=True):
         opened: Iterable[str] = (),
         terms: Offer | None = None,
     ) -> Offer:
-        """Return what other machines need for the run of `config`, whose script has `opened` these
-        files. The fields that say how they take part are those of `terms`.
+        """Collect the source files and requirements that joining machines need to run `config`.
 
+        `opened` are the files that the script has opened. Run options are copied from `terms`.
         Raises ConfigError if that cannot be sent.
         """
         if config.make_topology().keys:
@@ -166,9 +168,9 @@ class Offer(msgspec.Struct, frozen=True):
             arguments=arguments,
             import_path=project.import_path,
         )
-        return offer._with_data(data, words) if data and data.files else offer
+        return offer._with_data_files(data, words) if data and data.files else offer
 
-    def _with_data(self, data: Outgoing, words: Sequence[str]) -> Offer:
+    def _with_data_files(self, data: Outgoing, words: Sequence[str]) -> Offer:
         """Return this offer plus the files of `--send`; `words` are the script's arguments."""
         arguments = dict(self.arguments)
         for _, value in option_values(words):
@@ -335,9 +337,9 @@ def _check_module_in_project(module: str, modules: Container[str]) -> None:
 def received_tables(
     settings: Mapping[str, Any], offer: Offer, folder: Path = Path()
 ) -> dict[str, Any]:
-    """Return the tables of the configuration with these `settings`, which have dotted keys, and
-    with the received files in `folder`.
+    """Convert received `settings` with dotted keys into a nested configuration dict.
 
+    File paths point to the received files in `folder`.
     Settings that each machine chooses for itself are ignored. Raises DamagedFile if keys contradict
     each other.
     """

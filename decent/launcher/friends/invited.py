@@ -50,7 +50,7 @@ MOST_ADDRESSES = 10
 
 @dataclass(frozen=True)
 class Participant:
-    """This machine's part in a run with an invitation: it either `invites`, or has joined.
+    """This machine as a member of a run started with --invite: the inviter, or a guest.
 
     The script has the `arguments` on all machines, and further ones on some. Training from scratch
     begins when `wait_for` other machines are ready.
@@ -111,10 +111,10 @@ class Participant:
                 self.offering.open(self.code, out)
             connection.open()
             return driver.Driver(
-                self._setup(config), config, out, stored, connection, on_status
+                self._make_machine_setup(config), config, out, stored, connection, on_status
             ).run()
 
-    def _setup(self, config: Config) -> Setup:
+    def _make_machine_setup(self, config: Config) -> Setup:
         workers = config.make_topology().n
         return Setup(
             workers,
@@ -166,7 +166,7 @@ class _Connection:
         servers = self.mirror.servers
         servers.run = participant.code.name
         if participant.offering is None:
-            self._publish(participant.offer)
+            self._publish_source_files(participant.offer)
         self.poll(is_starting=True)
         self.mirror.start()
         own = (LOOPBACK, participant.entrance.server.port)
@@ -176,11 +176,11 @@ class _Connection:
         for place in (own, *participant.servers, *others):
             servers.keep_in_touch(place)
 
-    def _publish(self, offer: Offer) -> None:
+    def _publish_source_files(self, offer: Offer) -> None:
         write_stored(self._files.offer, msgspec.to_builtins(offer))
         self._own.documents[OFFER] = self.mirror.servers.add_document(offer.pack())
 
-    def _poll_offering(self, offering: Offering) -> None:
+    def _publish_sources_when_ready(self, offering: Offering) -> None:
         code = self._participant.code
         servers = [link.place for link in self.mirror.servers.in_use]
         for place in {*servers} - self._told if code.name != code.first_name else ():
@@ -188,7 +188,7 @@ class _Connection:
                 self._told.add(place)
         offer = offering.poll(self._own.state in ("ready", "training", "merging"), servers)
         if offer is not None:
-            self._publish(offer)
+            self._publish_source_files(offer)
 
     def poll(self, is_starting: bool) -> None:
         participant = self._participant
@@ -200,7 +200,7 @@ class _Connection:
         for place in announced_servers(participant.network, participant.code):
             self.mirror.servers.keep_in_touch(place)
         if participant.offering is not None:
-            self._poll_offering(participant.offering)
+            self._publish_sources_when_ready(participant.offering)
         self._reception.poll(participant.line)
         with self.mirror.lock:
             self._removals.poll()

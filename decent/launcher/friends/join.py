@@ -63,10 +63,10 @@ def find_run(
     known: Sequence[Member] = (),
     tell: Callable[[str], None] = lambda text: None,
 ) -> FoundRun:
-    """Find the run that an invitation `code` leads to. It is looked for at the code's addresses, in
-    the local `network`, and at the machines that are `known` from an earlier visit. `tell` shows
-    what it waits for.
+    """Locate the run of an invitation `code`, and fetch its settings and source files.
 
+    It tries the code's addresses, the local `network`, and the machines that are `known` from an
+    earlier join. The callback `tell` shows the progress.
     Raises NobodyThere; HasSuccessor; RuntimeFault if the run has ended; ConfigError if it has
     another version of decent.
     """
@@ -78,7 +78,7 @@ def find_run(
 
 
 class _RunSearch:
-    """Listens to the servers of a run, without being one of its machines."""
+    """Reads a run's description from its rendezvous servers, before this machine joins."""
 
     def __init__(self, code: Code, network: LocalNetwork, known: Sequence[Member]) -> None:
         self.servers = Servers(code.name, code.token, "", self._on_message)
@@ -108,7 +108,7 @@ class _RunSearch:
 
     def run(self, tell: Callable[[str], None]) -> FoundRun:
         began_s = time.perf_counter()
-        are_public = {_is_public(host) for host, _ in places_in(self._code.addresses)}
+        are_public = {_is_public_host(host) for host, _ in places_in(self._code.addresses)}
         is_behind_router = len(are_public) == 2 and not self._roster.others
         end_s = began_s + (ROUTER_S if is_behind_router else SEARCH_S)
         has_server = False
@@ -195,7 +195,7 @@ class _RunSearch:
             "the machine that invited you is off, anybody who still trains can print an invitation "
             f"with `decent invite`. {FIREWALL} there"
         )
-        if places and not any(_is_public(host) for host, _ in places):
+        if places and not any(_is_public_host(host) for host, _ in places):
             host, port = places[0]
             error.advice = (
                 "This invitation only works in the network of the person who has invited you.\n"
@@ -204,8 +204,11 @@ class _RunSearch:
         return error
 
 
-def _is_public(host: str) -> bool:
-    """Return whether any machine can reach this host. A router usually blocks IPv6."""
+def _is_public_host(host: str) -> bool:
+    """Return whether `host` is a public IPv4 address or a host name.
+
+    IPv6 does not count, because routers usually block it.
+    """
     with suppress(ValueError):
         address = ip_address(host.strip("[]"))
         return address.version == 4 and address.is_global

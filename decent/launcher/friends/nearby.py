@@ -74,7 +74,7 @@ class Reception:
         answer = self._typed_answer() if waiting else ""
         for number, newcomer in waiting.items():
             is_yes = answer == number or (answer in ("y", "yes") and len(waiting) == 1)
-            if is_yes or self._request_file(number).with_suffix(ACCEPTED).exists():
+            if is_yes or self._join_request_path(number).with_suffix(ACCEPTED).exists():
                 newcomer.answer(str(code))
                 _print_notice(f"{newcomer.name} is let in")
             elif answer in ("n", "no"):
@@ -84,7 +84,9 @@ class Reception:
     def _show_join_request(self, newcomer: Newcomer) -> None:
         number = newcomer.number
         self._shown[number] = newcomer
-        write_atomic(self._request_file(number), f"{newcomer.name} at {newcomer.host}".encode())
+        write_atomic(
+            self._join_request_path(number), f"{newcomer.name} at {newcomer.host}".encode()
+        )
         terminal.typed_text()  # what was typed before is no answer to this
         self._typed = ""
         how = "run:\n  " + shell.quote("decent", "invite", str(self._out), "--accept", number)
@@ -103,10 +105,10 @@ class Reception:
 
     def _forget_join_request(self, number: str) -> None:
         del self._shown[number]
-        self._request_file(number).unlink(missing_ok=True)
-        self._request_file(number).with_suffix(ACCEPTED).unlink(missing_ok=True)
+        self._join_request_path(number).unlink(missing_ok=True)
+        self._join_request_path(number).with_suffix(ACCEPTED).unlink(missing_ok=True)
 
-    def _request_file(self, number: str) -> Path:
+    def _join_request_path(self, number: str) -> Path:
         return RunFolder(self._out).newcomers / number
 
 
@@ -117,7 +119,7 @@ def waiting_newcomers(out: Path) -> dict[str, str]:
 
 
 def accept(out: Path, number: str) -> None:
-    """Let the newcomer with this number join the run in `out`."""
+    """Accept the join request with the confirmation code `number`, for the run in `out`."""
     (RunFolder(out).newcomers / number).with_suffix(ACCEPTED).touch()
 
 

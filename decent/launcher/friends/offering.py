@@ -80,8 +80,11 @@ class Offering:
             self._upload.close()
 
     def poll(self, has_started: bool, relays: Iterable[Place]) -> Offer | None:
-        """Return the files to offer, once, when the script has started or timed out; else None.
-        Raises ConfigError if the script has opened a file with a secret."""
+        """Return the source files for joining machines once their list is complete; else None.
+
+        They are returned only once: when the script has started, or after a timeout. Raises
+        ConfigError if the script has opened a file with a secret.
+        """
         if self._upload is not None:
             self._upload.wait_at(relays)
         is_due = time.perf_counter() >= self._due_s

@@ -63,11 +63,14 @@ class Project:
             self.add(file)
 
     def add(self, file: Path) -> str:
-        """Add a file, and return its path in the folder. Raises ConfigError if it is elsewhere."""
+        """Add a file to be sent, and return its path relative to the project's folder.
+
+        Raises ConfigError if the file is outside that folder.
+        """
         name = self._path_in_project(file)
         if name is None:
             raise ConfigError(
-                f"an invitation sends files in {self._folder}, but this run needs {file.resolve()}",
+                f"this run needs {file.resolve()}, but --invite sends only files in {self._folder}",
                 remedy=f"copy it into that folder, or {START_EACH}",
             )
         if name not in self.files:
@@ -117,7 +120,7 @@ class Project:
         """Return the folder from which Python imports a top-level module of the user's own."""
         if name not in self._packages:
             package = _find_package(name)
-            if package is not None and (name == self._command or _is_like_library(package)):
+            if package is not None and (name == self._command or _is_large_or_compiled(package)):
                 self._large.append(package)
                 package = None
             self._packages[name] = package
@@ -153,7 +156,7 @@ class Project:
             return True
         if file.suffix == ".json":
             is_named = "/" not in name or ABOUT_SETTINGS.search(name)
-            if not (is_named and _is_table_of_settings(file)):
+            if not (is_named and _looks_like_config_file(file)):
                 return False
         elif file.suffix not in SETTINGS or file.stat().st_size > MAX_BYTES / 10:
             return False
@@ -189,12 +192,12 @@ def settings_files(arguments: Sequence[str]) -> Iterator[str]:
         if not os.path.isfile(file):
             continue
         may_be_settings = file.suffix == ".json" and ("config" in option or not option)
-        if file.suffix in (*SETTINGS, ".py") or (may_be_settings and _is_table_of_settings(file)):
+        if file.suffix in (*SETTINGS, ".py") or (may_be_settings and _looks_like_config_file(file)):
             yield value
 
 
-def _is_table_of_settings(file: Path) -> bool:
-    """Return whether a JSON file is a short table without long lists, as settings are."""
+def _looks_like_config_file(file: Path) -> bool:
+    """Return whether a JSON file looks like a configuration: a small object without long lists."""
     if file.stat().st_size >= 20_000:
         return False
     try:
@@ -216,7 +219,7 @@ def _find_package(name: str) -> Path | None:
     return None
 
 
-def _is_like_library(package: Path) -> bool:
+def _is_large_or_compiled(package: Path) -> bool:
     """Return whether a package is too large to be sent, or has compiled parts."""
     if package.is_file():
         return package.suffix != ".py"

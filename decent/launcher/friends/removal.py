@@ -17,14 +17,14 @@ from decent.runtime.shared.endpoints import REMOVED, Endpoint, Endpoints
 
 
 def ask_to_remove(out: Path, name: str) -> Member:
-    """Ask the run in `out` to remove the machine with this name, and return it.
+    """Ask the run in `out` to remove the machine called `name`; return that machine's record.
 
     Raises ConfigError if there is not exactly one, or this machine has not invited.
     """
     machines = read_machines(out)
     if not any(each.here and 0 in each.workers for each in machines):
         raise ConfigError(
-            "only the machine that has invited can remove another one",
+            "only the machine that has invited the others can remove a machine from the run",
             remedy=f"to leave the run yourself: decent leave {out}",
         )
     others = [each for each in machines if not each.here]

@@ -57,8 +57,10 @@ class Library(msgspec.Struct, frozen=True):
 
 
 class Data(msgspec.Struct, frozen=True):
-    """A `path` that exists at the machine that invites, and that its script names. The script's
-    `option`, such as --data, replaces it."""
+    """A data path that the script uses on the inviting machine.
+
+    `option` is the script's option that overrides the path, such as --data.
+    """
 
     path: str
     option: str = ""
@@ -85,7 +87,7 @@ class Requirements(msgspec.Struct, frozen=True):
             required.update(EXTRAS["finetune"])
         named = (required | project.imports.libraries) - {"decent"}
         libraries = [*_describe_libraries(sorted(filter(_is_installed, named)), required)]
-        libraries += _further_libraries(project.libraries - named, libraries)
+        libraries += _libraries_beyond_dependencies(project.libraries - named, libraries)
         needed = _with_dependencies(each.distribution for each in libraries) - _own_dependencies()
         data = [*_find_data(project.files, config.script.arguments)]
         for file in project.left_out:
@@ -100,7 +102,7 @@ class Requirements(msgspec.Struct, frozen=True):
             settings={name: str(options[name]) for name in own if options.get(name)},
             needs_settings=is_finetune,
             versions=sorted(
-                f"{name}=={_version_of(name)}" for name in needed if _is_in_index(name)
+                f"{name}=={_version_of(name)}" for name in needed if _is_from_package_index(name)
             ),
         )
 
@@ -187,13 +189,15 @@ def _describe_libraries(modules: Sequence[str], required: set[str]) -> Iterator[
         if not _version_of(module):
             by_module = by_module or metadata.packages_distributions()  # takes a second
             names = [*{*by_module.get(module, [])}]
-        if len(names) != 1 or not _is_in_index(names[0]):
+        if len(names) != 1 or not _is_from_package_index(names[0]):
             yield Library(module, module in required)
         else:
             yield Library(module, module in required, names[0], _version_of(names[0]))
 
 
-def _further_libraries(modules: Collection[str], known: Sequence[Library]) -> list[Library]:
+def _libraries_beyond_dependencies(
+    modules: Collection[str], known: Sequence[Library]
+) -> list[Library]:
     """Return the libraries of `modules` that pip would not already install as dependencies."""
     public = sorted(each for each in modules if each[:1] != "_" and _is_installed(each))
     found = {canonicalize_name(e.distribution): e for e in _describe_libraries(public, set())}
@@ -210,7 +214,7 @@ def _own_dependencies() -> set[str]:
 
 
 def _with_dependencies(distributions: Iterable[str]) -> set[str]:
-    """Return these distributions and all that they need, without extras."""
+    """Return these installed packages and their transitive dependencies, without extras."""
     found: set[str] = set()
     left = [*filter(None, distributions)]
     while left:
@@ -236,7 +240,7 @@ def _dependencies_of(distribution: str) -> list[str] | None:
     return names
 
 
-def _is_in_index(distribution: str) -> bool:
+def _is_from_package_index(distribution: str) -> bool:
     return not metadata.distribution(distribution).read_text("direct_url.json")
 
 
@@ -278,8 +282,11 @@ def _how_to_install(libraries: Sequence[Library]) -> str:
 
 
 def data_name(file: Path, sources: Collection[str]) -> str | None:
-    """Return the path to report for a data file: its outermost folder without `sources`, or else
-    the file itself. None if it is in a hidden folder, such as a cache."""
+    """Return the outermost folder around a data file that contains none of the `sources`.
+
+    Without such a folder, return the file's own path. Return None for a file in a hidden folder,
+    such as a cache.
+    """
     if not file.is_relative_to(Path.cwd()):
         return str(file)
     path = file.relative_to(Path.cwd())

@@ -25,19 +25,19 @@ def new_code(before: Code) -> Code:
 def announce(code: Code, server: Place) -> bool:
     """Tell a server to redirect the invitation to this run. Return whether it has answered."""
     text = seal(code.name, code.first_name, code.token)
-    return _ask(code, server, text, ALL_KNOWN) is not None
+    return _query_redirects(code, server, text, ALL_KNOWN) is not None
 
 
 def latest(code: Code, server: Place) -> Code:
     """Ask a server which run the invitation leads to now, and return that run's code."""
-    for sealed in _ask(code, server, "", 0) or ():
+    for sealed in _query_redirects(code, server, "", 0) or ():
         name = unseal(sealed, code.first_name, code.token)
         if name is not None:
             return replace(code, name=name)
     return code
 
 
-def _ask(code: Code, server: Place, text: str, since: int) -> list[str] | None:
+def _query_redirects(code: Code, server: Place, text: str, since: int) -> list[str] | None:
     location = "inviter" if text else ""
     request = Request(f"{code.first_name}/latest", (), location, text=text, since=since)
     with suppress(OSError), closing(RendezvousClient(*server, code.token)) as client:

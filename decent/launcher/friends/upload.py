@@ -75,7 +75,7 @@ class Upload:
         self._thread.start()
 
     def wait_at(self, relays: Iterable[Place]) -> None:
-        """Let others connect through these relays, too."""
+        """Register this data server at the `relays`, so that others can download through them."""
         own = LOOPBACK, self._listener.getsockname()[1]
         for place in {*relays} - self._tunnels.keys():
             self._tunnels[place] = Tunnels(place, self._code.token, relay_name(self._code), 0, own)
@@ -119,10 +119,10 @@ class Upload:
                 start = 0
             writer.write(start.to_bytes(8))
 
-            def sent() -> Iterator[bytes]:
+            def send_and_yield_chunks() -> Iterator[bytes]:
                 for piece in pieces_of(file, size - start):
                     writer.write(piece)
                     yield piece
 
             file.seek(0)
-            writer.write(digest_of(chain(pieces_of(file, start), sent())))
+            writer.write(digest_of(chain(pieces_of(file, start), send_and_yield_chunks())))

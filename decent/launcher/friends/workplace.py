@@ -70,13 +70,15 @@ class Workplace:
 
     @property
     def settings(self) -> list[str]:
-        """KEY=VALUE for the options of a task that name received data."""
+        """KEY=VALUE overrides that point the task's data options to the downloaded files."""
         named = self._offer.data_of_task.items()
         return as_settings({f"task.options.{key}": str(self.folder / name) for key, name in named})
 
     def fill(self, tell: Callable[[str], None]) -> None:
-        """Bring all that the script needs into its folder, once the user has agreed. `tell` shows
-        the progress."""
+        """Put the source files and data into the folder in which the script will run.
+
+        Call it only after the user has consented. The callback `tell` shows the progress.
+        """
         if not self._is_apart:
             return
         self.folder.mkdir(parents=True, exist_ok=True)

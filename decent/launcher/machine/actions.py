@@ -9,7 +9,7 @@ from decent.worker import Span
 
 @dataclass(frozen=True)
 class Say:
-    """Show a line to the user."""
+    """An action that tells the driver to print a line for the user."""
 
     text: str
 
@@ -23,14 +23,14 @@ class Claim:
 
 @dataclass(frozen=True)
 class SetAside:
-    """Move the files of this worker out of the way, because another machine runs it now."""
+    """An action that archives a worker's files, because another machine runs that worker now."""
 
     worker: int
 
 
 @dataclass(frozen=True)
 class KeepModel:
-    """Keep a copy of the stored model, because the next start replaces it."""
+    """An action that backs up the saved model before the next start overwrites it."""
 
 
 @dataclass(frozen=True)

@@ -50,7 +50,7 @@ class Attempt:
     # the first step
 
     def wait_before_first_step(self, now_s: float) -> Wait | None:
-        """Return what the workers wait for; None if they may train."""
+        """Return why the workers must wait before their first step; None if they may train."""
         peers = self._now.peers
         wait = None
         if self._start.follows:

@@ -18,7 +18,7 @@ GATHER_S = 5.0
 
 
 class Choice(NamedTuple):
-    """How the workers `start`, and for how many steps their initial model has been `trained`.
+    """A decision on how to start the workers, with the step count of their initial model.
 
     `cut` is described at `Member.first_cut`. The `lines` are for the user.
     """
@@ -120,7 +120,7 @@ def _follow_leader(now: Situation, leader: Member) -> Choice | Wait:
     """Choose to continue with the `leader`'s model, or wait until the leader has started."""
     trained = training_of(leader)
     cut = leader.first_cut
-    if cut is not None and _can_start_with(now, leader, cut):
+    if cut is not None and _can_resume_with_leader(now, leader, cut):
         return Choice(Start(leader.run, covering(now.stored.spans, cut)), trained, cut)
     has_described_model = leader.state != "starting"  # which a friend's worker compares with
     if leader.run and (now.setup.is_assigned or has_described_model):
@@ -128,9 +128,11 @@ def _follow_leader(now: Situation, leader: Member) -> Choice | Wait:
     return Wait(f"waiting until {leader.name}, which has the model, has started", quiet_s=1.0)
 
 
-def _can_start_with(now: Situation, leader: Member, cut: int) -> bool:
-    """Return whether this machine can start from the same checkpoint number, `cut`, as `leader`.
-    Then it need not read a model, and keeps the state of its optimizer."""
+def _can_resume_with_leader(now: Situation, leader: Member, cut: int) -> bool:
+    """Return whether this machine can resume at the `leader`'s checkpoint number, `cut`.
+
+    Then it need not copy a model, and keeps the state of its optimizer.
+    """
     generation = [each for each in now.roster.others if each.run == leader.run]
     if not now.setup.is_assigned:
         return False

@@ -31,8 +31,11 @@ class Lineage:
     def update(
         self, steps: int, peers: Sequence[Member], exchanged_s: Mapping[int, float], now_s: float
     ) -> None:
-        """Update the model's step count from the local `steps` since the workers started, and from
-        the `peers` that have exchanged with us. `exchanged_s` has the latest exchange by worker."""
+        """Update how many training steps the model contains, from local steps and from peers.
+
+        `steps` counts since the workers started. `exchanged_s` has the time of the latest exchange
+        with each worker.
+        """
         own = self._own
         for peer in peers:
             offered = self._offered.get(peer.id)
@@ -56,7 +59,7 @@ class Lineage:
 
 
 def trained_at(milestones: Sequence[tuple[int, int]], step: int) -> int:
-    """Return the training steps, including peers', behind a machine's model at its own `step`.
+    """Return how many steps of training, including peers', a model had at the local `step`.
 
     Folders of earlier releases have no milestones. Then the step has to do.
     """

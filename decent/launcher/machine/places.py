@@ -74,7 +74,7 @@ class Search:
 def free_places(
     places: Sequence[int], own: Member, others: Sequence[Member], present: Sequence[Member]
 ) -> list[int]:
-    """Return the worker numbers in `places` that no online machine has, best for `own` first.
+    """Return the unused worker numbers in `places`, in the order that machine `own` prefers.
 
     The best is its former place. Next come those whose machines are needed least if they return: a
     checkpoint can only be used at the place where it was taken. Of two machines that return to the
@@ -105,9 +105,9 @@ def is_removed(own: Member, others: Sequence[Member], removed: set[str]) -> bool
     if own.id in removed:
         return True
     inviters = [each.id for each in (own, *others) if 0 in each.workers]
-    computers = {*map(_computer_of, removed)} - {*map(_computer_of, inviters)}
-    return not own.visits and _computer_of(own.id) in computers
+    computers = {*map(_computer_id, removed)} - {*map(_computer_id, inviters)}
+    return not own.visits and _computer_id(own.id) in computers
 
 
-def _computer_of(id: str) -> str:
+def _computer_id(id: str) -> str:
     return id.partition("-")[0]

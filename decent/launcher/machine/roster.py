@@ -40,7 +40,7 @@ class Roster:
 
     @property
     def status_s(self) -> float:
-        """The time between two statuses of a machine."""
+        """The interval in seconds at which each machine sends its status (heartbeat)."""
         return STATUS_S * max(1.0, len(self._members) / FEW_MACHINES)
 
     def advance(self, now_s: float) -> None:
@@ -62,7 +62,7 @@ class Roster:
         self._update_lists()
 
     def confirm(self, workers: Iterable[int]) -> None:
-        """Keep silent machines from timing out while our workers exchange with their `workers`.
+        """Treat exchanges with `workers` as heartbeats, so that their machines do not time out.
 
         This does not apply to a machine whose worker number another one has taken.
         """

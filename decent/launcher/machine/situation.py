@@ -23,7 +23,7 @@ class Wait(NamedTuple):
 
 @dataclass
 class Situation:
-    """What a machine decides from: its settings, its status, the others', and its checkpoints."""
+    """The inputs to a machine's start decisions: settings, all machines' statuses, checkpoints."""
 
     setup: Setup
     own: Member

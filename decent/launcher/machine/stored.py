@@ -17,8 +17,10 @@ Spans = Mapping[int, Sequence[tuple[int, int]]]
 
 @dataclass(frozen=True)
 class Stored:
-    """What a run folder has: the recent checkpoints of its workers, and the run's `step` at the
-    newest one. `run` is the name in its run.json."""
+    """The recent checkpoints of the workers in a run folder.
+
+    `step` is the run's step at the newest checkpoint, and `run` is the name in run.json.
+    """
 
     run: str = ""
     spans: Spans = field(default_factory=dict)

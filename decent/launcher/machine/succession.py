@@ -85,7 +85,7 @@ def choose_leader(own: Member, present: Sequence[Member]) -> Member | None:
 
 
 def can_resume_together(own: Member, leader: Member) -> bool:
-    """Return whether the checkpoints of two machines are of about the same moment of one run.
+    """Return whether machine `own` has checkpoints of the `leader`'s run that are not far behind.
 
     Their numbers do not tell: machines that cannot reach each other count on by themselves.
     """
@@ -112,7 +112,7 @@ def superseded_by(run: str, trained: int, rivals: Sequence[Member]) -> Member | 
 
 
 def reason_of_end(others: Sequence[Member], present: Sequence[Member]) -> str:
-    """Return why it is too late to join, or an empty text."""
+    """Return why it is too late to join the run; an empty string if it is not."""
     merging = [each for each in present if each.state == "merging"]
     done = [each for each in others if each.state == "done"]
     if merging:

@@ -44,7 +44,7 @@ NORM = 1e-5
 
 @dataclass
 class OneSidedChunk:
-    """A chunk that only one end mixed, for example because the other end has died."""
+    """A parameter chunk that only one of two exchanging workers applied, as when its peer died."""
 
     exchange: ChunkKey
     s: float
@@ -119,11 +119,13 @@ def audit(entries: Mapping[int, Iterable[Entry]], elsewhere: Collection[int] = (
     _check_edges(ledgers, report, elsewhere)
     report.findings += [each for ledger in all_ for each in ledger.findings]
     report.findings += _check_merges(ledgers)
-    report.findings += _check_means(ledgers)
+    report.findings += _check_averaging_rounds(ledgers)
     report.findings += _check_updates(ledgers)
     report.findings.sort(key=lambda finding: finding.s)
     if spaces:
-        _check_total(ledgers, conserved_projection(np.zeros_like(spaces[0]), *spaces), report)
+        _check_sum_of_states(
+            ledgers, conserved_projection(np.zeros_like(spaces[0]), *spaces), report
+        )
     return report
 
 
@@ -144,7 +146,7 @@ def _check_edges(ledgers: Ledgers, report: AuditReport, elsewhere: Collection[in
 
 
 def _check_chunk(key: ChunkKey, ledgers: Ledgers, edge: EdgeBalance, report: AuditReport) -> None:
-    """Compare what both ends of an exchange say about one chunk."""
+    """Check that two workers' records of the same exchanged parameter chunk agree."""
     ends = [ledgers[end] for end in key.ends if end in ledgers]
     chunks = {ledger.worker: ledger.chunks[key] for ledger in ends if key in ledger.chunks}
     moved = [recorded.moved for recorded in chunks.values()]
@@ -228,7 +230,7 @@ def _check_merges(ledgers: Ledgers) -> Iterator[Finding]:
                 yield Finding(what, [me], each.s, off, bound)
 
 
-def _check_means(ledgers: Ledgers) -> Iterator[Finding]:
+def _check_averaging_rounds(ledgers: Ledgers) -> Iterator[Finding]:
     """Check that each averaging round left the weighted sum of the models unchanged."""
     told: dict[tuple[int, tuple[int, ...]], dict[int, Mean]] = {}
     for ledger in ledgers.values():
@@ -265,16 +267,18 @@ def _check_updates(ledgers: Ledgers) -> Iterator[Finding]:
                 yield Finding(what, [worker, ledger.worker], entry.s, off, bound)
 
 
-def _mean_preserves_total(mean: Mean, closed: Ledgers) -> bool:
-    """Return whether an averaging round must preserve the sum of the models: all its workers have
-    recorded it in complete ledgers, with equal weights."""
+def _round_preserves_model_sum(mean: Mean, closed: Ledgers) -> bool:
+    """Return whether an averaging round is expected to preserve the sum of the models.
+
+    It is if all its workers have recorded it in complete ledgers, with equal weights.
+    """
     told = [ledger for ledger in closed.values() if mean.number in ledger.means]
     told = [ledger for ledger in told if ledger.means[mean.number].among == mean.among]
     alike = len({ledger.means[mean.number].weight for ledger in told}) == 1
     return alike and {ledger.worker for ledger in told} >= {*mean.among}
 
 
-def _check_total(ledgers: Ledgers, space: Sums, report: AuditReport) -> None:
+def _check_sum_of_states(ledgers: Ledgers, space: Sums, report: AuditReport) -> None:
     """Check that the sum of the workers' states equals their initial sum plus their local steps.
 
     Only workers with complete ledgers count, and the changes by other workers are subtracted.
@@ -294,7 +298,9 @@ def _check_total(ledgers: Ledgers, space: Sums, report: AuditReport) -> None:
             if key.chunk in ledger.kept and (key in excused or not closed.keys() >= {*key.ends})
         ]
         moved = ledger.last.held - ledger.opened.held - ledger.steps - ledger.moved_by(outside)
-        lost = [each for each in ledger.means.values() if not _mean_preserves_total(each, closed)]
+        lost = [
+            each for each in ledger.means.values() if not _round_preserves_model_sum(each, closed)
+        ]
         moved -= ledger.moved_by_means(lost)
         total += combinations @ moved
         report.bound += ledger.bound

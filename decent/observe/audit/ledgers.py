@@ -36,7 +36,7 @@ WorkerEpoch = tuple[int, int]
 
 
 class ChunkKey(NamedTuple):
-    """Identifies a chunk of an exchange, in the ledgers of both ends."""
+    """Identifies a parameter chunk of one exchange in the ledgers of both workers."""
 
     initiator: int
     responder: int
@@ -59,7 +59,10 @@ class ChunkKey(NamedTuple):
 
 @dataclass
 class RecordedChunk:
-    """One worker's record of an exchanged chunk: at time `s`, buffer k changed by mix[k]·moved."""
+    """One worker's ledger record of a parameter chunk that it has exchanged.
+
+    At time `s`, the checksums of state buffer k changed by mix[k]·moved.
+    """
 
     s: float
     mix: Sums  # [S]
@@ -174,7 +177,7 @@ class WorkerLedger:
         for each in (entry.steps, entry.expected, entry.held, entry.worst.off):
             check_shape(each, *self.steps.shape)
         if not np.isfinite(check_shape(entry.conserved, *2 * [len(self.steps)])).all():
-            raise ValueError("the projection has numbers that are not finite")
+            raise ValueError("the ledger entry's projection matrix contains NaN or infinity")
         self.findings += self._check_balance(entry)
         self.steps = self.steps + entry.steps
         self.bound += self._rounding_bound(entry)
@@ -229,7 +232,7 @@ def largest_magnitude(values: Any) -> float:
 
 
 def check_shape(sums: Sums, *shape: int) -> Sums:
-    """Return `sums`. Raises ValueError if they have another shape."""
+    """Return the checksum array `sums`. Raises ValueError unless it has the given `shape`."""
     if sums.shape != shape:
         raise ValueError(f"the sums have the shape {sums.shape} instead of {shape}")
     return sums
@@ -260,7 +263,8 @@ def _open_ledger(worker: int, entry: schema.Opened, before: Ledgers) -> WorkerLe
     first = next(iter(before.values()), None)
     if first is not None and first.opened.slots != entry.slots:
         raise ValueError(
-            f"the slots are {entry.slots}, but worker {first.worker} has {first.opened.slots}"
+            f"this ledger lists the state buffers {entry.slots}, but the ledger of worker "
+            f"{first.worker} lists {first.opened.slots}"
         )
     return WorkerLedger(entry)
 

@@ -46,7 +46,7 @@ def check_models(run: Path, ledgers: Ledgers, merges: Merges) -> Found:
     """Yield a finding for each model that does not match the ledgers. Raises DamagedFile for an
     unreadable file."""
     for path in sorted(run.glob("merged*.safetensors")):
-        yield from _check_merged(run, path, ledgers, merges)
+        yield from _check_merged_model(run, path, ledgers, merges)
     for worker in RunFolder(run).existing_workers():
         if not worker.model.exists():
             continue
@@ -56,7 +56,7 @@ def check_models(run: Path, ledgers: Ledgers, merges: Merges) -> Found:
             yield Finding(f"{worker.model.relative_to(run)} is the model of worker {owner}")
 
 
-def _check_merged(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Found:
+def _check_merged_model(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Found:
     """Compare a merged model's file with the checksums that workers recorded at the merge."""
     name = path.relative_to(run)
     if not merges:
@@ -72,7 +72,7 @@ def _check_merged(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Fo
         yield Unchecked(f"{name} was not compared: the ledgers do not record the size of a chunk")
         return
     vector = _read_parameters(path)
-    sums = _probe_sums(run, opened, vector)
+    sums = _model_checksums(run, opened, vector)
     off = min(largest_magnitude(merge.after - sums) for merge in merges.values())
     bound = _rounding_bound(opened, vector, max(merge.size for merge in merges.values()))
     if vector.values.size == opened.values and off <= bound:
@@ -83,7 +83,7 @@ def _check_merged(run: Path, path: Path, ledgers: Ledgers, merges: Merges) -> Fo
         yield Unchecked(f"{name} was not compared: it does not record the order of its parameters")
 
 
-def _probe_sums(run: Path, opened: Opened, vector: _FlatParameters) -> Sums:
+def _model_checksums(run: Path, opened: Opened, vector: _FlatParameters) -> Sums:
     """Return a model's checksums: its projections on the random vectors that the ledger uses."""
     assert opened.chunk is not None
     seed = opened.seed
@@ -107,7 +107,7 @@ def _is_parameter_order_right(run: Path, opened: Opened, merges: Merges) -> bool
         path = RunFolder(run).worker(me).model
         if path.is_file():
             vector = _read_parameters(path)
-            off = largest_magnitude(merge.before - _probe_sums(run, opened, vector))
+            off = largest_magnitude(merge.before - _model_checksums(run, opened, vector))
             if off <= _rounding_bound(opened, vector, merge.size):
                 return True
     return False
@@ -118,8 +118,11 @@ def _is_parameter_order_right(run: Path, opened: Opened, merges: Merges) -> bool
 
 @dataclass
 class _FlatParameters:
-    """A model's flattened parameters. `coarse` is the relative precision of their 16-bit dtype, or
-    0. `ordered` says whether the file records their order."""
+    """A model's parameters, flattened into one vector.
+
+    `coarse` is the relative precision of their 16-bit dtype, or 0. `ordered` says whether the file
+    records their order.
+    """
 
     values: Array
     coarse: float
@@ -140,7 +143,7 @@ class _ModelFile:
         self._file = file
 
     def type_of(self, name: str) -> str:
-        """Return the type of a tensor's numbers, such as "F32"."""
+        """Return a tensor's dtype, such as "F32"."""
         return str(self._file.get_slice(name).get_dtype())
 
     def __getitem__(self, name: str) -> Array:
@@ -163,8 +166,10 @@ def _open_model(path: Path) -> Iterator[_ModelFile]:
 
 
 def _read_parameters(path: Path) -> _FlatParameters:
-    """Return the parameters in a run's model, in their order: that recorded, or else the usual one,
-    in which layers are numbered and a weight comes before its bias."""
+    """Read a model file, and flatten its parameters into one vector.
+
+    If the file records no order, layers are sorted by number, and a weight comes before its bias.
+    """
     with _open_model(path) as model:
         ties = json.loads(model.texts.get(ALIASES, "{}"))
         recorded = [ties.get(name, name) for name in json.loads(model.texts.get(ORDER, "[]"))]

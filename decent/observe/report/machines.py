@@ -14,7 +14,7 @@ ENDS = {"left": "o", "stopped": "s", "lost": "X", "failed": "v", "removed": "P"}
 
 
 def machines_section(run: Run, says_work: bool = True) -> str:
-    """Return the table of the machines; empty if the run has only one."""
+    """Return the HTML table of a run's machines; empty for a single-machine run."""
     if not run.machines:
         return ""
     work = machines.describe_total_work(run.machines)

@@ -37,7 +37,7 @@ class Plot:
 
 
 class OverSteps(NamedTuple):
-    """A plot over the local steps.
+    """The specification of a plot of metrics against training steps.
 
     It shows the first of `measures` that a run has. With `together`, a plot of one run shows all.
     """
@@ -85,11 +85,11 @@ OVER_STEPS = (
 
 
 def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
-    """Return the plot of a measure over the local steps."""
+    """Plot a metric against the workers' training steps."""
     several = len(runs) > 1
     groups: dict[str, list[Curve]] = {}  # label → curves of the workers
     for run in runs:
-        known = {name: _curves_of_measure(run, name) for name in plot.measures}
+        known = {name: _curves_of_metric(run, name) for name in plot.measures}
         names = [name for name, found in known.items() if found]
         if several or not plot.together:
             names = names[:1]
@@ -130,8 +130,8 @@ def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
     return Plot(plot.title, caption, draw)
 
 
-def _curves_of_measure(run: Run, measure: str) -> list[Curve]:
-    """Return the curves of a measure that have at least two points."""
+def _curves_of_metric(run: Run, measure: str) -> list[Curve]:
+    """Return a run's curves of the metric `measure` that have at least two points."""
     return [each for each in run.curves if each.measure == measure and len(each.steps) > 1]
 
 
@@ -140,7 +140,7 @@ def _draw_curves(axes: Any, curves: Sequence[Curve], label: str, number: int) ->
 
     `number` selects the colour; lines are dashed when all colours are used up.
     """
-    steps, values = _on_common_steps(curves)
+    steps, values = _resample_curves(curves)
     round_, colour = divmod(number, len(style.CYCLE))
     look = {"color": style.CYCLE[colour], "linestyle": "--" if round_ else "-"}
     low, median, high = np.nanquantile(values, (0.1, 0.5, 0.9), axis=0)
@@ -151,7 +151,7 @@ def _draw_curves(axes: Any, curves: Sequence[Curve], label: str, number: int) ->
         axes.fill_between(steps, low, high, color=look["color"], alpha=0.2, linewidth=0)
 
 
-def _on_common_steps(curves: Sequence[Curve]) -> tuple[Array, Array]:
+def _resample_curves(curves: Sequence[Curve]) -> tuple[Array, Array]:
     """Resample the curves on a common grid of at most `POINTS` steps; return steps and values.
 
     The values [curve, step] are means of what was measured around the step, and NaN if nothing was.
@@ -173,8 +173,7 @@ def _on_common_steps(curves: Sequence[Curve]) -> tuple[Array, Array]:
 
 
 def plot_results(runs: Runs) -> Plot | None:
-    """Return the plot of the merged model against the workers' own: by accuracy if the task has it,
-    else by the loss."""
+    """Plot the accuracy (or else the loss) of the merged model and of each worker's own model."""
     merged = [run for run in runs if run.merged]
     names = [name for run in merged for name in run.merged]
     name = next((each for each in names if "accuracy" in each), next(iter(names), ""))

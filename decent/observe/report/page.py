@@ -62,7 +62,7 @@ def describe_outcome(run: Run) -> str:
         if run.is_running:
             return f"Still running: {state}"
         return f"Stopped without a summary: {state}"
-    text = _describe_merged(summary)
+    text = _describe_merged_workers(summary)
     if summary["interrupted"]:
         text = f"Interrupted. {text}"
     faults = describe_faults(summary)
@@ -72,7 +72,7 @@ def describe_outcome(run: Run) -> str:
     return f"{text}."
 
 
-def _describe_merged(summary: Summary) -> str:
+def _describe_merged_workers(summary: Summary) -> str:
     """Return which workers were merged."""
     n = len(known_workers(summary)) if "machines" in summary else summary["topology"]["n"]
     among = summary["merged_among"]
@@ -101,13 +101,13 @@ def _outcome_paragraph(run: Run, name: str = "") -> str:
     return markup.html_paragraph(name + describe_outcome(run), f"verdict {colour}")
 
 
-def _is_continuous(run: Run) -> bool:
+def _uses_continuous_averaging(run: Run) -> bool:
     return run.summary is not None and run.summary["schedule"] == "continuous"
 
 
 def _first_plots(run: Run) -> list[Plot]:
     """Return the plots for the top of the report; none unless the run averages continuously."""
-    if not _is_continuous(run):
+    if not _uses_continuous_averaging(run):
         return []
     loss = machines.plot_losses([run]) or measures.plot_over_steps([run], measures.LOSS)
     return [each for each in (loss, machines.plot_visits([run])) if each is not None]
@@ -190,7 +190,7 @@ def _plots_section(runs: Sequence[Run], without: Sequence[Plot] = ()) -> str:
         machines.plot_losses(runs),
         measures.plot_results(runs),
         *(measures.plot_over_steps(runs, each) for each in measures.OVER_STEPS),
-        None if _is_continuous(runs[0]) else times.plot_traffic(runs),
+        None if _uses_continuous_averaging(runs[0]) else times.plot_traffic(runs),
         times.plot_time_use(runs),
         times.plot_exchanges(runs),
         times.plot_events(runs),
@@ -228,7 +228,9 @@ def _audit_paragraph(run: Run) -> str:
     except InputError as error:
         return markup.html_paragraph(f"The audit is not possible: {error}", "yellow")
     details = summarise(report)
-    if report.balanced and _is_continuous(run):  # its edges and sums mean nothing to its users
+    if report.balanced and _uses_continuous_averaging(
+        run
+    ):  # its edges and sums mean nothing to its users
         workers = format_count(len(report.known), "worker")
         details = "; ".join([f"audit passed: {workers}", *report.unchecked])
     result = f"is accounted for ({details})."

@@ -55,7 +55,7 @@ class Timeline:
 
 @dataclass
 class Run:
-    """A run, as far as its folder describes it. `summary` is None until the run has ended."""
+    """The data read from a run folder for the report. `summary` is None until the run has ended."""
 
     folder: Path
     name: str
@@ -84,13 +84,13 @@ class Run:
 
     @property
     def read_s(self) -> float:
-        """The time from which all traces were read; 0 if they were read completely."""
+        """The time from which every worker's trace was loaded; 0 if no trace was truncated."""
         timelines = self.timelines.values()
         return max((each.read_s for each in timelines if each.read_s > each.began_s), default=0.0)
 
     @property
     def traffic(self) -> Counter[tuple[int, int]]:
-        """The number of exchanges on each edge, as far as they are known."""
+        """The number of exchanges between each pair of workers, counted from the loaded traces."""
         edges = Counter[tuple[int, int]]()
         for me, timeline in self.timelines.items():
             for exchange in timeline.exchanges:
@@ -129,8 +129,7 @@ def read_run(folder: Path, name: str = "") -> Run:
 
 
 def _distance_curve(timelines: Iterable[Timeline]) -> list[Curve]:
-    """Return the curve of the distance between two peers: each point is a mean over some exchanges
-    that followed each other."""
+    """Return a smoothed curve of the distance between the models of two exchanging workers."""
     all_exchanges = [exchange for timeline in timelines for exchange in timeline.exchanges]
     found = sorted(
         (one.t, math.sqrt(one.squared)) for one in all_exchanges if one.squared is not None

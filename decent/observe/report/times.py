@@ -52,7 +52,7 @@ LABELS = {
 
 
 def plot_traffic(runs: Runs) -> Plot | None:
-    """Return the graph of one run, with thicker lines for more exchanges."""
+    """Plot the workers' communication graph, with thicker edges for more exchanges."""
     run = runs[0]
     edges = run.traffic
     n = len(run.workers) or max(run.timelines, default=0) + 1
@@ -73,7 +73,7 @@ def plot_traffic(runs: Runs) -> Plot | None:
             axes.plot(*position, "o", color=colour, markersize=14 if n <= MOST_NAMED else 4)
             name = run.worker(me)
             if name and me % (1 + n // MOST_NAMED) == 0:
-                _draw_name(axes, name, position, inside=len(name) < 3 and n <= MOST_NAMED)
+                _draw_worker_name(axes, name, position, inside=len(name) < 3 and n <= MOST_NAMED)
         axes.set(aspect="equal", xlim=(-1.6, 1.6), ylim=(-1.2, 1.2))
         axes.set_axis_off()
 
@@ -84,10 +84,10 @@ def plot_traffic(runs: Runs) -> Plot | None:
     caption += "."
     if len(merged) < n:
         caption += " Workers in orange were not merged."
-    return Plot("Exchanges between workers", caption + _partial_note(runs), draw, 3.6)
+    return Plot("Exchanges between workers", caption + _truncated_traces_note(runs), draw, 3.6)
 
 
-def _draw_name(axes: Any, name: str, position: np.ndarray[Any, Any], inside: bool) -> None:
+def _draw_worker_name(axes: Any, name: str, position: np.ndarray[Any, Any], inside: bool) -> None:
     """Write a worker's name into its dot, or next to the dot on the outer side."""
     if inside:
         axes.text(*position, name, ha="center", va="center", color="white", fontsize=8)
@@ -97,7 +97,7 @@ def _draw_name(axes: Any, name: str, position: np.ndarray[Any, Any], inside: boo
 
 
 def plot_time_use(runs: Runs) -> Plot | None:
-    """Return the plot of how workers spent their time; of several runs, the mean of each."""
+    """Plot how workers spent their time: a bar per worker, or per run if there are several runs."""
     if len(runs) == 1:
         run = runs[0]
         shown = [*run.timelines][:: 1 + len(run.timelines) // (MOST_BARS + 1)]
@@ -177,11 +177,11 @@ def plot_exchanges(runs: Runs) -> Plot | None:
             axes.stairs(counts / np.diff(edges), edges, label=name, color=colour, linewidth=1.6)
         style.finish(axes, x="seconds", y="exchanges per second", legend=len(runs) > 1)
 
-    caption = f"Completed exchanges of all workers together.{_partial_note(runs)}"
+    caption = f"Completed exchanges of all workers together.{_truncated_traces_note(runs)}"
     return Plot("Exchanges over time", caption, draw, 2.4)
 
 
-def _partial_note(runs: Runs) -> str:
+def _truncated_traces_note(runs: Runs) -> str:
     """Return a note for the caption if the traces were too long to be read completely."""
     read_s = max(run.read_s for run in runs)
     if not read_s:
@@ -217,7 +217,7 @@ def plot_events(runs: Runs) -> Plot | None:
 
 
 def _rare_events(run: Run) -> dict[str, set[tuple[float, int]]]:
-    """Return label → (time, worker) of the events that not every run has."""
+    """Return the (time, worker) pairs of unusual events, such as crashes, by their label."""
     found: dict[str, set[tuple[float, int]]] = {}
     deaths = [] if run.summary is None else run.summary["faults"] + run.summary["restarts"]
     for death in deaths:
