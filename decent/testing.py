@@ -118,7 +118,7 @@ def cluster(
     )
 
     def make(me: int, epoch: int = 0, lines: int | None = None) -> Worker:
-        """Return a worker; a resumed one keeps the first `lines` entries of its ledger."""
+        """Build simulated worker `me`. On resuming, truncate its audit log to `lines` entries."""
         ledger = None
         if ledgers is not None:
             written = ledgers.setdefault(me, [])
@@ -150,7 +150,7 @@ def contacts(
     steps: int | None = None,
     seed: int = 0,
 ) -> list[tuple[float, int]]:
-    """Return the contacts of `schedule` on `worker` up to local time `until`, as (time, peer).
+    """Return the exchanges that `schedule` plans for `worker` up to `until`, as (time, peer).
 
     The random numbers are those of a run with this seed. `steps` is the planned length of the run,
     for schedules that use the progress.
@@ -189,46 +189,46 @@ def resume(at_s: float = 0.0) -> Fault:
 def pause(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Pause a worker, like a laptop that sleeps; its messages wait."""
 
-    def act(cluster: Cluster, on: bool) -> None:
+    def toggle_fault(cluster: Cluster, on: bool) -> None:
         if on:
             cluster.pause(worker)
         else:
             cluster.resume(worker)
 
-    return _temporary_fault(f"worker {worker} pauses", at_s, for_s, act)
+    return _temporary_fault(f"worker {worker} pauses", at_s, for_s, toggle_fault)
 
 
 def occupy(worker: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Return a fault in which a worker's optimizer locks the parameters for `for_s` seconds."""
 
-    def act(cluster: Cluster, on: bool) -> None:
+    def toggle_fault(cluster: Cluster, on: bool) -> None:
         guard = cluster.workers[worker].deferred.guard
         assert isinstance(guard, Guard)
         guard.busy = on
 
-    return _temporary_fault(f"worker {worker} is in its optimizer", at_s, for_s, act)
+    return _temporary_fault(f"worker {worker} is in its optimizer", at_s, for_s, toggle_fault)
 
 
 def slow(worker: int, factor: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Return a fault that makes a worker's steps take `factor` times as long, for `for_s`."""
 
-    def act(cluster: Cluster, on: bool) -> None:
+    def toggle_fault(cluster: Cluster, on: bool) -> None:
         cluster.slowdown[worker] = factor if on else 1.0
 
-    return _temporary_fault(f"worker {worker} is {factor} times slower", at_s, for_s, act)
+    return _temporary_fault(f"worker {worker} is {factor} times slower", at_s, for_s, toggle_fault)
 
 
 def cut(i: int, j: int, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
     """Cut the link between two workers, in both directions."""
 
-    def act(cluster: Cluster, on: bool) -> None:
+    def toggle_fault(cluster: Cluster, on: bool) -> None:
         edge = frozenset((i, j))
         if on:
             cluster.network.cut.add(edge)
         else:
             cluster.network.cut.discard(edge)
 
-    return _temporary_fault(f"link {i}–{j} is cut", at_s, for_s, act)
+    return _temporary_fault(f"link {i}–{j} is cut", at_s, for_s, toggle_fault)
 
 
 def lose(share: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
@@ -249,11 +249,11 @@ def corrupt(share: float, at_s: float = 0.0, for_s: float = math.inf) -> Fault:
 def _message_fault(name: str, share: float, at_s: float, for_s: float) -> Fault:
     """Return a fault that adds `share` to the network's error rate `name`, such as "loss"."""
 
-    def act(cluster: Cluster, on: bool) -> None:
+    def toggle_fault(cluster: Cluster, on: bool) -> None:
         before = getattr(cluster.network, name)
         setattr(cluster.network, name, before + (share if on else -share))
 
-    return _temporary_fault(f"{name} rises by {share}", at_s, for_s, act)
+    return _temporary_fault(f"{name} rises by {share}", at_s, for_s, toggle_fault)
 
 
 def _temporary_fault(
@@ -261,12 +261,12 @@ def _temporary_fault(
 ) -> Fault:
     """Return a fault that `switch` turns on, and off after `for_s`."""
 
-    def act(cluster: Cluster) -> None:
+    def inject_fault(cluster: Cluster) -> None:
         switch(cluster, True)
         if for_s < math.inf:
             cluster.at(cluster.now_s + for_s, lambda: switch(cluster, False))
 
-    return Fault(at_s, f"{what} for {for_s} s", act)
+    return Fault(at_s, f"{what} for {for_s} s", inject_fault)
 
 
 def after_step(worker: int, step: int, fault: Fault) -> Fault:
@@ -276,7 +276,7 @@ def after_step(worker: int, step: int, fault: Fault) -> Fault:
     after a restart, and also if the worker resumes at a later step.
     """
 
-    def act(cluster: Cluster) -> None:
+    def inject_fault(cluster: Cluster) -> None:
         pending = True
 
         def make_step(learner: Learner, stepping: Worker, number: int) -> None:
@@ -291,11 +291,14 @@ def after_step(worker: int, step: int, fault: Fault) -> Fault:
 
         _replace_steps(cluster, worker, make_step)
 
-    return Fault(0.0, f"after step {step} of worker {worker}: {fault.what}", act)
+    return Fault(0.0, f"after step {step} of worker {worker}: {fault.what}", inject_fault)
 
 
 def poison(worker: int, step: int, value: float = math.nan) -> Fault:
-    """Return a fault that sets one parameter to `value` at `step`, unless after a restart."""
+    """Return a fault that overwrites one of a worker's parameters with `value` at `step`.
+
+    It has no effect on a worker that has restarted.
+    """
 
     def make_step(learner: Learner, stepping: Worker, number: int) -> None:
         learner(stepping)
@@ -324,7 +327,7 @@ def magnify(worker: int, step: int, factor: float, for_steps: int = 1) -> Fault:
 def _replace_steps(
     cluster: Cluster, me: int, make_step: Callable[[Learner, Worker, int], None]
 ) -> None:
-    """Let `make_step(learner, worker, number of the step)` make the steps of worker `me`."""
+    """Replace the training step of worker `me` with `make_step(learner, worker, step)`."""
     learner = cluster.learner
     if learner is None:
         remedy = "pass learner=… and steps=… to cluster()"
@@ -382,7 +385,7 @@ def systems(max_slots: int = len(SLOTS)) -> SearchStrategy[System]:
 
 
 def schedules(averaging: Averaging = "pairs") -> SearchStrategy[Schedule]:
-    """Generate schedules of exchanges in "pairs", or of means over "all" workers.
+    """Return a Hypothesis strategy for schedules that average in "pairs" or over "all" workers.
 
     Some of the latter have exchanges between the means. Those with a window need a planned number
     of steps.

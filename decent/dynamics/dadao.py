@@ -109,8 +109,7 @@ class Dadao:
         return state
 
     def _rate_shortfall(self, product: float) -> float:
-        """Return 2·max(χ₁χ₂, ½): 1 if exchanges are as frequent as in the paper, more if they are
-        rarer."""
+        """Return the correction 2·max(χ₁χ₂, ½) for exchanges rarer than DADAO assumes."""
         if self.parameters == "general":
             return max(2 * product, 1.0)
         if product > 0.5 * (1 + 1e-9):

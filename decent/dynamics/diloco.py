@@ -33,8 +33,11 @@ from decent.schedule import Schedule, takes_means
 
 @dataclass(frozen=True)
 class Diloco(Outer):
-    """DiLoCo. `momentum` is Nesterov's; the published default is for hundreds of outer steps, and a
-    lower value is better for few."""
+    """DiLoCo: local steps, followed by an outer optimizer step with Nesterov momentum.
+
+    The published default of `momentum` is for hundreds of outer steps; a lower value is better for
+    few.
+    """
 
     name: ClassVar[str] = "diloco"
 

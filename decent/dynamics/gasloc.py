@@ -25,7 +25,10 @@ from decent.dynamics.system import State, System, check_positive
 
 @dataclass(frozen=True)
 class Gasloc(Outer):
-    """GASLoC. `pull` is α, the strength of an exchange: with 1 both ends move to their mean."""
+    """GASLoC: local steps and outer momentum, with pairwise gossip between workers.
+
+    `pull` is α, the strength of an exchange: with 1 both ends move to their mean.
+    """
 
     lr: float = 1.0
     momentum: float = 0.5

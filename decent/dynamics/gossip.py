@@ -52,7 +52,7 @@ class Gossip:
 
 
 def check_continuous(topology: Topology, dynamics: Dynamics) -> None:
-    """Raise ConfigError if continuous means cannot be used with this graph or these dynamics."""
+    """Raise ConfigError if the continuous schedule does not support this graph or method."""
     if not isinstance(dynamics, Gossip):
         raise ConfigError(
             f"cannot use {dynamics.name!r} with the continuous schedule, which supports "

@@ -43,8 +43,11 @@ class Outer:
             raise DynamicsError(message)
 
     def system_of(self, a: Array, m: Array, message: Array) -> System:
-        """Build the update rule from the new anchor `a`, the new momentum `m` and the `message` to
-        send. Each is given as three coefficients, of the old x, a and m."""
+        """Build the linear update rule of a method from the coefficients of its outer step.
+
+        The new anchor `a`, the new momentum `m` and the `message` to send are each given as three
+        coefficients, of the old x, a and m.
+        """
         x = np.eye(3)[0]
         return System(
             slots=("x", ANCHOR, MOMENTUM),

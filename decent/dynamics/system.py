@@ -71,9 +71,13 @@ class System:
         if self.outer is not None:
             object.__setattr__(self, "outer", _checked_constant("outer", self.outer, (size, size)))
         if not self.every > 0:
-            raise DynamicsError(f"every must be a positive number, not {self.every}")
+            raise DynamicsError(
+                f"the outer step interval `every` must be a positive number, not {self.every}"
+            )
         if self.outer is None and self.every != math.inf:
-            raise DynamicsError(f"every = {self.every} without an outer step has no effect")
+            raise DynamicsError(
+                f"the interval every = {self.every} without an outer step has no effect"
+            )
         if self.outer is not None and self.every == math.inf and not self.at_means:
             message = "a system with an outer step needs the number of steps between two of them"
             raise DynamicsError(message, remedy="set every")
@@ -84,7 +88,10 @@ class System:
 
     @cached_property
     def _kick_ratio_matrix(self) -> Array:
-        """The gradient's effect on each slot relative to slot 0, k_s/k_0, in column 0 of [S, S]."""
+        """A matrix whose column 0 has the gradient's relative effect on each state vector.
+
+        The shape is [S, S], and the entries are k_s/k_0 for s > 0.
+        """
         shear = np.zeros_like(self.flow)
         if self.kick.any():
             with np.errstate(divide="ignore", invalid="ignore", over="ignore"):
@@ -145,15 +152,16 @@ class System:
         return _matrix_exponential(self.flow * dt)
 
     def steps(self, start: float, end: float) -> list[float]:
-        """Return the times of the outer steps between two times. A step at `start` is included; one
-        at `end` is not, because it comes after all other events of that time."""
+        """Return the times of the outer optimizer steps in [`start`, `end`).
+
+        A step at `end` is left out, because it comes after all other events of that time.
+        """
         first = max(1, math.ceil(start / self.every))
         last = math.ceil(end / self.every)
         return [self.every * k for k in range(first, last)]
 
     def passage(self, start: float, end: float) -> Array:
-        """Return the effect of the time from `start` to `end` on the state [S, S], with drift and
-        outer steps."""
+        """Return the matrix [S, S] that applies momentum and outer steps from `start` to `end`."""
         effect = np.eye(len(self.slots))
         for at in self.steps(start, end):
             assert self.outer is not None
@@ -162,7 +170,7 @@ class System:
         return self.propagator(max(0.0, end - start)) @ effect
 
     def drift(self, state: State, dt: float, since: float = 0.0) -> None:
-        """Let `dt` units of time pass for `state[S, d]`, which belongs to time `since`."""
+        """Advance `state[S, d]` in place by `dt` from time `since`: momentum and outer steps."""
         state[:] = self.passage(since, since + dt) @ state
 
     def gradient_point(self, state: State) -> Array:
@@ -183,8 +191,11 @@ def exchange(system: System, state_i: State, state_j: State) -> None:
 
 
 def conserved_projection(flow: Array, *among: Array) -> Array:
-    """Return the projection [S, S] onto all combinations ℓ of slots that drift by `flow` does not
-    change, ℓᵀA = 0. If other such projections are given, ℓ must be in all of them."""
+    """Return the projection [S, S] onto the quantities that the linear ODE `flow` conserves.
+
+    These are the combinations ℓ of slots with ℓᵀA = 0. If other such projections are given, ℓ must
+    be in all of them.
+    """
     sizes = np.abs(flow).max(axis=0)
     identity = np.eye(len(flow))
     scaled = flow / np.where(sizes > 0, sizes, 1.0)
@@ -310,8 +321,10 @@ def check_positive(name: str, value: float) -> None:
 
 
 def check_chi(chi_1: float, chi_2: float) -> None:
-    """Raise DynamicsError unless the χ's are those of a connected graph, both positive and finite,
-    or of a single worker, both 0."""
+    """Raise DynamicsError if the spectral constants χ₁ and χ₂ show a disconnected graph.
+
+    Both must be positive and finite, or both 0 for a single worker.
+    """
     if not (0 < chi_1 < math.inf and 0 < chi_2 < math.inf) and not chi_1 == chi_2 == 0:
         message = f"the topology is not connected: χ₁ = {chi_1!r}, χ₂ = {chi_2!r}"
         remedy = "make sure that edges with a rate above 0 connect all the workers"

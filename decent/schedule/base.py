@@ -49,7 +49,7 @@ MAX_REPEATS = 100_000
 
 
 def stream(seed: int, *names: str | int) -> np.random.Generator:
-    """Return the random generator for `names` under `seed`.
+    """Return a reproducible random generator, keyed by `seed` and `names`.
 
     It is the same everywhere, and does not depend on the order of calls, so a simulation and a real
     run draw the same numbers. It is Philox, with a hash of the names as its key.
@@ -60,8 +60,11 @@ def stream(seed: int, *names: str | int) -> np.random.Generator:
 
 
 class Clock:
-    """A warped time axis for a schedule: τ(t) = ∫₀ᵗ f, in local steps. The rate f is `rates[k]`
-    from `since[k]` on, and the last rate continues for ever."""
+    """A clock with a piecewise constant rate, which speeds a schedule up or slows it down.
+
+    It shows τ(t) = ∫₀ᵗ f, in local steps. The rate f is `rates[k]` from `since[k]` on, and the last
+    rate continues for ever.
+    """
 
     def __init__(self, since: Sequence[float], rates: Sequence[float]) -> None:
         self._since = np.array(since, float)
@@ -101,7 +104,10 @@ class Moment:
     """whether the schedule has looked at this moment. If not, its contacts do not depend on it"""
 
     def tau(self, time: Any, clocks: int | None = None) -> Any:
-        """Convert a local time to schedule time, through all clocks or only the first `clocks`."""
+        """Convert a time in local steps to the schedule's rescaled time τ.
+
+        If `clocks` is given, only the first `clocks` of the nested clocks are applied.
+        """
         for clock in self.clocks[:clocks]:
             time = clock.tau(time)
         return time
@@ -180,16 +186,16 @@ class View:
 
     def draw_peer(self) -> int:
         """Return a random neighbour, with probabilities proportional to the rates."""
-        return self._draw_from(self.rates)
+        return self._draw_peer_by_rate(self.rates)
 
     def in_place_of(self, peer: int) -> int:
         """Return `peer`, or a random other neighbour if the edge to `peer` is suspended."""
         suspended = self.moment.suspended
         self.moment.seen = True
         live = {each: rate for each, rate in self.rates.items() if each not in suspended and rate}
-        return self._draw_from(live) if peer in suspended and live else peer
+        return self._draw_peer_by_rate(live) if peer in suspended and live else peer
 
-    def _draw_from(self, rates: Mapping[int, float]) -> int:
+    def _draw_peer_by_rate(self, rates: Mapping[int, float]) -> int:
         peers = list(rates)
         cumulative = np.cumsum(list(rates.values()))
         return peers[int(np.searchsorted(cumulative, self.rng.random() * cumulative[-1], "right"))]
@@ -197,7 +203,7 @@ class View:
 
 @runtime_checkable
 class Schedule(Protocol):
-    """When a worker contacts which neighbour."""
+    """The interface that decides when a worker exchanges parameters, and with which neighbour."""
 
     def contacts(self, view: View) -> Iterator[Contact]:
         """Yield `(time, peer)`, with times in local steps that never decrease."""
@@ -256,7 +262,7 @@ def get(choice: Any, **options: Any) -> Schedule:
 
 
 class Agenda:
-    """Runs one schedule: says which contacts are due and when the next one is, and checks them.
+    """Runs a worker's schedule: validates the exchanges it yields, and reports those due.
 
     `means` tells whether the caller can compute means over all workers. If not, a schedule that
     yields EVERYONE is refused.
@@ -277,7 +283,7 @@ class Agenda:
         self._suspended: list[list[int]] = [[0]]  # [index in the log, suspended peers from then on]
         self.next_time = -math.inf
         self._peer: int | None = None
-        self._next_contact()
+        self._advance_schedule()
 
     @property
     def moment(self) -> Moment:
@@ -287,7 +293,10 @@ class Agenda:
     def due(
         self, time: float, progress: float | None = None, suspended: Collection[int] = ()
     ) -> Iterator[int]:
-        """Yield the peers to contact until local `time`. The schedule is resumed after each."""
+        """Yield the peers of the exchanges that are due by local `time`.
+
+        The schedule is resumed after each.
+        """
         moment = self.moment
         moment.time = time
         moment.progress = progress
@@ -297,7 +306,7 @@ class Agenda:
                 yield self._peer
             seen_time = moment.time
             seen_progress = math.nan if moment.progress is None else moment.progress
-            self._next_contact()
+            self._advance_schedule()
             if moment.seen:
                 self._record_resume_time(seen_time, seen_progress)
             else:
@@ -333,43 +342,49 @@ class Agenda:
         moment = self.moment
         suspended = {index: peers for index, *peers in state["suspended"]}
         for _ in range(state["made"]):
-            self._next_contact()
+            self._advance_schedule()
         for k, (time, progress) in enumerate(state["moments"].reshape(-1, 2).tolist()):
             moment.time = time
             moment.progress = None if math.isnan(progress) else progress
             moment.suspended = suspended.get(k, moment.suspended)
-            self._next_contact()
+            self._advance_schedule()
         self._unseen = state["made"]
         self._log = array("d", state["moments"].tolist())
         self._suspended = [list(each) for each in state["suspended"]]
 
-    def _next_contact(self) -> None:
-        """Resume the schedule for its next contact."""
+    def _advance_schedule(self) -> None:
+        """Advance the schedule's iterator to its next exchange."""
         before = self.next_time
-        self.next_time, self._peer = self._checked_contact(next(self._contacts, (math.inf, None)))
+        self.next_time, self._peer = self._checked_time_and_peer(
+            next(self._contacts, (math.inf, None))
+        )
         self._repeats = self._repeats + 1 if self.next_time == before else 0
         if self._repeats > MAX_REPEATS:
-            raise self._contact_error(
+            raise self._invalid_yield_error(
                 f"time {before} {MAX_REPEATS} times", "let the times increase"
             )
 
-    def _checked_contact(self, contact: Any) -> Contact:
-        """Return a contact that the schedule has yielded, or raise ScheduleError."""
+    def _checked_time_and_peer(self, contact: Any) -> Contact:
+        """Validate and return a (time, peer) pair from the schedule, or raise ScheduleError."""
         try:
             when, peer = contact
             time = float(when)
         except (TypeError, ValueError):
-            raise self._contact_error(f"{contact!r}", "yield pairs (time, peer or None)") from None
+            raise self._invalid_yield_error(
+                f"{contact!r}", "yield pairs (time, peer or None)"
+            ) from None
         if math.isnan(time) or time < self.next_time:
             order = f"time {time} after {self.next_time}"
-            raise self._contact_error(order, "yield local times that never decrease")
+            raise self._invalid_yield_error(order, "yield local times that never decrease")
         if peer == EVERYONE and not self._means:
             message = f"schedule {self._name} needs means over all workers: not supported here"
             raise ScheduleError(message, remedy='simulate it with method = "ideal"')
         if peer not in (None, EVERYONE, *self._view.rates):
             neighbours = f"yield one of its neighbours {sorted(self._view.rates)}, or None"
-            raise self._contact_error(f"peer {peer!r} on worker {self._view.worker}", neighbours)
+            raise self._invalid_yield_error(
+                f"peer {peer!r} on worker {self._view.worker}", neighbours
+            )
         return time, None if peer is None else int(peer)
 
-    def _contact_error(self, yielded: str, remedy: str) -> ScheduleError:
+    def _invalid_yield_error(self, yielded: str, remedy: str) -> ScheduleError:
         return ScheduleError(f"schedule {self._name} yielded {yielded}", remedy=remedy)

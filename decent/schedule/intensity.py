@@ -120,7 +120,7 @@ class Modulated:
         blocks = in_blocks(cast(Schedule, self.base), view.by(clock))
         if blocks is None:
             return None
-        return _until_infinite((clock.when(tau), peers) for tau, peers in blocks)
+        return _batches_with_finite_times((clock.when(tau), peers) for tau, peers in blocks)
 
     def _adaptive_contacts(
         self, view: View, clock: AdaptiveClock, contacts: Iterator[Contact]
@@ -140,10 +140,10 @@ class Modulated:
             yield time, peer
 
 
-def _until_infinite(
+def _batches_with_finite_times(
     blocks: Iterator[tuple[Times, Workers]],
 ) -> Iterator[tuple[Times, Workers]]:
-    """Yield the contacts before the first infinite time."""
+    """Yield batches of scheduled exchanges, stopping before the first infinite time."""
     for times, peers in blocks:
         count = int(np.isfinite(times).sum())
         yield times[:count], peers[:count]
@@ -152,8 +152,10 @@ def _until_infinite(
 
 
 def normalise_intensity(intensity: Intensity, keep_budget: bool = False) -> Any:
-    """Return an intensity as a table, or as a function of the view. Raise ScheduleError if it is
-    invalid."""
+    """Convert a communication-rate profile to a table of rates, unless it is a function.
+
+    Raise ScheduleError if it is invalid.
+    """
     if isinstance(intensity, str):
         if is_reference(intensity):
             intensity = finder.load_object(intensity, ScheduleError, "intensity")
@@ -164,7 +166,7 @@ def normalise_intensity(intensity: Intensity, keep_budget: bool = False) -> Any:
         else:
             choices = f"use a number, a table, a function, or one of {', '.join(SHAPES)}"
             remedy = did_you_mean(intensity, SHAPES, choices)
-            raise ScheduleError(f"there is no intensity {intensity!r}", remedy=remedy)
+            raise ScheduleError(f"unknown communication intensity {intensity!r}", remedy=remedy)
     if callable(intensity):
         return intensity
     if isinstance(intensity, (int, float)):

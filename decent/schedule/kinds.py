@@ -21,7 +21,7 @@ BLOCK = 32
 
 @dataclass(frozen=True)
 class Poisson:
-    """Contacts on each edge at the points of a Poisson process (DADAO, ICML 2023, §3.1).
+    """A schedule whose exchanges on each edge are a Poisson process (DADAO, ICML 2023, §3.1).
 
     With `redistribute`, contacts on a suspended edge are made on the other edges, so that the rate
     of the worker stays the same. But then χ₁ and χ₂, which determine the momentum, belong to
@@ -56,7 +56,7 @@ class Poisson:
 
 @dataclass(frozen=True)
 class Periodic:
-    """Contacts on each edge at regular intervals of 1/rate, with a random phase."""
+    """A schedule with exchanges on each edge at intervals of 1/rate, with a random phase."""
 
     def contacts(self, view: View) -> Iterator[Contact]:
         intervals = {peer: 1 / rate for peer, rate in view.rates.items() if rate > 0}
@@ -72,8 +72,10 @@ class Periodic:
 
 @dataclass(frozen=True)
 class OnePeer:
-    """One neighbour per round, in turn. The end of the edge with the lower number starts the
-    exchange. A round takes `every` units of time; the default follows from the rates.
+    """A round-robin schedule: a worker exchanges with one neighbour per round.
+
+    The end of the edge with the lower number starts the exchange. A round takes `every` units of
+    time; the default follows from the rates.
 
     Neighbours are taken in the order of `worker XOR peer`. On a hypercube, round k then pairs all
     workers along dimension k, and without gradients the mean is exact after log₂ n rounds (Ying et
@@ -90,7 +92,9 @@ class OnePeer:
 
     def __post_init__(self) -> None:
         if self.every is not None and not self.every > 0:
-            raise ScheduleError(f"every must be a positive number of steps, not {self.every}")
+            raise ScheduleError(
+                f"the interval `every` must be a positive number of steps, not {self.every}"
+            )
 
     def contacts(self, view: View) -> Iterator[Contact]:
         rates = {peer: rate for peer, rate in view.rates.items() if rate > 0}
@@ -115,10 +119,10 @@ class Never:
 
 @dataclass(frozen=True)
 class Continuous:
-    """Continuous means: after each step, a worker sends all others its largest changes, as many as
-    its links carry. It needs the complete graph.
+    """A schedule in which each worker broadcasts its largest parameter changes after each step.
 
-    With `scale_lr`, the optimizers' learning rates are raised with the number of workers.
+    A worker sends as many as its links carry. The schedule needs the complete graph. With
+    `scale_lr`, the optimizers' learning rates are raised with the number of workers.
     """
 
     scale_lr: bool = True
@@ -132,7 +136,7 @@ class Continuous:
 
 
 def averages_all(schedule: Schedule) -> bool:
-    """Return whether a schedule has means over all workers, continuous ones or at intervals."""
+    """Return whether a schedule averages over all workers, continuously or periodically."""
     return isinstance(schedule, Continuous) or takes_means(schedule)
 
 
@@ -152,7 +156,9 @@ class Everyone:
 
     def __post_init__(self) -> None:
         if not 0 < self.every < math.inf:
-            raise ScheduleError(f"every must be a positive number of steps, not {self.every}")
+            raise ScheduleError(
+                f"the interval `every` must be a positive number of steps, not {self.every}"
+            )
         object.__setattr__(self, "base", get(self.base))
 
     def contacts(self, view: View) -> Iterator[Contact]:

@@ -17,11 +17,11 @@ MAX_WORKERS = 64
 def preview(
     schedule: Schedule, topology: Topology, steps: int, seed: int = 0, parts: int = 10
 ) -> Times:
-    """Return the mean number of models that a worker sends in each of `parts` equal parts of the
-    run; shape [parts].
+    """Estimate a schedule's traffic, in models sent per worker, in each part of the run.
 
-    An exchange sends one model in each direction, and is counted at the worker that starts it. A
-    mean over all n workers sends n − 1 models up a tree, and as many down.
+    The `parts` are equally long; the shape is [parts]. An exchange sends one model in each
+    direction, and is counted at the worker that starts it. A mean over all n workers sends n − 1
+    models up a tree, and as many down.
     """
     sent = np.zeros(parts)
     if isinstance(schedule, Continuous):  # they depend on the links

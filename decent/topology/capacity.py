@@ -65,10 +65,10 @@ def exchange_times(
     contacts_per_s: Sequence[float],
     uplink_bps: float | None = None,
 ) -> list[float]:
-    """Return the seconds of an exchange on each edge of a topology with links, if contacts come at
-    these rates.
+    """Estimate the seconds per model exchange on each edge, given the edges' exchange rates.
 
-    `uplink_bps` is the bandwidth with which a worker sends to all others together.
+    The topology must have links. `uplink_bps` is the bandwidth with which a worker sends to all
+    others together.
     """
     rates = np.array(contacts_per_s, np.float64)
     times_s = _solve_exchange_times(topology, values, uplink_bps, lambda times_s: rates * times_s)
@@ -145,7 +145,7 @@ def _solve_exchange_times(
 
 
 class _SharedLinkUse(NamedTuple):
-    """An edge that uses a shared link: both indices, and the sending time without contention."""
+    """One edge's use of a shared network link, with its sending time without contention."""
 
     edge: int
     link: int

@@ -35,7 +35,7 @@ def as_pairs(edges: Iterable[Edge] | Pairs) -> Pairs:
         flat = np.fromiter(chain.from_iterable(listed), np.int64, 2 * len(listed))
     except OverflowError as error:
         raise TopologyError(
-            f"an edge has an end that is too large for the number of a worker ({error})",
+            f"an edge names a worker number that is too large ({error})",
             remedy="count workers from 0",
         ) from error
     return flat.reshape(-1, 2)
@@ -79,7 +79,7 @@ def check_edges(n: int, pairs: Pairs) -> None:
 
 
 def components(n: int, pairs: Pairs) -> Pairs:
-    """Return the connected component of each of `n` workers, [n], as its lowest worker.
+    """Label each of `n` workers with the lowest rank in its connected component, [n].
 
     Each iteration joins the two components of every edge under the lower of their heads, and then
     points every worker at the head of its component. A few iterations are enough for any graph.

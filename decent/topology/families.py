@@ -32,12 +32,12 @@ KEYS = ("name", "rounds", "rate", "seed")
 
 
 def families() -> dict[str, str]:
-    """Return the names of all families, each with a line that describes it."""
+    """Return the names of all graph families, such as "ring", each with a short description."""
     return {name: inspect.getdoc(edges_of) or "" for name, edges_of in FAMILIES.items()}
 
 
 def family(name: str, n: int, rate: float = 1.0, seed: int = 0, **options: Option) -> Topology:
-    """Return the family's graph of `n` workers.
+    """Return a topology of `n` workers from the graph family `name`, such as "ring".
 
     `rate` is the number of exchanges per unit of time on each edge. Only random families
     use `seed`. `options` are the family's own, such as p, radius and degree.
@@ -46,7 +46,7 @@ def family(name: str, n: int, rate: float = 1.0, seed: int = 0, **options: Optio
 
 
 def build(name: str, n: int, rate: float, seed: int, options: Mapping[str, Option]) -> Topology:
-    """Return the family's graph of `n` workers, with its options in a dictionary."""
+    """Build a topology of `n` workers from the graph family `name` and a dict of its options."""
     edges_of = FAMILIES.get(name)
     if edges_of is None:
         raise TopologyError(
@@ -78,7 +78,7 @@ def build(name: str, n: int, rate: float, seed: int, options: Mapping[str, Optio
 def _checked_options(
     name: str, options: Mapping[str, Option], known: list[str]
 ) -> dict[str, Option]:
-    """Return the options, with whole numbers as int.
+    """Validate the options of a graph family, and return them with whole numbers as int.
 
     Raises TopologyError for an option that the family does not have or that is not a number.
     """
@@ -98,7 +98,7 @@ def _checked_options(
 
 
 def _require_size(name: str, n: int, possible: Callable[[int], bool], rule: str) -> None:
-    """Raise TopologyError if n workers are not possible, and name the nearest sizes that are."""
+    """Raise TopologyError if a graph family has no graph of `n` workers; suggest other sizes."""
     if possible(n):
         return
     sizes = range(1, 2 * n + 16)
@@ -112,7 +112,7 @@ def _require_size(name: str, n: int, possible: Callable[[int], bool], rule: str)
 
 
 def _require_option(name: str, key: str, value: Option, valid: bool, rule: str) -> None:
-    """Raise TopologyError, which tells the `rule`, unless the option is valid."""
+    """Raise TopologyError with the violated `rule` if a graph family's option is not `valid`."""
     if not valid:
         raise TopologyError(
             f"option {key} = {value} of the {name} family has to be {rule}", remedy=f"change {key}"
@@ -143,7 +143,7 @@ def _grid_columns(name: str, n: int, shortest: int) -> int:
     """Return the columns of the squarest n = rows × columns, each side at least `shortest`."""
 
     def rows(size: int) -> int:
-        """Return the shorter side, or 0 if there is none."""
+        """Return the rows of the squarest grid of `size` workers, or 0 if there is no grid."""
         sides = range(math.isqrt(size), shortest - 1, -1)
         return next((side for side in sides if size % side == 0), 0)
 
@@ -203,7 +203,7 @@ def erdos_renyi(n: int, random: Random, p: float | None = None) -> Iterable[Edge
     if p is None:
         p = min(1.0, 2 * math.log(n) / n)
     _require_option("erdos_renyi", "p", p, 0 <= p <= 1, "a probability, 0 to 1")
-    return _pairs_where(random.random(n) < p for _ in range(n))
+    return _edges_from_adjacency(random.random(n) < p for _ in range(n))
 
 
 def random_geometric(n: int, random: Random, radius: float | None = None) -> Iterable[Edge]:
@@ -212,11 +212,11 @@ def random_geometric(n: int, random: Random, radius: float | None = None) -> Ite
         radius = math.sqrt(2 * math.log(n) / (math.pi * n))
     _require_option("random_geometric", "radius", radius, radius >= 0, "a distance, 0 or more")
     x, y = random.random((2, n))
-    return _pairs_where(np.hypot(x[i] - x, y[i] - y) <= radius for i in range(n))
+    return _edges_from_adjacency(np.hypot(x[i] - x, y[i] - y) <= radius for i in range(n))
 
 
-def _pairs_where(rows: Iterable[NDArray[np.bool_]]) -> Iterable[Edge]:
-    """Yield the edges (i, j), j > i, where row i of an n × n array is true, one row at a time."""
+def _edges_from_adjacency(rows: Iterable[NDArray[np.bool_]]) -> Iterable[Edge]:
+    """Yield the edges (i, j), j > i, of a boolean adjacency matrix that is given row by row."""
     return ((i, j) for i, row in enumerate(rows) for j in np.flatnonzero(row).tolist() if j > i)
 
 

@@ -110,7 +110,7 @@ def check_suffix(path: Path) -> None:
 
 
 class _WorkerTable(msgspec.Struct, forbid_unknown_fields=True):
-    """A table [[worker]] of a file."""
+    """The schema of a [[worker]] entry in a topology file."""
 
     name: str | None = None
     address: str | None = None
@@ -119,7 +119,7 @@ class _WorkerTable(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _EdgeTable(msgspec.Struct, forbid_unknown_fields=True):
-    """A table [[edge]] of a file."""
+    """The schema of an [[edge]] entry in a topology file."""
 
     between: tuple[str | int, str | int]
     rate: float | None = None
@@ -174,7 +174,7 @@ def _topology_from_file(file: _TopologyFile) -> Topology:
         topology = replace(graph, **fields)
     elif file.options:
         raise TopologyError(
-            f"options = {file.options} belong to a family, but this file lists its edges",
+            f"options = {file.options} belong to a graph family, but this file lists its edges",
             remedy="remove the options, or the list of edges",
         )
     else:
@@ -190,7 +190,7 @@ def _topology_from_file(file: _TopologyFile) -> Topology:
 
 
 def _count_workers(file: _TopologyFile) -> int:
-    """Return the number of workers: `workers`, or the length of the list.
+    """Return the number of workers that a topology file states or lists.
 
     Raises TopologyError if the file has neither, or if the two differ.
     """
@@ -243,7 +243,7 @@ def _edge_links(edges: list[_EdgeTable]) -> list[Link] | None:
 
 
 def _worker_columns(workers: list[_WorkerTable]) -> dict[str, Any]:
-    """Return those of `names`, `addresses`, `regions` and `keys` that any worker has."""
+    """Return the workers' names, addresses, regions and keys as columns, omitting empty ones."""
     unnamed = [i for i, worker in enumerate(workers) if worker.name is None]
     if 0 < len(unnamed) < len(workers):
         raise TopologyError(
@@ -258,7 +258,7 @@ def _worker_columns(workers: list[_WorkerTable]) -> dict[str, Any]:
 
 
 def _as_tables(topology: Topology) -> dict[str, Any]:
-    """Return the topology as the tables of a file."""
+    """Convert a topology to the schema of a topology file."""
     columns = {key: getattr(topology, field) for key, field in COLUMNS.items()}
     columns = {key: column for key, column in columns.items() if column}
     workers = [{key: column[i] for key, column in columns.items()} for i in range(topology.n)]
@@ -335,7 +335,7 @@ def from_networkx(graph: networkx.Graph) -> Topology:
     )
 
 
-def _graph_with_format(topology: Topology) -> networkx.Graph:
+def _graph_with_format_version(topology: Topology) -> networkx.Graph:
     """Convert a topology to a networkx graph, and add the version of the file format."""
     graph = to_networkx(topology)
     graph.graph[compat.KEY] = compat.FORMAT
@@ -343,7 +343,7 @@ def _graph_with_format(topology: Topology) -> networkx.Graph:
 
 
 def _known_attributes(attributes: Any, kind: type[msgspec.Struct]) -> dict[str, Any]:
-    """Return the attributes that `kind` has as fields."""
+    """Return the graph attributes whose names are fields of the struct `kind`."""
     return {key: attributes[key] for key in kind.__struct_fields__ if key in attributes}
 
 
@@ -362,7 +362,7 @@ def to_graphml(topology: Topology) -> bytes:
     import networkx
 
     stream = io.BytesIO()
-    networkx.write_graphml_xml(_graph_with_format(topology), stream)
+    networkx.write_graphml_xml(_graph_with_format_version(topology), stream)
     return stream.getvalue()
 
 
@@ -383,7 +383,7 @@ def to_json(topology: Topology) -> bytes:
     """Return the text of a node-link JSON file."""
     import networkx
 
-    data = networkx.node_link_data(_graph_with_format(topology), edges="edges")
+    data = networkx.node_link_data(_graph_with_format_version(topology), edges="edges")
     return (json.dumps(data, indent=1, ensure_ascii=False) + "\n").encode()
 
 

@@ -117,7 +117,9 @@ class Topology:
 
     def __post_init__(self) -> None:
         if self.n < 1:
-            raise TopologyError(f"{self.n} workers are too few", remedy="give 1 or more")
+            raise TopologyError(
+                f"{self.n} workers are too few for a topology", remedy="give 1 or more"
+            )
         pairs = as_pairs(self.edges)
         check_edges(self.n, pairs)
         _check_lengths("edge", len(pairs), rates=self.rates, links=self.links)
@@ -191,7 +193,7 @@ class Topology:
         return tuple(edge for edge, _ in active), tuple(rate for _, rate in active)
 
     def models_per_worker(self) -> float:
-        """Return the models that a worker is expected to send per unit of time, on average.
+        """Return the average traffic of a worker, in whole models sent per unit of time.
 
         Each exchange sends one model each way, so this is 2·Σ rates / n.
         """

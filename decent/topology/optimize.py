@@ -60,7 +60,7 @@ PATIENCE = 2
 
 @dataclass(frozen=True)
 class Optimum:
-    """A topology with the same rate on every edge, and one with optimal rates.
+    """The result of optimising edge rates: the uniform baseline and the optimised topology.
 
     Both use up the budget. Edges that should be dropped have the rate 0.
     """
@@ -75,7 +75,7 @@ class Optimum:
 
     @property
     def dropped(self) -> tuple[Edge, ...]:
-        """The edges that should be dropped."""
+        """The edges whose optimised exchange rate is 0."""
         best = self.optimised
         return tuple(edge for edge, rate in zip(best.edges, best.rates, strict=True) if rate == 0)
 
@@ -167,7 +167,7 @@ class _Budget:
 def _make_budget(
     topology: Topology, total: float | None, per_worker: Sequence[float] | None
 ) -> _Budget:
-    """Return the budget that the arguments of `optimize` describe."""
+    """Build the constraints on the edge rates from a `total` or a `per_worker` limit."""
     n = topology.n
     if per_worker is None:
         name = "total"

@@ -81,7 +81,7 @@ def spectral_gap(n: int, edges: tuple[Edge, ...], rates: tuple[float, ...]) -> f
         rounding = n * np.finfo(np.float64).eps * eigenvalues[-1]
         return float(eigenvalues[1]) if eigenvalues[1] > rounding else 0.0
     matrix = _sparse_laplacian(n, pairs, weights)
-    bounds = _bounds(matrix)
+    bounds = _eigenvalue_bounds(matrix)
     if bounds is not None:
         return bounds[0]
     return 1.0 / _largest_eigenvalue(_pseudoinverse(matrix), n)
@@ -116,7 +116,7 @@ def effective_resistances(n: int, pairs: Pairs, rates: Vector) -> Vector:
         inverse = np.linalg.inv(matrix + np.trace(matrix) / n**2)
         return np.asarray(inverse[i, i] + inverse[j, j] - inverse[i, j] - inverse[j, i])
     sparse = _sparse_laplacian(n, pairs, rates)
-    bounds = _bounds(sparse)
+    bounds = _eigenvalue_bounds(sparse)
     columns = _inverse_by_lu(sparse) if bounds is None else _inverse_by_chebyshev(sparse, *bounds)
     diagonal = np.empty(n)  # of the inverse
     at_edges = np.empty(len(pairs))  # its entries (i, j)
@@ -151,7 +151,7 @@ def _sparse_laplacian(n: int, pairs: Pairs, rates: Vector) -> Any:
     return (degrees - weights).tocsr()
 
 
-def _bounds(matrix: Any) -> tuple[float, float] | None:
+def _eigenvalue_bounds(matrix: Any) -> tuple[float, float] | None:
     """Return the Laplacian's eigenvalue λ₂ and a bound on λ_max; None if it is ill-conditioned."""
     from scipy.sparse.linalg import ArpackNoConvergence
 

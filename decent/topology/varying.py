@@ -55,7 +55,7 @@ class Varying:
 
     def __init__(self, n: int, name: str, edges_of: Callable[[int], Edges]) -> None:
         if n < 1:
-            raise TopologyError(f"{n} workers are too few", remedy="give 1 or more")
+            raise TopologyError(f"{n} workers are too few for a topology", remedy="give 1 or more")
         self.n = n
         self.name = name
         self._edges_of = edges_of
@@ -117,7 +117,7 @@ def sequence(n: int, edge_sets: Sequence[Edges]) -> Varying:
 
 
 def generated(n: int, rounds: Callable[[int], Edges] | Iterator[Edges]) -> Varying:
-    """Return a topology with the edges that `rounds` gives.
+    """Return a time-varying topology whose edges come from a function or an iterator.
 
     `rounds` is a function that returns the edges of round k, or an iterator over the edges of the
     rounds, which are stored.

@@ -47,13 +47,13 @@ class Records:
         self._receiving = _cipher(token, theirs + ours)
 
     def send(self, data: bytes | bytearray = b"") -> None:
-        """Send a record."""
+        """Encrypt `data`, and send it as one record."""
         sealed = self._sending.encrypt(self._sent.to_bytes(12), data, None)
         self._sent += 1
         self.connection.sendall(len(sealed).to_bytes(4) + sealed)
 
     def receive(self) -> bytes:
-        """Return the next record."""
+        """Receive and decrypt the next record."""
         length = int.from_bytes(self._read(4))
         if length > RECORD_BYTES[1] + TAG_BYTES:
             raise ConnectionError("received an encrypted record that is too long")
@@ -94,8 +94,11 @@ class Window:
         return int(min(max(self.bytes / 8, RECORD_BYTES[0]), RECORD_BYTES[1]))
 
     def on_answer(self, size: int, took_s: float) -> None:
-        """Adjust the window to a record's round-trip time. Per round trip, it changes by half of
-        what would make the queueing delay QUEUE_S, and at most by half of its size."""
+        """Adjust the congestion window to a record's round-trip time.
+
+        Per round trip, it changes by half of what would make the queueing delay QUEUE_S, and at
+        most by half of its size.
+        """
         self._least_s = min(self._least_s, took_s)
         room_s = self._least_s + QUEUE_S - took_s
         change = size * min(1.0, room_s / max(took_s, 1e-9)) / 2

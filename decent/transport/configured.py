@@ -56,8 +56,10 @@ def choose_chunk_kib(config: Config, remote: bool, nbytes: int) -> int:
 
 
 def run_settings(config: Config, values: int, itemsize: int, remote: bool) -> RunSettings:
-    """Return the settings of a real or simulated worker, as far as they follow from `config`. The
-    other arguments are those of `limits`."""
+    """Build a worker's settings from `config`, for `values` parameters of `itemsize` bytes.
+
+    `remote` says whether the workers are on several machines.
+    """
     return RunSettings(
         seed=config.seed,
         steps=config.steps,

@@ -163,8 +163,11 @@ def describe_cause(cause: Cause, own_key: str | None) -> str:
 
 
 class Handshakes:
-    """Watches the handshakes of one worker's sockets: of each dealer until it is connected, and of
-    the router (`None`) all the time. Keys that we refuse ourselves are not reported here."""
+    """Monitors one worker's ZeroMQ sockets for failed handshakes.
+
+    Each dealer is watched until it is connected, and the router (`None`) all the time. Keys that we
+    refuse ourselves are not reported here.
+    """
 
     def __init__(self, poller: zmq.Poller) -> None:
         self._poller = poller
@@ -173,7 +176,7 @@ class Handshakes:
         self._connected: set[int | None] = set()
 
     def watch(self, socket: zmq.Socket[bytes], peer: int | None) -> None:
-        """Watch the socket that connects to `peer`, or the router."""
+        """Monitor handshakes on the socket to `peer`. None stands for the listening socket."""
         events = BROKEN if peer is None else BROKEN | REFUSED | PASSED | CONNECTED
         monitor = socket.get_monitor_socket(events)
         self._watched[peer] = socket, monitor
@@ -197,8 +200,7 @@ class Handshakes:
             monitor.close(0)
 
     def failures(self) -> Iterator[tuple[int | None, Cause]]:
-        """Yield the handshakes that have failed since the last call: the peer that we connected to,
-        or None if it connected to us, and the cause."""
+        """Yield (peer, cause) for each new failed handshake; peer is None for incoming ones."""
         for peer, (_, monitor) in list(self._watched.items()):
             while not monitor.closed and monitor.poll(0):
                 event = parse_monitor_message(monitor.recv_multipart())

@@ -57,7 +57,7 @@ class _KeyExchange:
         return f"{number:06d}", Fernet(base64.urlsafe_b64encode(digest[:32]))
 
 
-def _digest(key: str) -> str:
+def _hash_of_key(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()
 
 
@@ -131,7 +131,7 @@ class Door:
             promised, _, name = _receive_line(connection).partition(" ")
             connection.sendall(f"{keys.public}\n".encode())
             key = _receive_line(connection)
-            if _digest(key) == promised:
+            if _hash_of_key(key) == promised:
                 number, cipher = keys.agree(key)
                 newcomer = Newcomer(printable(name)[:NAME_LENGTH], host, number)
                 self._asking[host] = newcomer
@@ -142,7 +142,7 @@ class Door:
         del self._asking[host]
 
     def _wait_for_answer(self, connection: socket.socket, newcomer: Newcomer) -> bool:
-        """Return whether the person has answered before the newcomer gave up."""
+        """Wait for the user to approve or reject a join request; return whether they did."""
         end_s = time.perf_counter() + PATIENCE_S
         connection.settimeout(POLL_S)
         while not newcomer._answered.is_set():
@@ -162,7 +162,7 @@ def knock(host: str, port: int, name: str, show: Callable[[str], None]) -> str:
     keys = _KeyExchange()
     with socket.create_connection((host, port), QUICK_S) as connection:
         try:
-            connection.sendall(f"{_digest(keys.public)} {printable(name)}\n".encode())
+            connection.sendall(f"{_hash_of_key(keys.public)} {printable(name)}\n".encode())
             number, cipher = keys.agree(_receive_line(connection))
             connection.sendall(f"{keys.public}\n".encode())
             show(number)

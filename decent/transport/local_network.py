@@ -49,9 +49,9 @@ def discovery_is_allowed() -> bool:
 
 
 class LocalNetwork:
-    """Collects the announcements in the networks of these `hosts`, IPv4 addresses of this machine.
+    """Discovers other machines by zeroconf, on the interfaces with the IPv4 addresses `hosts`.
 
-    If discovery is not allowed, or not possible, there are none.
+    If discovery is not allowed, or not possible, it finds none.
     """
 
     def __init__(self, hosts: Sequence[str]) -> None:

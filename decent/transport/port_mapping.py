@@ -47,10 +47,10 @@ class PortMapping:
 
 
 def map_port(gateway: str, own: str, port: int) -> PortMapping:
-    """Ask the router at `gateway` to forward the same port, if possible, to `port` at the address
-    `own`.
+    """Ask the router at `gateway` to forward a public port to this machine's `own`:`port`.
 
-    Raises Declined if it refuses, and NoAnswer if it speaks neither protocol.
+    The public port has the same number, if possible. Raises Declined if the router refuses, and
+    NoAnswer if it speaks neither protocol.
     """
     return _ask_router(gateway, own, lambda router: PortMapping(router, port, port))
 

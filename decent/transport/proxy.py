@@ -30,8 +30,7 @@ UNNAMED = b"\0"
 
 
 class Direction(NamedTuple):
-    """One direction of the connection named `route`; `up` goes from the worker that has connected
-    to the peer that it wants."""
+    """One direction of the proxied connection `route`; `up` is from client to listener."""
 
     route: bytes
     up: bool
@@ -95,8 +94,11 @@ class Proxy:
         self._context.destroy(linger=0)
 
     def _connect(self, direction: Direction) -> bool:
-        """Connect to the peer, if its address is known. A worker has two connections to a peer, one
-        of them for heartbeats. If it makes one again under a new name, the old one is closed."""
+        """Connect the proxy to the target worker. Return False if its address is unknown.
+
+        A worker has two connections to a peer, one of them for heartbeats. If it makes one again
+        under a new name, the old one is closed.
+        """
         peer, _ = direction.edge
         address = self._address_of(peer)
         if address is None:

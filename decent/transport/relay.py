@@ -160,8 +160,10 @@ class Limited:
 
 
 class Relay:
-    """A server that forwards traffic between workers that cannot connect directly. `behind` is the
-    address of the rendezvous server that shares its port, if there is one."""
+    """A server that forwards traffic between workers that cannot connect directly.
+
+    `behind` is the address of the rendezvous server that shares its port, if there is one.
+    """
 
     def __init__(
         self, listener: socket.socket, token: str, behind: LocalAddress | None = None
@@ -213,7 +215,7 @@ class Relay:
                 with self._clients.count(host):
                     await self._forward_to_rendezvous(connection)
             elif request == "wait":
-                await self._keep_waiting(connection, name)
+                await self._hold_until_peer_connects(connection, name)
             else:
                 await self._connect_workers(connection, name)
         except (OSError, TimeoutError):
@@ -247,7 +249,7 @@ class Relay:
             raise
         await join(connection, server)
 
-    async def _keep_waiting(self, connection: socket.socket, name: str) -> None:
+    async def _hold_until_peer_connects(self, connection: socket.socket, name: str) -> None:
         """Keep the connection of a worker until another worker wants to reach it."""
         async with self._arrived:
             waiting = self._waiting[name]

@@ -77,7 +77,7 @@ class Request(msgspec.Struct, array_like=True):
     version: Version = EARLIER
 
     def signed(self, token: str) -> Request:
-        """Return this request with the proof that its sender knows `token`."""
+        """Return a copy of this request, signed with an HMAC whose key is `token`."""
         # only the fields up to the proof, because a server of an earlier version drops the others
         before = self.__struct_fields__.index("proof")
         data = msgspec.msgpack.encode((*msgspec.structs.astuple(self)[:before], ""))
@@ -86,11 +86,11 @@ class Request(msgspec.Struct, array_like=True):
 
 
 class Response(msgspec.Struct, array_like=True):
-    """The server's reply, with the `texts` that other machines have published since the last
-    request. If one of the client's workers already runs elsewhere, it has only `occupied_by`.
+    """The rendezvous server's reply, with the `texts` that other machines have newly published.
 
-    `server` tells servers apart, which may have several addresses. A client with another token than
-    the run's is `refused`. `versions` are those of the clients that have just asked about the run.
+    If one of the client's workers already runs elsewhere, it has only `occupied_by`. `server` tells
+    servers apart, which may have several addresses. A client with another token than the run's is
+    `refused`. `versions` are those of the clients that have just asked about the run.
     """
 
     run: str
@@ -129,11 +129,13 @@ class _Run:
         own = request.location, request.location + STATUS
         texts = sorted(counted for location, counted in self._texts.items() if location not in own)
         new = [(count, text) for count, text in texts if count > request.since]
-        page = self._page_for(request, new)
+        page = self._next_page_of_records(request, new)
         count = self.count if len(page) == len(new) else page[-1][0]
         return Response(self.run, count, [text for _, text in page], versions=self.versions.all)
 
-    def _page_for(self, request: Request, new: list[tuple[int, str]]) -> list[tuple[int, str]]:
+    def _next_page_of_records(
+        self, request: Request, new: list[tuple[int, str]]
+    ) -> list[tuple[int, str]]:
         """Return the `new` records to send in this response: all, or one page for a slow client.
 
         A machine that asks for the same many texts again has not received them in time. Sending all
@@ -229,11 +231,10 @@ class RendezvousServer:
         return msgspec.msgpack.encode(response)
 
     def _refuse_without_proof(self, request: Request) -> Response | None:
-        """Return a refusal that an old client (release 2bbe3a4) can display, or None if no machine
-        in its run has a newer version.
+        """Build the refusal for an old client (release 2bbe3a4) that cannot sign its requests.
 
-        Such a client sends no proof, and knows no `refused`. It checks the terms of worker 0, and
-        prints `occupied_by`.
+        Return None if no machine in its run has a newer version. The client sends no proof, and
+        knows no `refused`. It checks the terms of worker 0, and prints `occupied_by`.
         """
         run = self._runs.get(request.name) or self._guest_runs.get(request.name)
         later = [] if run is None else [each for each in run.versions.all if each != EARLIER]
@@ -254,7 +255,7 @@ class RendezvousServer:
         return Response("", 0, [text], refused=True)
 
     def _runs_for(self, request: Request) -> dict[str, _Run] | None:
-        """Return the table of runs that the request's token gives access to; None if refused."""
+        """Return the runs, by name, that the request may access; None if access is denied."""
         expected = request.signed(self._token).proof
         if hmac.compare_digest(request.proof.encode(), expected.encode()):
             return self._runs
@@ -265,8 +266,11 @@ class RendezvousServer:
 
 
 class RendezvousClient:
-    """Sends requests to the server at a host and port, from any thread. If there is no answer, it
-    looks the host name up again, as the name may belong to another machine by then."""
+    """A thread-safe client of the rendezvous server at a host and port.
+
+    If there is no answer, it looks the host name up again, as the name may belong to another
+    machine by then.
+    """
 
     def __init__(self, host: str, port: int, token: str = "") -> None:
         self._token = token
@@ -339,7 +343,7 @@ def _listen(host: str, port: int) -> socket.socket:
     family, _, _, _, address = found[0]
     if host and (is_loopback(host) or not is_loopback(str(address[0]))):
         try:
-            return _with_small_packets(socket.create_server(address[:2], family=family))
+            return _with_limited_packet_size(socket.create_server(address[:2], family=family))
         except OSError as error:
             if error.errno != errno.EADDRNOTAVAIL:
                 raise
@@ -347,10 +351,10 @@ def _listen(host: str, port: int) -> socket.socket:
         server = socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
     else:
         server = socket.create_server(("", port))
-    return _with_small_packets(server)
+    return _with_limited_packet_size(server)
 
 
-def _with_small_packets(server: socket.socket) -> socket.socket:
+def _with_limited_packet_size(server: socket.socket) -> socket.socket:
     if not is_loopback(server.getsockname()[0]):
         tcp.limit_packets(server)
     return server

@@ -32,7 +32,7 @@ NAT_PMP_WAITS_S = 0.25, 0.5
 
 
 class NoAnswer(DecentError):
-    """The router does not speak this protocol, or it is turned off."""
+    """Raised when a router does not answer a port-mapping protocol (NAT-PMP or UPnP)."""
 
 
 class Declined(DecentError):
@@ -134,7 +134,7 @@ class UpnpRouter:
                 await _call(service, "DeletePortMapping", outer)
                 if await self._add_mapping(service, port, outer, lease_s):
                     return address, outer
-        raise Declined("its ports are in use")
+        raise Declined("all requested public ports are in use")
 
     async def _add_mapping(self, service: Any, port: int, outer: int, lease_s: int) -> bool:
         """Ask for a mapping. Return False if the outer port is in use."""

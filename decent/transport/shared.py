@@ -42,8 +42,7 @@ PayloadLocation = tuple[int, int, int]
 
 @dataclass(frozen=True)
 class ValuesLocation:
-    """Where a worker's live parameters are: `nbytes` from byte `start` of the memory behind the
-    file descriptor `fd`."""
+    """The location of a worker's parameters in shared memory: file descriptor, offset and size."""
 
     fd: Count
     start: Count
@@ -64,7 +63,10 @@ class ArenaLocation:
 
 
 def _slot_views(memory: mmap.mmap, slots: int, size: int) -> tuple[Bytes, Bytes]:
-    """Return views of mapped memory: generations [slots] uint64 and payloads [slots, size]."""
+    """Return array views of shared-memory buffers: their version counters and their payloads.
+
+    The shapes are [slots] uint64 and [slots, size].
+    """
     fields = {"names": ["generation", "payload"], "offsets": [0, HEADER], "itemsize": HEADER + size}
     kind = np.dtype({**fields, "formats": [np.uint64, (np.uint8, size)]})  # type: ignore[call-overload]
     found = np.frombuffer(memory, kind, slots)
@@ -72,7 +74,10 @@ def _slot_views(memory: mmap.mmap, slots: int, size: int) -> tuple[Bytes, Bytes]
 
 
 class Arena:
-    """This worker's shared-memory buffers for outgoing payloads. `location` is None without any."""
+    """This worker's shared-memory buffers for outgoing payloads.
+
+    `location` is None if there are no buffers.
+    """
 
     def __init__(self, size: int, slots: int, values: ValuesLocation | None = None) -> None:
         self.location: ArenaLocation | None = None
@@ -116,8 +121,10 @@ class PeerArena:
             self._values = np.frombuffer(memory, np.uint8, nbytes, start)
 
     def take(self, location: PayloadLocation) -> tuple[Bytes, Callable[[], bool]] | None:
-        """Return a payload in place, and a function that tells whether it is still the same. None
-        if it is not there any more."""
+        """Return a zero-copy view of a payload, and a callback that checks it is still valid.
+
+        Return None if the payload has been overwritten already.
+        """
         slot, generation, size = location
         slots, most = self._payloads.shape
         if not (slot < slots and 0 < size <= most) or not generation or generation % 2:
@@ -129,8 +136,10 @@ class PeerArena:
         return (self._payloads[slot, :size], intact) if intact() else None
 
     def values(self, start: int, stop: int) -> Bytes | None:
-        """Return bytes `start` to `stop` of the live parameters, which may change while they are
-        read. None if they are not available."""
+        """Return bytes `start` to `stop` of the peer's parameters, or None if unavailable.
+
+        They may change while they are read.
+        """
         if self._values is None or not 0 <= start < stop <= self._values.size:
             return None
         return self._values[start:stop]
@@ -170,19 +179,21 @@ class SharedPayloads(LocalPeers):
             self._sent.pop((peer, answer), None)
 
     def sees(self, peer: int) -> bool:
-        """Return whether the peer can probably read our live parameters."""
+        """Return whether the peer can probably read our parameters in shared memory."""
         location = self.arena.location
         return (
             location is not None and location.values is not None and self._can_read_our_arena(peer)
         )
 
     def _can_read_our_arena(self, peer: int) -> bool:
-        """Return whether the peer can probably read our arena: we can read its own, and it answers
-        what we send that way."""
+        """Return whether the peer can probably read our shared-memory buffers.
+
+        We assume so if we can read the peer's, and it answers what we send that way.
+        """
         return self._doubts.get(peer, 0) < DOUBTS and self._arena_of_peer(peer) is not None
 
     def memory(self, peer: int, answer: bool, chunk: int, nbytes: int) -> Bytes:
-        """Return memory for a payload: in the arena if the peer can read it."""
+        """Return a send buffer for a payload, in shared memory if the peer can read that."""
         if nbytes > self._size or not self._can_read_our_arena(peer):
             return super().memory(peer, answer, chunk, nbytes)
         return self.arena.open(self._slot_of_chunk(peer, answer, chunk), nbytes)
@@ -190,12 +201,13 @@ class SharedPayloads(LocalPeers):
     def outgoing(
         self, peer: int, answer: bool, key: tuple[int, int], payload: Bytes | None
     ) -> PayloadLocation | None:
-        """Put a payload into the arena and return its location. None if it has to be sent over the
-        wire, or if there is no payload, because the peer reads our live parameters.
+        """Put a payload for `peer` into shared memory, if possible, and return its location.
 
-        `key` = (exchange, chunk) shows whether a message is repeated; repeated ones go over the
-        wire. If that happens often, the peer may be unable to read our memory. A peer that pauses
-        looks the same, so the doubts decrease with time, and memory is tried again.
+        Return None if it has to be sent over the wire, or if there is no payload because the peer
+        reads our parameters directly. `key` = (exchange, chunk) shows whether a message is
+        repeated; repeated ones go over the wire. If that happens often, the peer may be unable to
+        read our memory. A peer that pauses looks the same, so the doubts decrease with time, and
+        memory is tried again.
         """
         repeated = key <= self._sent.get((peer, answer), (-1, -1))
         self._sent[peer, answer] = max(key, self._sent.get((peer, answer), key))
@@ -213,12 +225,12 @@ class SharedPayloads(LocalPeers):
     def find(
         self, peer: int | None, location: PayloadLocation
     ) -> tuple[Bytes, Callable[[], bool]] | None:
-        """Return a payload in a peer's arena, as `PeerArena.take` does; None if it is not there."""
+        """Return a payload in a peer's shared memory and its validity check; None if missing."""
         arena = None if peer is None else self._arena_of_peer(peer)
         return None if arena is None else arena.take(location)
 
     def values(self, peer: int | None, start: int, stop: int) -> Bytes | None:
-        """Return bytes `start` to `stop` of the peer's live parameters, or None."""
+        """Return bytes `start` to `stop` of a peer's shared parameters; None if unavailable."""
         arena = None if peer is None else self._arena_of_peer(peer)
         return None if arena is None else arena.values(start, stop)
 
@@ -230,8 +242,11 @@ class SharedPayloads(LocalPeers):
         return first + chunk % self._lanes
 
     def _arena_of_peer(self, peer: int) -> PeerArena | None:
-        """Return the peer's arena, or None. It is opened once after each start of the peer, which
-        publishes its location before it greets us."""
+        """Return the peer's shared memory, or None if it cannot be opened.
+
+        It is opened once after each start of the peer, which publishes its location before it
+        greets us.
+        """
         reachable = peer in self._first_slot and self.arena.location is not None
         if reachable and peer not in self._opened:
             self._opened[peer] = None

@@ -44,10 +44,11 @@ def limit_packets(listener: socket.socket) -> None:
 
 
 def bind(address: str) -> int | None:
-    """Listen at a ZeroMQ address with TCP segments of at most `SEGMENT_BYTES`, and return the
-    descriptor. None for a loopback address or a wildcard, and on systems without such a limit.
+    """Open a listening TCP socket with a limited segment size, and return its descriptor.
 
-    Raises OSError if the address cannot be used.
+    `address` is in ZeroMQ's form, and the limit is `SEGMENT_BYTES`. Return None for a loopback
+    address or a wildcard, and on systems without such a limit. Raises OSError if the address cannot
+    be used.
     """
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     try:

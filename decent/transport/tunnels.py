@@ -81,7 +81,7 @@ class Tunnels:
     async def _connect_to_peer(self, connection: socket.socket, name: str) -> None:
         try:
             through = await self._request_from_relay("to", name)
-            await _expect_go(through, MEET_S)
+            await _wait_for_relay_go_ahead(through, MEET_S)
         except (OSError, TimeoutError):
             connection.close()  # ZeroMQ tries again
             return
@@ -92,7 +92,7 @@ class Tunnels:
         while True:
             try:
                 connection = await self._request_from_relay("wait", name)
-                await _expect_go(connection, None)
+                await _wait_for_relay_go_ahead(connection, None)
             except (OSError, TimeoutError):
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -129,7 +129,7 @@ class Tunnels:
         return connection
 
 
-async def _expect_go(connection: socket.socket, within_s: float | None) -> None:
+async def _wait_for_relay_go_ahead(connection: socket.socket, within_s: float | None) -> None:
     """Wait for the relay's `go`. Closes the connection and raises an error if it does not come."""
     try:
         if await read_line(connection, within_s) != "go":

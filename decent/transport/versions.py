@@ -36,7 +36,7 @@ EARLIER = Version("0.4.0 or earlier", 11)
 
 
 def remedy_for(other: Version) -> str:
-    """Return what to do about a machine with another protocol."""
+    """Return advice for the user when another machine runs an incompatible version."""
     own_number = OWN.protocol // 10**6
     other_number = other.protocol // 10**6
     remedy = "install the same version on all machines"

@@ -61,12 +61,12 @@ class Arrival(NamedTuple):
 
     @property
     def name(self) -> list[bytes]:
-        """Run, worker, epoch and peer, as the sender's connection names them."""
+        """The fields of the sender's ZeroMQ routing id: run, worker, epoch and peer."""
         return parse_route(self.route)
 
 
 def parse_route(route: bytes) -> list[bytes]:
-    """Return run, worker, epoch and peer from the name of a connection."""
+    """Split a ZeroMQ routing id into its fields: run, worker, epoch and peer."""
     return (b"///" + route.removesuffix(BEATS)).rsplit(b"/", 3)
 
 

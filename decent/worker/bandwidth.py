@@ -34,7 +34,7 @@ class TokenBucket:
         return self._level >= 0
 
     def refill(self, now_s: float) -> None:
-        """Add the bytes that are allowed since the last call. Call it first in every event."""
+        """Add the tokens earned since the last refill. Call this first in every event."""
         if self.rate < math.inf:
             gained = self.rate * max(0.0, now_s - self._filled_s)
             self._level = min(self.burst, self._level + gained)

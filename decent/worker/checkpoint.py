@@ -55,7 +55,7 @@ class Part(Protocol):
 
 
 class Span(NamedTuple):
-    """The checkpoint numbers that one checkpoint stands for: after `since`, up to `cut`."""
+    """The global checkpoint numbers (`since`, `cut`] for which one local checkpoint is valid."""
 
     since: int
     cut: int
@@ -87,8 +87,11 @@ class CheckpointCoordinator:
         return self.step + self.every if self.every else math.inf
 
     def defer(self, packet: m.Packet) -> bool:
-        """Return whether `packet` must not be handled now, because a checkpoint has to be taken
-        first. It is stored until then, or dropped. Heartbeats never wait."""
+        """Hold back a packet whose sender is a checkpoint ahead; return whether it was held.
+
+        The packet is buffered until this worker has taken that checkpoint too, or dropped.
+        Heartbeats never wait.
+        """
         message = packet.message
         if message.cut <= self.context.cut:
             return False
@@ -130,7 +133,7 @@ class CheckpointCoordinator:
         return copy(tree, context.keep_alive)
 
     def restore(self, tree: Tree, new_epoch: bool = False) -> None:
-        """Bring a new worker to the state in `tree`.
+        """Restore a newly created worker from the checkpoint `tree`.
 
         With `new_epoch`, restore only what concerns no peer. Raise ConfigError if the checkpoint
         has another worker, model, dynamics, codec or topology.
@@ -174,8 +177,11 @@ def consistent_cut(spans: Mapping[int, Iterable[Span]]) -> dict[int, Span]:
 
 
 def copy(tree: Tree, between: Callable[[], None] = lambda: None) -> Tree:
-    """Return a copy with writable arrays, and with lists in place of tuples and sets. Call
-    `between` after each slice of an array."""
+    """Return a deep copy of a checkpoint's nested state.
+
+    Arrays become writable, and tuples and sets become lists. `between` is called after each slice
+    of an array.
+    """
     values, arrays = pack(tree)
     copies = {name: copy_in_slices(array, between) for name, array in arrays.items()}
     return unpack(values, copies)

@@ -99,14 +99,13 @@ class Codec:
 
     @property
     def title(self) -> str:
-        """The name and the options, which have to be the same at both ends."""
+        """The codec's name and options as text, which must match between peers."""
         options = {key: value for key, value in asdict(self).items() if value or key != "clip"}
         return " ".join([self.name, *(f"{key} = {value}" for key, value in options.items())])
 
     @property
     def for_means(self) -> tuple[Codec, Codec]:
-        """The codecs for means over all workers: one for differences to an earlier mean, and one
-        for the values themselves."""
+        """The two codecs for all-reduce: one for deltas and one for absolute values."""
         return self, self
 
     def sends_unchanged(self, dtype: DType, size: int = 1024) -> bool:
@@ -114,8 +113,10 @@ class Codec:
         return self._nbytes(size) >= size * dtype.itemsize
 
     def encode_request(self, values: Array, agreed: Array | None = None) -> EncodedChunk:
-        """Encode a chunk for the request of an exchange. `agreed` has its values after the last
-        exchange with the same peer."""
+        """Encode a chunk of parameters for a request to average it with a peer.
+
+        `agreed` has the chunk's values after the last exchange with the same peer.
+        """
         if self.sends_unchanged(values.dtype, values.size):
             return EncodedChunk(values)
         with np.errstate(over="ignore", invalid="ignore"):
@@ -128,8 +129,11 @@ class Codec:
     def decode_message(
         self, payload: Array, size: int, dtype: DType, request: EncodedChunk | None = None
     ) -> EncodedChunk:
-        """Decode the other end's message about a chunk of `size` values. If it is a reply,
-        `request` is the message that it answers. Raise ProtocolError for an invalid payload."""
+        """Decode a peer's payload into a chunk of `size` values.
+
+        If it is a reply, `request` is the message that it answers. Raise ProtocolError for an
+        invalid payload.
+        """
         if self.sends_unchanged(dtype, size):
             return EncodedChunk(as_values(payload, size, dtype))
         _check_size(payload, size, self._nbytes(size))
@@ -137,8 +141,7 @@ class Codec:
             return self._decode(payload, size, dtype)
 
     def _nbytes(self, size: int) -> int:
-        """Return the number of bytes that `size` encoded values need. This codec does not encode
-        any, so the number here is larger than every other."""
+        """Return the encoded size of `size` values; huge here, so that they are sent raw."""
         return 2**63
 
     def _encode(self, values: Array) -> Array:
@@ -179,12 +182,12 @@ class SinglePrecision(Codec):
         return RoundedChunk(payload.view(self.number), self._widen, dtype)
 
     def _widen(self, numbers: Array) -> Array:
-        """Return these numbers in single precision."""
+        """Convert values from the wire's dtype to float32."""
         return numbers
 
 
 class HalfPrecision(SinglePrecision):
-    """IEEE half precision. Values beyond 65,504 become infinite, and are not mixed."""
+    """A codec that sends float16. Values beyond 65,504 overflow, and are not averaged."""
 
     name = "fp16"
     number = np.dtype(np.float16)
@@ -223,7 +226,9 @@ class Int8(Codec):
 
     def __post_init__(self) -> None:
         if not 1 <= self.block <= 2**20:
-            raise ConfigError(f"block must be from 1 to 1,048,576 values, not {self.block}")
+            raise ConfigError(
+                f"the codec's block must be from 1 to 1,048,576 values, not {self.block}"
+            )
 
     def _nbytes(self, size: int) -> int:
         return Quantizer(self.block).nbytes(size)
@@ -264,7 +269,7 @@ class TopK(Codec):
 
     def __post_init__(self) -> None:
         if not 0 < self.share <= 1:
-            raise ConfigError(f"share must be above 0 and at most 1, not {self.share}")
+            raise ConfigError(f"the top-k share must be above 0 and at most 1, not {self.share}")
         if self.bits and not 2 <= self.bits <= 8:
             message = f"bits must be from 2 to 8, not {self.bits}"
             raise ConfigError(message, remedy="use 0 to send the values unchanged")
@@ -299,10 +304,10 @@ class TopK(Codec):
             return EncodedChunk(values[request.where], request.where)
         with np.errstate(over="ignore", invalid="ignore"):
             coded = self._quantizer.encode(request.values - values[request.where])
-            return self._from_difference(request, coded)
+            return self._reply_from_difference(request, coded)
 
-    def _from_difference(self, request: EncodedChunk, coded: Array) -> EncodedChunk:
-        """Return the reply whose payload is the quantized difference to `request`."""
+    def _reply_from_difference(self, request: EncodedChunk, coded: Array) -> EncodedChunk:
+        """Reconstruct a reply's values from `coded`, their quantized difference to `request`."""
         with np.errstate(over="ignore", invalid="ignore"):
             difference = self._quantizer.decode(coded, request.values.size)
             values = request.values - difference.astype(request.values.dtype, copy=False)
@@ -314,7 +319,7 @@ class TopK(Codec):
 
     @property
     def _request_codec(self) -> Codec:
-        """The codec of the initiator's values."""
+        """The codec that compresses the selected values in a request."""
         return BFloat16() if self.bits else Codec()
 
     def decode_message(
@@ -323,7 +328,7 @@ class TopK(Codec):
         if request is not None and request.where is not None and self.bits:
             count = request.values.size
             _check_size(payload, count, self._quantizer.nbytes(count))
-            return self._from_difference(request, payload)
+            return self._reply_from_difference(request, payload)
         if request is not None:
             return EncodedChunk(as_values(payload, request.values.size, dtype), request.where)
         if payload.nbytes == size * dtype.itemsize:
@@ -333,11 +338,11 @@ class TopK(Codec):
         try:
             bitmap = np.frombuffer(stream.decompress(payload.data, size), np.uint8)
         except zlib.error as error:
-            raise ProtocolError(f"the positions cannot be read: {error}") from None
+            raise ProtocolError(f"malformed top-k payload: unreadable indices: {error}") from None
         where = np.flatnonzero(np.unpackbits(bitmap, count=size))
         if 8 * bitmap.size < size or not stream.eof or where.size != count:
             raise ProtocolError(
-                f"the payload does not say which {count} of {size} values it contains"
+                f"malformed top-k payload: its bitmap does not select {count} of {size} values"
             )
         values = np.frombuffer(stream.unused_data, np.uint8)
         return EncodedChunk(self._request_codec.decode_message(values, count, dtype).values, where)

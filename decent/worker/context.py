@@ -98,8 +98,10 @@ class LocalPeers:
         """Forget the process of `peer`, because a new one has replaced it."""
 
     def memory(self, peer: int, answer: bool, chunk: int, nbytes: int) -> Array:
-        """Return a buffer [nbytes] uint8 for a message about `chunk`. It is used again when a
-        window of further chunks has been sent."""
+        """Return a uint8 send buffer of `nbytes` for a message to `peer` about `chunk`.
+
+        It is used again when a window of further chunks has been sent.
+        """
         return np.empty(nbytes, np.uint8)
 
 
@@ -214,7 +216,7 @@ class Context:
         self.stats.exchanged_s[str(peer)] = round(self.now_s, 3)
 
     def count_far_change(self, worker: int, left_out: bool) -> None:
-        """Count an update of `worker` that was far larger than the others'; trace the first few."""
+        """Count an outlier update of `worker`, and log the first few in the trace."""
         counts = self.stats.left_out if left_out else self.stats.suspect
         count = counts[str(worker)] = counts.get(str(worker), 0) + 1
         if count <= MAX_TRACED_REFUSALS:
@@ -228,7 +230,7 @@ class Context:
         self.record({"event": event, **now, **fields})
 
     def refuse(self, why: str) -> None:
-        """Count a message that is not accepted, and trace the first of them."""
+        """Count a rejected message, and log the first few in the trace."""
         self.stats.refused += 1
         if self.stats.refused <= MAX_TRACED_REFUSALS:
             self.trace("refused", why=why)

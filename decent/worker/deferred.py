@@ -24,7 +24,7 @@ Action = Callable[[], None]
 
 
 class Busy(Exception):
-    """The optimizer is using the state."""
+    """Raised when the optimizer holds the lock on the worker's parameters."""
 
 
 class DeferredWork:

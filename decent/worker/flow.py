@@ -106,13 +106,16 @@ class Window:
         """
         if self.fixed:
             return limits.window
-        whole = self._whole_window(limits)
+        whole = self._size_in_chunks(limits)
         half = min(limits.window, max(MIN_WINDOW, whole // 2))
         return min(whole, half + answered)
 
     def full(self, in_flight: int, limits: Limits) -> bool:
-        """Return whether the window is full. Only then do replies adjust its size."""
-        return not self.fixed and in_flight >= self._whole_window(limits)
+        """Return whether the chunks in flight fill the congestion window.
+
+        Only then do replies adjust its size.
+        """
+        return not self.fixed and in_flight >= self._size_in_chunks(limits)
 
     def measure(
         self, position: int, full: bool, took_s: float, deviation_s: float, limits: Limits
@@ -133,7 +136,7 @@ class Window:
         size = self.size + change * (1 if change > 0 else SHRINK)
         self.size = min(limits.window, max(MIN_WINDOW, size))
 
-    def _whole_window(self, limits: Limits) -> int:
+    def _size_in_chunks(self, limits: Limits) -> int:
         return min(limits.window, max(MIN_WINDOW, round(self.size)))
 
 
@@ -151,7 +154,7 @@ class Flight:
 
 @dataclass
 class Stream:
-    """Chunks for one peer, by number. They wait in `queue` and go as soon as the window allows."""
+    """A flow-controlled queue of chunks to send to one peer, with retransmission."""
 
     context: Context
     round_trip: RoundTrip

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Handover:
-    """Tells how far the communicated parameters lag behind training; by default, not at all.
+    """Reports how stale the communicator's copy of the model is. This default has no lag.
 
     In a real run, training has a model of its own, which is copied to the worker later.
     `communicator.demand.Demand` overrides these methods for that.
@@ -21,9 +21,9 @@ class Handover:
         return 1
 
     def steps_in(self, chunks: range, done: int) -> int:
-        """Return how many of the `done` training steps the copy of these chunks includes."""
+        """Return how many of `done` training steps are in the communicator's copy of `chunks`."""
         return done
 
     def is_under_way(self, chunks: range, step: int) -> bool:
-        """Return whether newer values of these chunks, up to this step, are about to arrive."""
+        """Return whether training is about to deliver newer values of `chunks`, up to `step`."""
         return False

@@ -80,8 +80,11 @@ class Instrument:
         weight: float,
         among: tuple[int, ...],
     ) -> None:
-        """Handle the final merge, before `result` is written to the state. This worker has
-        contributed `own` with `weight`. `rounded` are the sums of what rounding has added to it."""
+        """Observe the final model average, before `result` replaces the parameters.
+
+        This worker has contributed `own` with `weight`. `rounded` are the sums of what rounding has
+        added to it.
+        """
 
     def close(self) -> None:
         """Handle the end of this worker."""

@@ -74,7 +74,7 @@ class StepClock(Checkpointed):
         return self._since_s + (time - self.steps) * self.step_s
 
     def state(self) -> dict[str, Any]:
-        """Return the clock at the beginning of the running step, which has to be repeated."""
+        """Return the clock's state for a checkpoint, as of the start of the current step."""
         return super().state() | {"_since_s": None}
 
 
@@ -96,10 +96,11 @@ class UniformClock(StepClock):
 
 @dataclass
 class RateMeter(Checkpointed):
-    """Measures achieved exchanges divided by planned ones, over the last `memory` planned ones.
+    """A moving average of the ratio of completed to planned exchanges.
 
-    The planned rate is `nominal` per unit of time, times the intensity of the schedule that
-    `moment` belongs to. The average starts with `prior` exchanges at the planned rate.
+    It covers the last `memory` planned exchanges. The planned rate is `nominal` per unit of time,
+    times the intensity of the schedule that `moment` belongs to. The average starts with `prior`
+    exchanges at the planned rate.
     """
 
     nominal: float
@@ -141,8 +142,10 @@ class RateMeter(Checkpointed):
 
 
 def check_system(name: str, system: System, isolated: bool) -> None:
-    """Raise DynamicsError if workers cannot exchange anything with `system`, unless they are
-    `isolated` and never do."""
+    """Raise DynamicsError if the update rule has too many state vectors or never communicates.
+
+    Workers that are `isolated` need not communicate.
+    """
     if len(system.slots) > SLOTS:
         message = f"dynamics {name!r} has {len(system.slots)} slots, but {SLOTS} are the maximum"
         raise DynamicsError(message)

@@ -34,7 +34,7 @@ SLACK_SHARE = 0.01
 
 
 class Progress:
-    """The progress of one worker, whose steps `clock` counts, and of its `peers`.
+    """Tracks the step counts and speeds of one worker and of its `peers`.
 
     The driver keeps `training` up to date.
     """
@@ -57,7 +57,7 @@ class Progress:
         self._step_s = 0.0
 
     def time_from(self, now_s: float) -> None:
-        """Time the steps from now on."""
+        """Start to measure the duration of training steps at `now_s`."""
         self._timed = self._clock.steps, now_s
 
     def leave_out_step(self) -> None:
@@ -77,7 +77,7 @@ class Progress:
 
     @property
     def is_speed_known(self) -> bool:
-        """Whether enough steps were timed that a slow start does not count."""
+        """Whether enough steps were timed for a speed estimate that warm-up does not distort."""
         return len(self._durations_s) > SAMPLES // 2
 
     @property
@@ -91,8 +91,11 @@ class Progress:
         return m.Progress(self.training, steps, self._step_s, self.since, self.ended, self.finish)
 
     def on_report(self, peer: int, report: m.Progress, may_use_leases: bool = True) -> None:
-        """Store a peer's progress. Without `may_use_leases`, ignore its new data assignments: they
-        are valid only after this worker has taken the same checkpoint as the peer."""
+        """Store a peer's progress report.
+
+        Without `may_use_leases`, ignore its new data assignments: they are valid only after this
+        worker has taken the same checkpoint as the peer.
+        """
         before = self.reports.get(peer)
         if not may_use_leases:
             reading = None if before is None else before.training.reading
@@ -120,13 +123,17 @@ class Progress:
         shares = [
             each.step / each.training.planned
             for _, each in self.living()
-            if _is_plan_as_large(each.training, own) and not _share_epochs(each.training, own)
+            if _plans_as_much_training(each.training, own)
+            and not _share_data_epochs(each.training, own)
         ]
         return min(1.0, max(shares, default=0.0))
 
     def lead_to_follow(self) -> float:
-        """Return the fraction of training that a slow script may skip ahead to. It is 0 until the
-        script has said how it reads its data, because skipping could lose its samples."""
+        """Return the fraction of training to which a slow worker may skip ahead.
+
+        It is 0 until the script has said how it reads its data, because skipping could lose its
+        samples.
+        """
         return 0.0 if self.training.reading is None else self.lead()
 
     def step_to_join_at(self) -> int:
@@ -157,7 +164,7 @@ class Progress:
         self.since = state["since"]
 
 
-def _is_plan_as_large(plan: m.Training, other: m.Training) -> bool:
+def _plans_as_much_training(plan: m.Training, other: m.Training) -> bool:
     if not plan.planned or not other.planned:
         return False
     samples = plan.planned * plan.batch
@@ -166,7 +173,7 @@ def _is_plan_as_large(plan: m.Training, other: m.Training) -> bool:
     )
 
 
-def _share_epochs(peer: m.Training, own: m.Training) -> bool:
+def _share_data_epochs(peer: m.Training, own: m.Training) -> bool:
     return bool(own.reading and own.reading.epochs) and peer.data == own.data
 
 

@@ -88,12 +88,14 @@ class Slots:
         return min(self.chunk, self.values - chunk * self.chunk)
 
     def stale(self, time: float, age: float) -> list[int]:
-        """Return the chunks whose lazy momentum update is `age` or more behind `time`, or that have
-        an outer step pending."""
+        """Return the chunks whose lazily applied momentum or outer step is overdue at `time`.
+
+        Momentum is overdue when it is `age` or more behind, an outer step as soon as it is pending.
+        """
         return [
             chunk
             for chunk in range(self.chunks)
-            if self._changes_until(chunk, time)
+            if self._has_pending_update(chunk, time)
             and (time - self._times[chunk] >= age or self.system.steps(self._times[chunk], time))
         ]
 
@@ -106,7 +108,7 @@ class Slots:
         since = self._times[chunk]
         time = max(time, since)
         rebased = old is not new and not np.array_equal(old.basis, new.basis)
-        if rebased or self._changes_until(chunk, time):
+        if rebased or self._has_pending_update(chunk, time):
             matrix = old.relative.passage(since, time)
             if rebased:
                 matrix = new.basis @ old.inverse @ matrix
@@ -122,7 +124,10 @@ class Slots:
         self._frozen = True
 
     def freeze_at_rest(self) -> None:
-        """Let the momentum run out, then freeze the state. Raise DynamicsError if it never does."""
+        """Apply all remaining momentum to the parameters, then stop momentum updates.
+
+        Raises DynamicsError if the dynamics never come to rest.
+        """
         matrix = self.system.relative.rest
         if matrix is None:
             message = 'merge.of = "rest" needs dynamics that come to rest, such as a2cid2'
@@ -261,14 +266,17 @@ class Slots:
         self._resting[chunk] = False
 
     def add_sparse(self, positions: Array, values: Array) -> None:
-        """Add `values` to the parameters at ascending `positions`. There must be no other slot."""
+        """Add `values` to the parameters at the ascending indices `positions`.
+
+        There must be no other slot.
+        """
         for chunk, part in self.split(positions):
             self.before_sparse_change(chunk, positions[part])
             self.instrument.on_sparse(chunk, positions[part], values[part])
         self.array[0][positions] += values
 
     def split(self, positions: Array) -> Iterator[tuple[int, slice]]:
-        """Yield each chunk that has some of the ascending `positions`, and which of them."""
+        """Group ascending parameter indices by chunk: yield (chunk, slice of `positions`)."""
         chunks = range(positions[0] // self.chunk, positions[-1] // self.chunk + 1)
         edges = np.searchsorted(positions, np.arange(chunks.start, chunks.stop + 1) * self.chunk)
         for chunk, start, stop in zip(chunks, edges.tolist(), edges[1:].tolist(), strict=False):
@@ -276,7 +284,10 @@ class Slots:
                 yield chunk, slice(start, stop)
 
     def assign(self, chunks: range, values: Array) -> None:
-        """Set the parameters in these chunks to exactly `values`. There must be no other slot."""
+        """Overwrite the parameters in `chunks` with exactly `values`.
+
+        There must be no other slot.
+        """
         start = self.span(chunks[0]).start
         for chunk in chunks:
             span = self.span(chunk)
@@ -321,7 +332,7 @@ class Slots:
         self._resting = list(state["resting"])
         self.array[:] = state["array"]
 
-    def _changes_until(self, chunk: int, time: float) -> bool:
+    def _has_pending_update(self, chunk: int, time: float) -> bool:
         """Return whether momentum or an outer step would change `chunk` by local `time`."""
         system = self.systems[chunk]
         since = self._times[chunk]

@@ -204,7 +204,7 @@ class Worker:
 
     @property
     def next_use(self) -> float:
-        """The local time at which the parameters are next needed for an exchange or a mean."""
+        """The time, in local steps, at which communication next needs the parameters."""
         if self.finished:
             return math.inf
         if isinstance(self.means, ContinuousMeans):
@@ -262,7 +262,7 @@ class Worker:
         for packet in self.checkpoints.take_ready():
             self._handle_when_free(packet)
         self.membership.poll()
-        self._make_contacts()
+        self._start_due_communication()
         self.exchanges.poll()
         self.departure.poll()
         self.reductions.poll(bool(self.exchanges.open))
@@ -371,8 +371,8 @@ class Worker:
 
     # contacts and momentum
 
-    def _make_contacts(self) -> None:
-        """Start the exchanges and means that the schedule asks for."""
+    def _start_due_communication(self) -> None:
+        """Start the pairwise exchanges and averaging rounds that are due."""
         if self.download is not None:
             self.download.poll()
         if self.finished or self.download is not None:
@@ -407,8 +407,7 @@ class Worker:
 
     @property
     def checkpoint_step(self) -> float:
-        """The step after which a checkpoint is due. After its part of the merge is fixed, a worker
-        takes no more checkpoints."""
+        """The step after which a checkpoint is due; inf while joining or in the final merge."""
         if self.reductions.started or self.joining:
             return math.inf
         return self.checkpoints.due_step
@@ -493,10 +492,10 @@ class Worker:
     # the global merge
 
     def reduce(self, round: int, vector: Array, weight: float, now_s: float) -> Reduction:
-        """Take part in the weighted mean of the `vector` of all workers, which have equal lengths.
+        """Join an all-reduce that computes the weighted mean of every worker's `vector`.
 
-        Round 0 is the merge of the parameters. After this call the worker makes no more steps, and
-        starts no exchange.
+        All vectors must have the same length. Round 0 is the merge of the parameters. After this
+        call the worker makes no more steps, and starts no exchange.
         """
         self.finished = True
         self.refresh(now_s)

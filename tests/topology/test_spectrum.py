@@ -138,7 +138,7 @@ def test_agrees_with_dense_matrices(name: str, n: int, options: dict, well: bool
     """Both sparse methods are tested, each on suitable graphs, with rates from 0.1 to 10."""
     topology = family(name, n, **options)
     matrix = spectrum._sparse_laplacian(n, as_pairs(topology.edges), np.array(topology.rates))
-    assert (spectrum._bounds(matrix) is not None) == well
+    assert (spectrum._eigenvalue_bounds(matrix) is not None) == well
     np.testing.assert_array_equal(matrix.toarray(), topology.laplacian())
     rates = np.random.default_rng(1).uniform(0.1, 10, len(topology.edges))
     both_agree(topology.with_rates(rates.tolist()))

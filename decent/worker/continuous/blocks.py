@@ -35,7 +35,7 @@ REMNANT = 1e-3
 
 
 class Block(NamedTuple):
-    """A strided shard of a model `piece`: every k-th value from `offset` on, so of every layer."""
+    """A strided shard of the model slice `piece`: every k-th value, starting at `offset`."""
 
     piece: int
     offset: int
@@ -55,7 +55,7 @@ def blocks_per_piece(sizes: Sequence[int], workers: int) -> int:
 
 
 class Blocks:
-    """Shards each piece of the `common` model into blocks, for different workers to aggregate."""
+    """Splits the shared model into blocks, so that workers can divide the aggregation."""
 
     def __init__(self, common: CommonModel, workers: int) -> None:
         sizes = [common.size(piece) for piece in range(len(common.spans))]
@@ -98,7 +98,7 @@ class Blocks:
         return vector._replace(positions=vector.positions * self.per_piece + block.offset)
 
     def start(self, block: Block) -> int:
-        """Return about where a block would begin in the model, if its values were consecutive."""
+        """Return a block's approximate offset in the model, as if blocks were contiguous."""
         shortest = self._common.size(block.piece) // self.per_piece
         return int(self._common.spans[block.piece].start) + block.offset * shortest
 
@@ -128,7 +128,7 @@ class Sums:
 
     @property
     def values(self) -> int:
-        """The number of values in all sums."""
+        """The total number of parameters in the blocks with accumulated updates."""
         return sum(each.values.size for each in self.of_block.values())
 
     def add(self, block: Block, proposal: sparse.Sparse, now_s: float) -> None:

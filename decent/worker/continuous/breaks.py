@@ -28,7 +28,7 @@ FEW_ROUNDS = 4
 
 
 class Break(NamedTuple):
-    """An outage: `peer` has counted as dead since `began_s`. `status` is the last that it sent."""
+    """A peer's outage: when it was declared dead, and its last status message."""
 
     peer: Peer
     status: m.Status
@@ -73,8 +73,11 @@ class Breaks:
         return min(rates, default=math.inf)
 
     def on_status(self, status: m.Status, history: History, pieces: int) -> None:
-        """End the outage of a peer that is heard again, and mark the updates made while both sides
-        trained apart. `pieces` is the number of pieces in the model."""
+        """End a peer's outage when a status message arrives from it.
+
+        Mark the updates made while both sides trained apart. `pieces` is the number of pieces in
+        the model.
+        """
         ended = self._breaks.pop(status.src, None)
         if ended is None or not ended.status.root == status.root == history.root:
             return

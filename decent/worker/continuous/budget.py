@@ -33,7 +33,7 @@ LEAST_EFFORT = 0.1
 
 
 def shortest_round_s(values: int, workers: int) -> float:
-    """Return how long a round takes at least, so that it does not occupy a processor core."""
+    """Return the minimum duration of a round of updates, which limits the CPU load."""
     return max(WORKER_S * workers, VALUE_S * values)
 
 
@@ -51,12 +51,15 @@ class Budget:
 
     @property
     def least_round_s(self) -> float:
-        """The duration of the shortest round that the processor allows now."""
+        """The minimum duration of a round of updates under the current CPU budget."""
         replica = self._replica
-        return shortest_round_s(replica.slots.values, replica.workers) / self._allowed_effort
+        return shortest_round_s(replica.slots.values, replica.workers) / self._cpu_budget_fraction
 
     def on_round(self, planned_s: float, took_s: float) -> None:
-        """Send less after a late round: sparser rounds that come in time are worth more."""
+        """Lower the CPU budget after a late round of updates, and raise it after an early one.
+
+        Sparser rounds that come in time are worth more.
+        """
         in_time = planned_s / max(planned_s / 1.25, took_s)
         self._effort = min(1.0, max(LEAST_EFFORT, self._effort * in_time))
 
@@ -81,28 +84,31 @@ class Budget:
 
     def share_for_all(self, rate: float, round_s: float, size: int) -> float:
         """Return the fraction of a piece's `size` values that one round can send to all peers."""
-        bits = self._link_usage * 8 * rate * round_s / self._replica.slots.values
+        bits = self._target_link_utilisation * 8 * rate * round_s / self._replica.slots.values
         bits = min(bits, FILL * 8 * self._limit / size)
         return self._affordable_share(bits, round_s, 1 + len(self._replica.alive))
 
     def share_of_blocks(self, rate: float, round_s: float, values: float) -> float:
-        """Return the fraction of `values` parameters that half a round can send to one peer."""
+        """Return the fraction of `values` parameters that fits one link for half of `round_s`."""
         return self._affordable_share(
-            self._link_usage * 8 * rate * round_s / 2 / values, round_s, 3
+            self._target_link_utilisation * 8 * rate * round_s / 2 / values, round_s, 3
         )
 
     @property
-    def _link_usage(self) -> float:
+    def _target_link_utilisation(self) -> float:
         return READ_FILL if self._context.now_s < self._replica.read_s + READ_S else FILL
 
     def _affordable_share(self, bits: float, round_s: float, models: int) -> float:
-        """Return the fraction of values that fits into `bits` per parameter, or less if the CPU
-        cannot encode or decode `models` sparse models in one round."""
+        """Return the fraction of parameters that the bandwidth and CPU budgets allow to send.
+
+        The link carries `bits` per parameter, and the CPU has to encode or decode `models` sparse
+        models in one round.
+        """
         affordable = round_s / (SENT_VALUE_S * self._replica.slots.values * models)
         share = sparse.share_for(min(MOST_BITS, bits))
-        return min(share, self._effort * self._allowed_effort * affordable)
+        return min(share, self._effort * self._cpu_budget_fraction * affordable)
 
     @property
-    def _allowed_effort(self) -> float:
+    def _cpu_budget_fraction(self) -> float:
         """The fraction of the CPU budget that communication may use; 1 while training is paused."""
         return 1.0 if self._is_training_paused() else self._context.limits.effort

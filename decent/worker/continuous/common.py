@@ -42,7 +42,7 @@ class CommonModel:
         self.pieces: list[Array] = []
 
     def size(self, piece: int) -> int:
-        """Return the number of values in a piece."""
+        """Return the number of parameters in the model slice `piece`."""
         span = self.spans[piece]
         return int(span.stop - span.start)
 
@@ -55,7 +55,7 @@ class CommonModel:
             largest = float(np.abs(values).max())
             if not largest < LARGEST:
                 raise ModelError(
-                    f"a parameter is {largest:.3g}, too large for continuous means",
+                    f"a parameter is {largest:.3g}, too large for the continuous schedule",
                     remedy='if that is intended, set schedule = "everyone"',
                 )
             kind = np.int32 if largest / UNIT < 2**31 - 1 else np.int64
@@ -72,12 +72,12 @@ class CommonModel:
         return list(self.pieces)
 
     def add(self, piece: int, update: Sparse) -> None:
-        """Add an update to a piece."""
+        """Add a sparse update to the model slice `piece`."""
         sums = self.pieces[piece][update.positions] + update.integers
         self._writable_piece(piece, sums)[update.positions] = sums
 
     def add_run(self, piece: int, start: int, integers: Array) -> None:
-        """Add `integers` to consecutive values of a piece, from `start` on."""
+        """Add fixed-point `integers` to the model slice `piece`, starting at offset `start`."""
         run = slice(start, start + len(integers))
         sums = self.pieces[piece][run] + integers.astype(np.int64)
         self._writable_piece(piece, sums)[run] = sums
@@ -89,8 +89,7 @@ class CommonModel:
         return values
 
     def difference(self, piece: int) -> tuple[Array, float]:
-        """Return the worker's parameters minus the common model in a piece, and the norm of the
-        common model there."""
+        """Return (local − shared parameters, norm of the shared ones) for a model slice."""
         own = self._slots.array[0, self.spans[piece]]
         difference = np.empty_like(own)
         squared = 0.0

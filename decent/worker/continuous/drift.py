@@ -66,7 +66,7 @@ class Drift:
 
     @property
     def is_corrected(self) -> bool:
-        """True if the next round corrects drift."""
+        """True if client drift is corrected in the next round of updates."""
         return self._corrected_rounds > 0
 
     @property
@@ -80,7 +80,7 @@ class Drift:
         return GAIN if self.has_short_steps else 1.0
 
     def on_update(self, origin: int, positions: Array, values: Array) -> None:
-        """Note an update of the worker `origin`."""
+        """Record a sparse update from worker `origin`, to estimate client drift."""
         if self._watched_rounds and not self.is_strong:
             self._updates.add(origin, positions, values)
 

@@ -31,8 +31,10 @@ OVERHEAD = 500
 
 
 def room_for(values: int) -> int:
-    """Return the size in bytes of the retransmission buffer, for a model of `values` parameters. A
-    peer that lacks more is served faster with the whole model."""
+    """Return the size in bytes of the retransmission buffer, for a model of `values` parameters.
+
+    A peer that lacks more is served faster with the whole model.
+    """
     return max(LEAST_ROOM, 4 * values)
 
 
@@ -44,8 +46,10 @@ class Entry(NamedTuple):
 
     @property
     def check(self) -> int:
-        """A checksum of 32 bits, which the next update of the same worker repeats. It covers the
-        content too, which has the magnitudes and the checksum before."""
+        """The update's 32-bit checksum, over its payload and its metadata.
+
+        The same worker's next update repeats it in its metadata, so the checksums form a chain.
+        """
         return zlib.crc32(msgspec.msgpack.encode(self.content), m.checksum(self.payload) % 2**32)
 
 
@@ -70,9 +74,9 @@ class Origin:
 
 
 class History:
-    """The log of updates applied since the model version `mark`. `root` is 0 without a model.
+    """The log of sparse updates applied to the shared model since its version `mark`.
 
-    The latest ones are kept, in at most `room` bytes.
+    `root` is 0 without a model. The latest updates are kept, in at most `room` bytes.
     """
 
     def __init__(self, mark: m.Mark, room: int) -> None:
@@ -94,7 +98,7 @@ class History:
 
     @property
     def forgotten(self) -> tuple[int, ...]:
-        """How many updates of each worker cannot be sent again."""
+        """How many updates of each worker were dropped from the retransmission buffer."""
         return tuple(origin.forgotten for origin in self.origins)
 
     @property
@@ -128,7 +132,7 @@ class History:
         origin.early.pop(origin.count, None)
         origin.ask_at_s = math.inf
         origin.attempts = 0
-        self._keep_for_peers(entry)
+        self._keep_for_retransmission(entry)
 
     def between(self, worker: int, first: int, last: int) -> Iterator[Entry]:
         """Yield the stored updates of `worker` numbered `first` to `last`, at most `BATCH`."""
@@ -142,15 +146,15 @@ class History:
         for origin, *counts in zip(self.origins, *counts_of_peers, strict=True):
             everywhere = min(counts, default=origin.count)
             while origin.kept and origin.forgotten < everywhere:
-                self._forget_first(origin)
+                self._evict_oldest_update(origin)
 
-    def _keep_for_peers(self, entry: Entry) -> None:
+    def _keep_for_retransmission(self, entry: Entry) -> None:
         self.origins[entry.content.origin].kept.append(entry)
         self._kept_bytes += entry.payload.nbytes + OVERHEAD
         while self._kept_bytes > self.room:
-            self._forget_first(max(self.origins, key=lambda origin: len(origin.kept)))
+            self._evict_oldest_update(max(self.origins, key=lambda origin: len(origin.kept)))
 
-    def _forget_first(self, origin: Origin) -> None:
+    def _evict_oldest_update(self, origin: Origin) -> None:
         self._kept_bytes -= origin.kept.popleft().payload.nbytes + OVERHEAD
 
     # checkpoints
@@ -168,5 +172,5 @@ class History:
         """Return the history of a checkpoint."""
         history = cls(msgspec.convert(state["mark"], m.Mark), room)
         for content, payload in state["kept"]:
-            history._keep_for_peers(Entry(msgspec.convert(content, m.Content), payload))
+            history._keep_for_retransmission(Entry(msgspec.convert(content, m.Content), payload))
         return history

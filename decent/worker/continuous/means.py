@@ -68,7 +68,7 @@ class ContinuousMeans:
         self.context = context
         self.replica = Replica(context, slots, peers, lr_power)
         self.sender = Sender(self.replica, progress)
-        self.recovery = Recovery(self.replica, self._on_model_read)
+        self.recovery = Recovery(self.replica, self._on_model_downloaded)
         self._on_joined = on_joined
         self._progress = progress
         self._generation = generation
@@ -106,16 +106,19 @@ class ContinuousMeans:
         self.recovery.has_parameters = False
 
     def return_late(self, up_to_date: bool) -> None:
-        """Rejoin a run in progress. Parameters from a peer are `up_to_date`; those from a
-        checkpoint are used only until the common model has been downloaded."""
+        """Rejoin a run in progress after this worker has restarted.
+
+        Parameters from a peer are `up_to_date`; those from a checkpoint are used only until the
+        common model has been downloaded.
+        """
         self._begins = False
         self.replica.came_late = True
         self.replica.start_again()
 
-    def _on_model_read(self, source: m.Status, kept: bool) -> None:
+    def _on_model_downloaded(self, source: m.Status, kept: bool) -> None:
         if not self.recovery.has_parameters:
             self._on_joined(source.steps)
-        if kept and not self._merges_whole:
+        if kept and not self._merges_whole_models:
             self.sender.send_rest_again()
         self._has_news = True
 
@@ -129,7 +132,9 @@ class ContinuousMeans:
                 self.context.deferred.run("judge", self._recheck_held_changes, self.context.now_s)
             self.sender.poll()
             if self._merges and self._has_final_updates():
-                self.context.deferred.run("fix", self._fix_contribution, self.context.now_s)
+                self.context.deferred.run(
+                    "fix", self._freeze_merge_contribution, self.context.now_s
+                )
         if self.context.now_s >= self._next_status_s():
             self._send_status()
 
@@ -166,7 +171,7 @@ class ContinuousMeans:
         )
 
     @property
-    def _usual_pause_s(self) -> float:
+    def _min_status_interval_s(self) -> float:
         """The minimum interval between status messages while a large run trains. It grows with the
         number of workers, so that the message rate stays constant."""
         is_usual = self.replica.is_large and not (self.sender.ending or self.replica.screen.holds)
@@ -175,10 +180,10 @@ class ContinuousMeans:
     def _next_status_s(self) -> float:
         if self._urgent_status_fields() != self._announced:
             return -math.inf
-        beat_s = max(self.context.limits.beat_s, self._usual_pause_s)
+        beat_s = max(self.context.limits.beat_s, self._min_status_interval_s)
         if not self._has_news:
             return self._status_s + beat_s
-        pause_s = max(self._pause_s, self._usual_pause_s)
+        pause_s = max(self._pause_s, self._min_status_interval_s)
         if pause_s < beat_s:
             # Statuses alone can fill a slow uplink, so they become rarer while it has a queue.
             queue_s = min((other.link.excess_s for other in self.replica.alive), default=0.0)
@@ -327,7 +332,7 @@ class ContinuousMeans:
             self.context.deferred.run("updates", self._apply_updates, self.context.now_s)
 
     def _apply_updates(self) -> None:
-        """Apply the updates whose turn it is."""
+        """Apply the buffered updates that are next in their senders' sequences."""
         replica = self.replica
         while not self._fixed and (entry := replica.history.ready()) is not None:
             content = entry.content
@@ -348,7 +353,7 @@ class ContinuousMeans:
 
     @property
     def met(self) -> int:
-        """The current step if all workers' flushed updates up to it have been applied, else 0.
+        """The current step if all workers' updates up to that step are applied here, else 0.
 
         A peer that is further need not flush, and one without samples has nothing to send.
         """
@@ -383,7 +388,7 @@ class ContinuousMeans:
     # the end
 
     @property
-    def _merges_whole(self) -> bool:
+    def _merges_whole_models(self) -> bool:
         """True if the final merge takes the mean of the workers' own parameters."""
         return self._merges and (self.context.limits.merges_whole or not any(self.sender.weights()))
 
@@ -392,7 +397,7 @@ class ContinuousMeans:
         self.sender.end(sends_rest=True)
 
     def received_by(self) -> list[int] | None:
-        """Return the peers that have this departing worker's updates; None while any lacks some."""
+        """Return the peers that acknowledged all our updates, or None while we still wait."""
         me = self.context.me
         count = self.replica.history.origins[me].count
         statuses = self.replica.statuses(same_root=True)
@@ -406,7 +411,7 @@ class ContinuousMeans:
         """Note that training is over, and the final merge follows."""
         if not self._merges:
             self._merges = True
-            self.sender.end(sends_rest=not self._merges_whole)
+            self.sender.end(sends_rest=not self._merges_whole_models)
 
     @property
     def open(self) -> bool:
@@ -433,11 +438,11 @@ class ContinuousMeans:
         # With different common models the merge sends them whole, which only takes longer.
         return not lacks or self.context.now_s > self._stalled_s + self.context.limits.dead_s
 
-    def _fix_contribution(self) -> None:
+    def _freeze_merge_contribution(self) -> None:
         """Decide what this worker contributes to the final merge."""
         if self._fixed or not self._has_final_updates():
             return
-        if self._merges_whole:
+        if self._merges_whole_models:
             self._report = self._report_unsent_changes()
         else:
             self.replica.take_common()

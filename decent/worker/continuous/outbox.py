@@ -72,10 +72,10 @@ class Outbox:
                 layers=encoded.layers,
             )
             nbytes += encoded.payload.nbytes
-        self._occupy_links(nbytes, nbytes / (len(collectors) - 1) / rate)
-        self._note_proposed(proposals, weight)
+        self._reserve_uplink_time(nbytes, nbytes / (len(collectors) - 1) / rate)
+        self._record_sent_changes(proposals, weight)
 
-    def _note_proposed(self, proposals: Mapping[Block, Encoded], weight: float) -> None:
+    def _record_sent_changes(self, proposals: Mapping[Block, Encoded], weight: float) -> None:
         replica = self._replica
         vectors = [replica.blocks.in_piece(block, each.vector) for block, each in proposals.items()]
         positions = np.concatenate([each.positions for each in vectors])
@@ -101,11 +101,11 @@ class Outbox:
         receivers = self._replica.alive
         for other in receivers:
             context.send(other.peer.id, m.Update, payload, content=content, timing=timing)
-        self._occupy_links(len(receivers) * payload.nbytes, planned_s)
+        self._reserve_uplink_time(len(receivers) * payload.nbytes, planned_s)
         self.sent_s[content.root, content.number] = context.now_s
         while len(self.sent_s) > len(self._replica.history.origins[context.me].kept):
             del self.sent_s[next(iter(self.sent_s))]
 
-    def _occupy_links(self, nbytes: int, planned_s: float) -> None:
+    def _reserve_uplink_time(self, nbytes: int, planned_s: float) -> None:
         self.free_s = max(self.free_s, self._context.now_s - planned_s / 4) + planned_s
         self._context.stats.models_sent += nbytes / self._replica.slots.array[0].nbytes

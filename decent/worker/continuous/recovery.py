@@ -70,7 +70,7 @@ class Recovery:
             if origin.ask_at_s <= now_s:
                 self._ask_for_updates(worker, origin)
         if self.reading is not None and not self._can_continue_download(self.reading):
-            self._stop_reading()
+            self._abort_download()
         if self.reading is None and (now_s >= self._choose_at_s or not self._replica.complete):
             self._choose_source()
             if self._replica.is_large:  # where that takes long, and polls are many
@@ -94,9 +94,9 @@ class Recovery:
             elif origin.early and origin.asked_until <= origin.count:  # links keep the order
                 origin.ask_at_s = min(origin.ask_at_s, now_s + self._context.limits.retry_least_s)
             elif origin.early or any(each.counts[worker] > origin.count for each in statuses):
-                origin.ask_at_s = min(origin.ask_at_s, now_s + self._patience_s(worker))
+                origin.ask_at_s = min(origin.ask_at_s, now_s + self._retry_timeout_s(worker))
 
-    def _patience_s(self, worker: int) -> float:
+    def _retry_timeout_s(self, worker: int) -> float:
         """Return how long to wait for an update of `worker` before requesting it again."""
         other = self._replica.others.get(worker)
         patience_s = self._context.limits.retry_least_s
@@ -112,7 +112,7 @@ class Recovery:
             origin.attempts = 0
             origin.overdue_until = 0
             return
-        wait_s = self._patience_s(worker) * 2 ** min(origin.attempts // 3, 8)
+        wait_s = self._retry_timeout_s(worker) * 2 ** min(origin.attempts // 3, 8)
         origin.ask_at_s = self._context.now_s + min(wait_s, self._context.limits.retry_most_s)
         able = [each for each in ahead if each.forgotten[worker] <= origin.count]
         if able:
@@ -171,14 +171,14 @@ class Recovery:
             replica.history = History(mark, replica.history.room)
             replica.common.clear()
         elif mark != reading.mark:  # the source has had to take another snapshot
-            self._stop_reading()
+            self._abort_download()
             return
         reading.receive(values, payload, replica.common)
         self._give_up_s = math.inf
         if reading.complete:
-            self._context.deferred.run("read", self._finish_reading, self._context.now_s)
+            self._context.deferred.run("read", self._finish_download, self._context.now_s)
 
-    def _finish_reading(self) -> None:
+    def _finish_download(self) -> None:
         replica = self._replica
         reading = self.reading
         source = None if reading is None else replica.others[reading.source.id].status
@@ -215,8 +215,11 @@ class Recovery:
             self._context.deferred.run("begin", self._restart_from_own_model, self._context.now_s)
 
     def _keeps_own_parameters(self, status: m.Status) -> bool | None:
-        """Return whether this worker keeps its own parameters after downloading the model of the
-        peer with this `status`; None if no download is needed."""
+        """Decide whether to download a peer's model, and whether to keep our own parameters.
+
+        Return None if no download is needed, True to keep the parameters, and False to replace
+        them.
+        """
         history = self._replica.history
         if status.generation != history.generation:
             return self._replica.screen.holds if status.generation > history.generation else None
@@ -226,9 +229,9 @@ class Recovery:
             if all(map(int.__le__, history.forgotten, status.counts)):
                 return False  # the peer can follow this worker
         steps = self._context.clock.steps
-        if _is_outdated(steps, status.steps):
+        if _is_many_steps_behind(steps, status.steps):
             return False
-        if _is_outdated(status.steps, steps) or status.src > self._context.me:
+        if _is_many_steps_behind(status.steps, steps) or status.src > self._context.me:
             return None
         return True
 
@@ -243,7 +246,7 @@ class Recovery:
             return not any(each.complete for each in self._replica.statuses())
         return reading.source.state == "alive"
 
-    def _stop_reading(self) -> None:
+    def _abort_download(self) -> None:
         self.reading = None
         self._replica.lose_common()
 
@@ -269,5 +272,5 @@ class Recovery:
             context.fail(RuntimeFault(message))
 
 
-def _is_outdated(steps: int, others: int) -> bool:
+def _is_many_steps_behind(steps: int, others: int) -> bool:
     return steps < (1 - BEHIND) * others - FEW_STEPS

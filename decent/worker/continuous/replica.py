@@ -42,8 +42,10 @@ class Other:
 
 
 class Replica:
-    """A worker's copy of the common model, updated together with its own parameters in `slots`.
-    Call the methods that change them only while holding the state's lock."""
+    """A worker's replica of the shared model, kept in step with its local parameters.
+
+    Call the methods that change either only while holding the state's lock.
+    """
 
     def __init__(
         self, context: Context, slots: Slots, peers: Mapping[int, Peer], power: float
@@ -86,13 +88,15 @@ class Replica:
         return [other for other in self.others.values() if other.peer.state != "dead"]
 
     def statuses(self, same_root: bool = False) -> list[m.Status]:
-        """Return the latest statuses of the peers that answer; with `same_root`, of those whose
-        common model has the same beginning as this one."""
+        """Return the latest status message of each live peer.
+
+        With `same_root`, skip peers whose common model began with other initial values.
+        """
         found = [other.status for other in self.alive if other.status is not None]
         return [each for each in found if not same_root or each.root == self.history.root]
 
     def difference(self, piece: int) -> tuple[Array, float]:
-        """Return this worker's unsent changes in a piece, and the common model's norm there."""
+        """Return a model slice's unsent changes, and the norm of its shared parameters."""
         difference, norm = self.common.difference(piece)
         if piece in self.aside:
             difference += self.aside[piece].total
@@ -122,15 +126,18 @@ class Replica:
         self.drift.on_update(origin, positions, values)
 
     def decode(self, content: m.Content, payload: Array) -> Sparse:
-        """Return what an update adds to its piece. Raises ProtocolError if it is malformed."""
+        """Decode an update into a sparse vector. Raises ProtocolError if it is malformed."""
         if content.piece < len(self.common.spans):
             return sparse.decode(content.layers, payload, self.common.size(content.piece))
         block = self.blocks.with_number(content.piece)
         return self.blocks.in_piece(block, self.blocks.decode(block, content.layers, payload))
 
     def set_aside(self, piece: int, aside: Aside | None, cut: Array | float = 0.0) -> None:
-        """Replace a piece's error-feedback buffer: add the old one back to the parameters, and
-        subtract `aside`. The clipped changes `cut` are subtracted permanently."""
+        """Replace the error-feedback buffer of the model slice `piece` with `aside`.
+
+        The old buffer is added back to the parameters, and the new one is subtracted. The clipped
+        changes `cut` are subtracted permanently.
+        """
         before = self.aside.pop(piece, None)
         if before is None and aside is None:
             return
@@ -180,13 +187,13 @@ class Replica:
             self.screen.note_unsent(piece, self.difference(piece)[0])
 
     def start_again(self) -> None:
-        """Measure the changes of this worker's steps from now on."""
+        """Reset the baseline for outlier detection to the current step."""
         chunks = range(self.common.chunks[-1].stop)
         self.screen.start_again(self.context.handover.steps_in(chunks, self.context.clock.steps))
         self.version += 1
 
     def apply(self, entry: Entry, update: Sparse, own_weight: float | None = None) -> None:
-        """Add an update to the common model, and let the parameters follow.
+        """Add a sparse update to the shared model and to this worker's own parameters.
 
         If this worker has made it just now, `own_weight` is the factor of its own difference in
         it. Then that difference is taken out of the parameters too. They do not follow an update

@@ -57,8 +57,10 @@ class Unsent:
 
 
 class Screen:
-    """Detects whether the updates of worker `me` are far larger than its peers'. `pieces` is the
-    number of pieces in the model. For `allows_for_delays`, see `Limits`."""
+    """Detects whether the updates of worker `me` are far larger than its peers'.
+
+    `pieces` is the number of pieces in the model. For `allows_for_delays`, see `Limits`.
+    """
 
     def __init__(self, me: int, pieces: int, allows_for_delays: bool) -> None:
         self._allows_for_delays = allows_for_delays
@@ -82,13 +84,14 @@ class Screen:
     def measure(
         self, piece: int, difference: Array, norm: float, step: int, written: bool, planned: int
     ) -> None:
-        """Measure how much a piece has changed since the last call, and store that in `report`.
+        """Measure a model slice's change since the last call, for outlier detection.
 
-        The difference has the local steps up to `step`, and `planned` were expected since the last
-        look. `written` says whether the script has written to it apart from optimizer steps.
+        The result is stored in `report`. The difference has the local steps up to `step`, and
+        `planned` were expected since the last look. `written` says whether the script has written
+        to it apart from optimizer steps.
         """
         unsent = self._unsent[piece]
-        sample = _sample_of(difference)
+        sample = _subsample_values(difference)
         estimate = _norm(sample - unsent.sample) * math.sqrt(difference.size / sample.size)
         distance = max(estimate, _norm(difference) - unsent.norm)
         steps = max(1, step - unsent.step)
@@ -114,7 +117,7 @@ class Screen:
     def note_unsent(self, piece: int, difference: Array) -> None:
         """Remember a piece's unsent changes, as the baseline for the next measurement."""
         unsent = self._unsent[piece]
-        unsent.sample = _sample_of(difference).copy()
+        unsent.sample = _subsample_values(difference).copy()
         unsent.norm = _norm(difference)
 
     def decide(self, step: int, statuses: Sequence[Status]) -> Decision:
@@ -165,14 +168,16 @@ def _report_at(step: int, status: Status) -> Report:
 
 
 def _backdate_held_report(report: Report) -> Report:
-    """Backdate the report on a withheld outlier to the step at which it occurred. Otherwise it
-    would be compared with the peers' later, smaller changes."""
+    """Backdate the report on a withheld outlier to the step at which it occurred.
+
+    Otherwise it would be compared with the peers' later, smaller changes.
+    """
     if report.degree == Degree.ABRUPT and report.held_at is not None and not report.written:
         return replace(report, step=report.held_at)
     return report
 
 
-def _sample_of(values: Array) -> Array:
+def _subsample_values(values: Array) -> Array:
     return values[:: (values.size // SAMPLE) | 1]  # odd, so that it does not stay in one column
 
 

@@ -70,7 +70,7 @@ class Round:
 
 @dataclass
 class Flush:
-    """A request to send all unsent changes up to `step`, limited by `end_s` and by `rounds`."""
+    """A request to send all changes up to `step`, with a deadline and a limit on rounds."""
 
     step: int
     end_s: float
@@ -200,9 +200,11 @@ class Sender:
         return True
 
     def _is_straggler(self) -> bool:
-        """Return whether this worker still trains after half of the workers, by weight, have
-        finished. A straggler holds its changes back until its end. Otherwise it would pull the
-        common model all the way to its own data."""
+        """Return whether this worker still trains after half of the workers have finished.
+
+        Workers are counted by weight. A straggler holds its changes back until its end. Otherwise
+        it would pull the common model all the way to its own data.
+        """
         ended = [
             status.weight
             for status in self._replica.statuses()
@@ -250,8 +252,11 @@ class Sender:
             self._difference = difference, replica.version
 
     def measure(self, piece: int) -> tuple[Array, float] | None:
-        """Return a piece's unsent changes and the common model's norm there, and record their size.
-        If training has diverged, stop this worker and return None."""
+        """Record the size of a model slice's unsent changes, for outlier detection.
+
+        Return the changes and the common model's norm there. If training has diverged, stop this
+        worker and return None.
+        """
         replica = self._replica
         if self.ending:
             replica.set_aside(piece, None)
@@ -335,14 +340,14 @@ class Sender:
     def _select_update(self, round: Round, difference: Array, weight: float) -> Action | None:
         """Take the largest values out of `difference`; return a callback that broadcasts them."""
         rate = self._budget.bytes_per_second(round.seconds)
-        round.share = self._share_for_all(rate, round.seconds, difference.size)
+        round.share = self._broadcast_fraction(rate, round.seconds, difference.size)
         encoded = sparse.encode_within(difference, round.share, UNIT / weight, self._outbox.limit)
         if encoded is None:
             return None
         difference[encoded.vector.positions] -= encoded.vector.integers * (UNIT / weight)
         return partial(self._outbox.send_update, round.piece, encoded, weight, rate)
 
-    def _share_for_all(self, rate: float, round_s: float, size: int) -> float:
+    def _broadcast_fraction(self, rate: float, round_s: float, size: int) -> float:
         if self._sum_due_s < math.inf:  # the sums need the other half
             rate /= 2
         return self._budget.share_for_all(rate, round_s, size)
@@ -364,7 +369,7 @@ class Sender:
             return []
         peers = [each.src for each in self._replica.statuses(same_root=True) if each.collects]
         rate = self._budget.bytes_per_second(round_s)
-        share = self._share_for_all(rate, round_s, self._replica.common.size(0))
+        share = self._broadcast_fraction(rate, round_s, self._replica.common.size(0))
         if share >= ENOUGH_SHARE or 1 + len(peers) < LEAST_COLLECTORS:
             return []
         return sorted([self._context.me, *peers])
@@ -389,7 +394,7 @@ class Sender:
 
     @property
     def _sum_due_s(self) -> float:
-        """When the next block's aggregated updates are due, regardless of this worker's steps."""
+        """The time at which the next block's aggregated updates are to be broadcast."""
         if not self.passes_sums_on or (self._has_flushed and not self.ending):
             return math.inf
         return self._replica.sums.due_s

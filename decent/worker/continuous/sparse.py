@@ -127,8 +127,10 @@ def _magnitude_threshold(magnitudes: Array, share: float) -> float:
 
 
 def _assemble_vector(members: Sequence[Array], layers: Sequence[Layer], negative: Array) -> Sparse:
-    """Build a sparse vector from its signs and its nested magnitude levels, `layers`. `members` has
-    each level's indices into the level before."""
+    """Build a sparse vector from its signs and its nested magnitude levels, `layers`.
+
+    `members` has each level's indices into the level before.
+    """
     integers = np.full(layers[0].count, layers[0].magnitude, np.int64)
     within = None
     for chosen, layer in zip(members[1:], layers[1:], strict=True):

@@ -58,8 +58,11 @@ def largest_factor(workers: int, power: float) -> float:
 
 
 def warmth(step: int, planned: int) -> float:
-    """Return the warm-up progress of the learning-rate factor, from 0 to 1. Early in a training,
-    the best learning rate of one machine is already near the highest that is stable."""
+    """Return the warm-up progress of the learning-rate factor, from 0 to 1.
+
+    Early in a training, the best learning rate of one machine is already near the highest that is
+    stable.
+    """
     return min(1.0, step / (WARM_SHARE * planned or WARM_STEPS))
 
 
@@ -100,7 +103,7 @@ class StepSize:
         self._recent = RecentUpdates(workers, values)
 
     def on_update(self, origin: int, positions: Array, values: Array) -> None:
-        """Note an update of the worker `origin`."""
+        """Record a sparse update from worker `origin`, to measure how well workers agree."""
         if self.power:
             self._recent.add(origin, positions, values)
 

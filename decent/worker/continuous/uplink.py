@@ -24,7 +24,10 @@ LAG_S = 0.05
 
 @dataclass
 class DelayMeter:
-    """Measures the queueing delay of one peer's messages. `receipt` has its latest update's."""
+    """Measures the queueing delay of one peer's messages, for congestion control.
+
+    `receipt` has the delay of the peer's latest update.
+    """
 
     receipt: m.Receipt | None = None
     _least_s: float = math.inf
@@ -48,7 +51,10 @@ class DelayMeter:
 
 @dataclass
 class LinkRate:
-    """The bytes per second that one peer can be sent; None until it has sent a receipt."""
+    """The congestion-controlled sending rate to one peer, in bytes per second.
+
+    `rate` is None until the peer has sent a receipt.
+    """
 
     rate: float | None = None
     excess_s: float = 0.0  # by so much the update in the latest receipt was later than planned

@@ -24,11 +24,11 @@ class Entry(msgspec.Struct, tag_field="event", tag=str.lower):
 
 
 class Opened(Entry, omit_defaults=True):
-    """The first entry of an audit log: projections of the initial state, and the chunks `kept`,
-    whose local steps are measured.
+    """The first entry of an audit log, with random projections of the initial state.
 
-    `chunk` is the size of a chunk, if it is known. `seed` and `dense` belong to the probes; without
-    `seed`, it is the run's. `late` means that the worker has made steps which no ledger has.
+    `kept` lists the chunks whose local steps are measured. `chunk` is the size of a chunk, if it is
+    known. `seed` and `dense` belong to the probes; without `seed`, it is the run's. `late` means
+    that the worker has made steps which no ledger has.
     """
 
     worker: Count
@@ -47,7 +47,10 @@ class Opened(Entry, omit_defaults=True):
 
 
 class Chunks(Entry):
-    """Base of audit entries about exchange `seq`. `epochs` is (initiator's, responder's)."""
+    """Base class of audit entries about the chunks of one pairwise exchange, number `seq`.
+
+    `epochs` is (initiator's, responder's).
+    """
 
     s: float
     peer: Count

@@ -46,7 +46,7 @@ MIXED_BEFORE = "mixed before its ledger began"
 
 
 class Mixed(NamedTuple):
-    """What an exchange has added to a chunk."""
+    """The audit's record of how one pairwise exchange changed a chunk of parameters."""
 
     moved: Sums  # ⟨p, m_peer − m_own⟩ [PROBES]; zeros if the chunk is not measured
     size: float  # ‖m_peer − m_own‖
@@ -81,7 +81,7 @@ class Accounts(Checkpointed):
         self._probes = probes
         self._stepped = stepped
         self.kept = {chunk: row for row, chunk in enumerate(kept)}
-        self.conserved = _unchanged_by_time(slots.system)
+        self.conserved = _time_invariant_projection(slots.system)
         self.latest: dict[int, Mixed] = {}  # chunk → its last exchange, until that has an entry
         self._known_system = slots.system
         self.reopen()
@@ -106,9 +106,9 @@ class Accounts(Checkpointed):
         )
 
     def balance(self, s: float, step: int, between: Callable[[], None]) -> entries.Balance:
-        """Compare the actual sums with the expected ones, and continue from the actual ones."""
+        """Compare the state's actual projections with the expected ones, then reset the latter."""
         for chunk, row in self.kept.items():
-            self._include_steps(row, chunk)
+            self._account_for_local_steps(row, chunk)
         last = self._now
         self.reopen(between)
         inverse = np.array([self._slots.systems[chunk].inverse for chunk in self.kept])
@@ -139,13 +139,13 @@ class Accounts(Checkpointed):
         system = self._slots.systems[chunk]
         if system is not self._known_system:
             self._known_system = system
-            self.conserved = _unchanged_by_time(system, self.conserved)
+            self.conserved = _time_invariant_projection(system, self.conserved)
         self._add_expected_change(chunk, lambda expected: change @ expected)
 
     def on_mix(
         self, chunk: int, difference: Array, size: float, mix: Array, sign: float = 1.0
     ) -> None:
-        """Update the expected sums of a `chunk` that is mixed; see `Instrument.on_mix`."""
+        """Update a chunk's expected projections after averaging; see `Instrument.on_mix`."""
         moved = NOTHING.moved
         if chunk in self.kept:
             moved = sign * self._probes(chunk, difference)
@@ -157,7 +157,7 @@ class Accounts(Checkpointed):
         self.latest[chunk] = Mixed(moved, size, mix)
 
     def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
-        """Count the change of one slot as a local step; see `Instrument.on_overwrite`."""
+        """Record a direct write to one state vector as a local step in the audit."""
         if chunk in self.kept:
             moved = self._probes(chunk, difference)
             self._add_expected_change(
@@ -168,16 +168,18 @@ class Accounts(Checkpointed):
             self._now.sizes[row] = max(self._now.sizes[row], np.linalg.norm(difference))
 
     def _add_expected_change(self, chunk: int, change: Callable[[Sums], Sums]) -> None:
-        """Add `change(expected)` to what is expected of `chunk`."""
+        """Add `change(expected)` to the projections that the audit expects for `chunk`."""
         if chunk in self.kept:
             row = self.kept[chunk]
-            self._include_steps(row, chunk)
+            self._account_for_local_steps(row, chunk)
             self._now.expected[row] += change(self._now.expected[row])
             self._now.events[row] += 1
 
-    def _include_steps(self, row: int, chunk: int) -> None:
-        """Add the local steps since the last call. This comes before any other change of the
-        chunk."""
+    def _account_for_local_steps(self, row: int, chunk: int) -> None:
+        """Add the optimizer steps since the last call to a chunk's expected projections.
+
+        This comes before any other change of the chunk.
+        """
         step = self._stepped[row] - self._now.seen[row]
         if step.any():
             self._now.seen[row] += step
@@ -185,7 +187,7 @@ class Accounts(Checkpointed):
             self._now.steps[row] += np.outer(self._slots.systems[chunk].inverse[:, 0], step)
 
 
-def _unchanged_by_time(system: System, *among: Sums) -> Sums:
+def _time_invariant_projection(system: System, *among: Sums) -> Sums:
     """Return the projection onto the part of the state that only gradients and exchanges change."""
     if system.outer is None:
         return conserved_projection(system.flow, *among)
@@ -238,17 +240,17 @@ class Ledger(Instrument):
         context.instrument = self
         slots.instrument = self
         if not self._closed:
-            self._write_opened()
+            self._write_opening_entry()
 
     def on_restart(self, late: bool = False) -> None:
-        """Begin a new ledger for the same worker. `late` means that an earlier part is missing."""
+        """Start a new audit log after a restart. With `late`, earlier steps are in no log."""
         self._exchanges.clear()
         self._accounts.reopen()
         self.due_step = self._context.clock.steps + self.every
         self._closed = False
-        self._write_opened(late)
+        self._write_opening_entry(late)
 
-    def _write_opened(self, late: bool = False) -> None:
+    def _write_opening_entry(self, late: bool = False) -> None:
         slots = self._slots
         step = self._context.clock.steps
         self._write(
@@ -276,7 +278,7 @@ class Ledger(Instrument):
         """Log the expected and the actual state if a check is due, once the state is unlocked."""
         if not self._closed and steps >= self.due_step:
             self.due_step = steps + self.every
-            self._context.deferred.run("balance", self._write_balance, self._context.now_s)
+            self._context.deferred.run("balance", self._write_balance_entry, self._context.now_s)
 
     def before_drift(self, chunk: int, change: Array) -> None:
         self._accounts.before_drift(chunk, change)
@@ -388,24 +390,24 @@ class Ledger(Instrument):
     ) -> None:
         if self._closed:
             return
-        self._write_balance()
+        self._write_balance_entry()
         self._write(
             entries.Merge(
                 s=self._rounded_time_s,
                 weight=weight,
                 among=list(among),
                 size=Number(np.linalg.norm(own)),
-                before=self._probe_products(own),
-                after=self._probe_products(result),
+                before=self._random_projections(own),
+                after=self._random_projections(result),
                 rounded=rounded,
             )
         )
-        self._write_closed()
+        self._write_closing_entry()
 
     def close(self) -> None:
         if not self._closed:
-            self._write_balance()
-            self._write_closed()
+            self._write_balance_entry()
+            self._write_closing_entry()
 
     # entries
 
@@ -414,11 +416,11 @@ class Ledger(Instrument):
         return round(self._context.now_s, 6)
 
     def _epochs_of_exchange(self, peer_epoch: int, initiator: bool) -> tuple[int, int]:
-        """Return the epochs of the initiator and of the responder."""
+        """Return the restart counters (epochs) of an exchange's initiator and responder."""
         own = self._context.epoch
         return (own, peer_epoch) if initiator else (peer_epoch, own)
 
-    def _write_balance(self) -> None:
+    def _write_balance_entry(self) -> None:
         if not self._closed:
             for entry in self._exchanges.values():
                 self._write(entry)
@@ -428,7 +430,7 @@ class Ledger(Instrument):
                 self._accounts.balance(self._rounded_time_s, step, self._context.keep_alive)
             )
 
-    def _write_closed(self) -> None:
+    def _write_closing_entry(self) -> None:
         while self._updates:
             self._write(self._updates.popitem()[1])
         self._write(entries.Closed(self._rounded_time_s))
@@ -438,7 +440,7 @@ class Ledger(Instrument):
         self._record(entry)
         self._written += 1
 
-    def _probe_products(self, vector: Array) -> Sums:
+    def _random_projections(self, vector: Array) -> Sums:
         """Return the random projections of a whole parameter vector."""
         total = np.zeros(PROBES)
         for chunk in range(self._slots.chunks):
@@ -458,8 +460,11 @@ class Ledger(Instrument):
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Continue an earlier ledger. If `state` has no accounts, begin a new one; then `answered`
-        has the chunks that were mixed here, and perhaps not at the peer."""
+        """Continue the audit log from a checkpoint.
+
+        If `state` has no accounts, begin a new one; then `answered` has the chunks that were mixed
+        here, and perhaps not at the peer.
+        """
         if "accounts" not in state:
             self.on_restart(late=True)
             for chunks in state["answered"]:

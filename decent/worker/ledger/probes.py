@@ -33,7 +33,7 @@ Mode = Literal["auto"] | bool
 
 
 def kept_chunks(mode: Mode, seed: int, values: int, chunk: int) -> tuple[int, ...] | None:
-    """Return the chunks of a vector whose local steps are measured, the same at all workers.
+    """Return the indices of the parameter chunks to audit. All workers choose the same ones.
 
     These are all chunks (True), about a sixteenth of them, drawn at random ("auto"), or None if
     there is no ledger (False).
@@ -87,10 +87,10 @@ class Probes:
 
 
 class StepMeter:
-    """Measures what an optimizer does to the live `vector`. Enter it around each step, while the
-    optimizer has the state.
+    """A context manager that measures how an optimizer step changes the parameter `vector`.
 
-    It adds ⟨p, x_after − x_before⟩ to `totals` [len(kept), PROBES], for each chunk of `kept`.
+    Enter it around each step, while the optimizer has the state. It adds ⟨p, x_after − x_before⟩ to
+    `totals` [len(kept), PROBES], for each chunk of `kept`.
     """
 
     def __init__(

@@ -34,7 +34,10 @@ LARGEST = 1e300
 
 
 class Change(NamedTuple):
-    """The `distance` of some chunks from the last average, and that average's `norm`."""
+    """How far some parameters have moved since the last model average.
+
+    `norm` is the norm of that average.
+    """
 
     size: float
     distance: float
@@ -62,10 +65,10 @@ class PartState:
 
 
 class Changes:
-    """The changes of worker `context.me` to the `parts` of its model, each a range of chunks.
+    """Measures how far a worker's model moves between averaging rounds, to detect outliers.
 
-    `clip` is the largest distance from the common model with which a model has its whole weight; 0
-    is no limit.
+    Each of the model's `parts` is a range of chunks. `clip` is the largest distance from the common
+    model with which a model has its whole weight; 0 is no limit.
     """
 
     def __init__(self, context: Context, slots: Slots, parts: Sequence[range], clip: float) -> None:
@@ -82,11 +85,14 @@ class Changes:
 
     @property
     def refused(self) -> bool:
-        """Whether the others have left this worker out of their latest mean of any part."""
+        """Whether this worker's change was rejected in the latest average of any model part."""
         return any(part.held_at is not None for part in self._parts)
 
     def start_again(self, up_to_date: bool) -> None:
-        """Begin with parameters from a neighbour, which are `up_to_date`, or from a checkpoint."""
+        """Reset the change history after a restart.
+
+        Parameters from a neighbour are `up_to_date`, those from a checkpoint are not.
+        """
         steps = self._context.clock.steps
         self._parts = [PartState(steps, means=None if up_to_date else 0) for _ in self._parts]
         if self._common is not None:
@@ -103,18 +109,20 @@ class Changes:
             step=self._context.clock.steps,
             change=change.size,
             usual=self._usual,
-            degree=self._degree_of(change, part),
+            degree=self._severity_of_change(change, part),
             written=self._context.take_written(chunks) or part.written,
             delayed=part.interval > 0 and interval > DELAYED * max(FEW_STEPS, part.interval),
-            means=self._reported_means(part),
+            means=self._times_averaged(part),
             held_at=part.held_at,
         )
         values = sum(map(self._slots.size, chunks))
         return report, self._clip_factor(change.distance / math.sqrt(values / self._slots.values))
 
     def report_on_model(self) -> tuple[Report, float]:
-        """Return a report on the whole model's change and its clipping factor, for the final merge.
-        Accepted changes count too, if workers that had finished have not seen them."""
+        """Return the whole model's outlier report and clipping factor, for the final merge.
+
+        Accepted changes count too, if workers that had finished have not seen them.
+        """
         changes = list(map(self._measure_change, self._chunks, self._parts))
         steps = self._context.clock.steps
         last = self._parts[-1]
@@ -123,8 +131,8 @@ class Changes:
             step=steps,
             change=min(LARGEST, max(self._unseen, *(each.size for each in changes))),
             usual=max(self._usual, self._replaced),
-            degree=max(self._degree, *map(self._degree_of, changes, self._parts)),
-            means=self._reported_means(last),
+            degree=max(self._degree, *map(self._severity_of_change, changes, self._parts)),
+            means=self._times_averaged(last),
             unshared=max(0, steps - last.step),
         )
         return report, self._clip_factor(math.hypot(*(each.distance for each in changes)))
@@ -157,27 +165,29 @@ class Changes:
             self._degree = max(self._degree, min(own.degree, Degree.ABRUPT))
 
     def on_seen_by_all(self) -> None:
-        """Note that all living workers have taken part in a mean."""
+        """Record that all live workers have taken part in an averaging round."""
         self._unseen = 0.0
         self._degree = Degree.SLIGHT
 
     def trusted_values(self, chunk: int) -> Array:
-        """Return a copy of `chunk` for a worker that joins: the present parameters, or the common
-        model if they might not be accepted."""
+        """Return a copy of a parameter chunk that is safe to give to a joining worker.
+
+        These are the current parameters, or the last average if they might be outliers.
+        """
         number = next(k for k, chunks in enumerate(self._chunks) if chunk in chunks)
         change = self._measure_change(range(chunk, chunk + 1), self._parts[number])
         if self.refused or self._is_far_above_usual(change) or math.isinf(change.size):
-            return self._common_values(chunk).copy()
+            return self._last_average_of_chunk(chunk).copy()
         return self._slots.array[0, self._slots.span(chunk)].copy()
 
     def _measure_change(self, chunks: range, part: PartState) -> Change:
-        """Return the change of these chunks of `part`. It is infinite if a value is not finite."""
+        """Measure how far `chunks` have moved since their last average; inf if not finite."""
         squared = 0.0
         squared_norm = 0.0
         with np.errstate(over="ignore", invalid="ignore"):
             for chunk in chunks:
                 self._context.keep_alive()
-                common = self._common_values(chunk)
+                common = self._last_average_of_chunk(chunk)
                 difference = self._slots.array[0, self._slots.span(chunk)] - common
                 squared += float(np.dot(difference, difference))
                 squared_norm += float(np.dot(common, common))
@@ -188,13 +198,13 @@ class Changes:
             size = 0.0  # what rounding has left says nothing about this worker's steps
         return Change(size, distance, math.sqrt(squared_norm))
 
-    def _common_values(self, chunk: int) -> Array:
+    def _last_average_of_chunk(self, chunk: int) -> Array:
         if self._common is None:
             return self._slots.read(chunk, ANCHOR)
         values: Array = self._common[self._slots.span(chunk)]
         return values
 
-    def _degree_of(self, change: Change, part: PartState) -> Degree:
+    def _severity_of_change(self, change: Change, part: PartState) -> Degree:
         if change.distance <= SLIGHT * change.norm:
             return Degree.SLIGHT
         if part.dropped:
@@ -206,7 +216,7 @@ class Changes:
     def _is_far_above_usual(self, change: Change) -> bool:
         return 0 < FAR * self._usual < change.size
 
-    def _reported_means(self, part: PartState) -> int | None:
+    def _times_averaged(self, part: PartState) -> int | None:
         """Return how often a part was averaged; None if pairwise exchanges also update it."""
         return None if self._context.stats.values_mixed else part.means
 

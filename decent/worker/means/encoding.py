@@ -40,8 +40,10 @@ class Encoding:
         return 0 if self.reference is None else m.checksum(self.reference)
 
     def encode(self, values: Array, span: slice, agreed: int) -> EncodedChunk | None:
-        """Return the encoded `values` of the part `span` of the mean, or None if they have to be
-        sent unchanged. `agreed` is the checksum of the reference that all workers have, or 0."""
+        """Compress the slice `span` of an all-reduce. Return None if it must be sent raw.
+
+        `agreed` is the checksum of the reference that all workers have, or 0.
+        """
         codec = self.for_differences if agreed else self.for_values
         if self.unchanged or codec.sends_unchanged(values.dtype, values.size):
             return None
@@ -53,11 +55,11 @@ class Encoding:
         else:
             encoded = codec.encode_request(values)
             rounded = encoded.values
-        if not self._is_close(rounded, values):
+        if not self._is_within_error_limit(rounded, values):
             return None
         return EncodedChunk(rounded, coded=encoded.coded)
 
-    def _is_close(self, rounded: Array, values: Array) -> bool:
+    def _is_within_error_limit(self, rounded: Array, values: Array) -> bool:
         if self.max_error == math.inf:
             return bool(np.isfinite(np.dot(rounded, rounded)))
         return bool(np.linalg.norm(rounded - values) <= self.max_error * np.linalg.norm(values))

@@ -92,7 +92,7 @@ class Means(Reductions):
         self._sends_differences = for_differences != for_values
 
     def begin_reporting(self) -> None:
-        """Report this worker's changes, so that they can be compared with the others'."""
+        """Start to report the size of this worker's updates, for outlier detection."""
         parts = [self._chunks_of_part(number) for number in range(self.parts)]
         self.changes = Changes(self.context, self.slots, parts, self.codec.clip)
 
@@ -101,8 +101,7 @@ class Means(Reductions):
         return bool(self._open)
 
     def request(self) -> None:
-        """Begin the next mean, or let it follow the present one. Do nothing if another worker has
-        begun it already."""
+        """Start or queue the next averaging round, unless a peer has already started it."""
         time = self.context.time
         recent = (time + self._asked) / 2
         self._asked = time
@@ -110,20 +109,22 @@ class Means(Reductions):
         if self._returned:  # another worker may know which part is next
             self._returned = False
         elif self._began <= recent:
-            self._call(self.begun + self.parts - 1)
+            self._schedule_parts_through(self.begun + self.parts - 1)
 
-    def _call(self, number: int) -> None:
-        """Schedule all-reduces up to the end of the model average that includes part `number`."""
+    def _schedule_parts_through(self, number: int) -> None:
+        """Schedule all-reduce `number`, and all others up to the end of its averaging round."""
         self._called = max(self._called, (number // self.parts + 1) * self.parts)
-        self._begin_next()
+        self._begin_next_all_reduce()
 
     def begin_download(self) -> None:
-        """Take part in no mean until `return_late`: this worker has no parameters yet."""
+        """Skip all averaging rounds until `return_late`, while the model is downloaded."""
         self.downloading = True
 
     def return_late(self, up_to_date: bool) -> None:
-        """Rejoin after a restart, skipping the all-reduces that are in progress. Parameters from a
-        neighbour are `up_to_date`, those of a checkpoint are not."""
+        """Rejoin after a restart, skipping the all-reduces that are in progress.
+
+        Parameters from a neighbour are `up_to_date`, those of a checkpoint are not.
+        """
         self._returned = True
         self.downloading = False
         if self.changes is not None:
@@ -142,25 +143,27 @@ class Means(Reductions):
         return self.values()
 
     def on_silence(self, peer: int) -> None:
-        """Exclude a silent `peer` from the all-reduces that this worker has not contributed to yet.
-        The peer may have the result of any other one, and use it when it wakes up."""
+        """Exclude an unresponsive `peer` from the all-reduces that have not begun to sum.
+
+        The peer may have the result of any other one, and use it when it wakes up.
+        """
         for reduction in self.values():
             if self.context.limits.skips_silent and not reduction.started:
                 self._exclude(reduction, {peer})
 
     def poll(self) -> None:
-        self._begin_next()
+        self._begin_next_all_reduce()
         super().poll()
         for reduction in self.values():
             if reduction.closed and reduction.round not in self._open:
                 reduction.free()
 
-    def _begin_next(self) -> None:
-        if self._may_begin(self.begun):
+    def _begin_next_all_reduce(self) -> None:
+        if self._may_begin_all_reduce(self.begun):
             action = partial(self._begin_part, self.begun)
             self.context.deferred.run(("mean", self.begun), action, self.context.now_s)
 
-    def _may_begin(self, number: int) -> bool:
+    def _may_begin_all_reduce(self, number: int) -> bool:
         is_next = number == self.begun < self._called
         return is_next and len(self._open) < AHEAD and not self.over
 
@@ -168,12 +171,12 @@ class Means(Reductions):
         return peer.state == "dead" or (peer.state == "silent" and self.context.limits.skips_silent)
 
     def _chunks_of_part(self, number: int) -> range:
-        """Return the chunks of the model in this part."""
+        """Return the chunks of the model that all-reduce `number` averages."""
         edges = [self.slots.chunks * (number % self.parts + k) // self.parts for k in (0, 1)]
         return range(*edges)
 
     def _span_of_part(self, number: int) -> slice:
-        """Return where this part is in the model's vector."""
+        """Return the slice of the parameter vector that all-reduce `number` averages."""
         chunks = self._chunks_of_part(number)
         return slice(self.slots.span(chunks[0]).start, self.slots.span(chunks[-1]).stop)
 
@@ -184,7 +187,7 @@ class Means(Reductions):
     def _begin_part(self, number: int) -> None:
         """Snapshot one part of the model, and start its all-reduce. The caller holds the lock, so
         the snapshot has no half-finished optimizer step."""
-        if not self._may_begin(number):
+        if not self._may_begin_all_reduce(number):
             return
         chunks = self._chunks_of_part(number)
         for chunk in chunks:
@@ -211,18 +214,18 @@ class Means(Reductions):
         first_tree = self._first_tree(number)
         reduction = self.begin(round, vector, share * self.weight, first_tree, encoding, report)
         if number % self.parts == 0:  # the other parts follow at all workers
-            self._call_others(reduction)
+            self._announce_all_reduce(reduction)
         closed = [round for round, reduction in self.items() if reduction.closed]
         for round in closed[:-KEPT]:
             del self[round]
-        self._begin_next()
+        self._begin_next_all_reduce()
 
-    def _call_others(self, reduction: Reduction) -> None:
-        """Tell the other workers that a mean has begun."""
+    def _announce_all_reduce(self, reduction: Reduction) -> None:
+        """Tell the other workers that an all-reduce has begun."""
         reduction.send_heartbeats()
 
     def _chunk_slices(self, number: int) -> Iterator[tuple[int, slice]]:
-        """Yield each chunk of a part, and where it is in the part's values."""
+        """Yield each chunk of all-reduce `number`, with its slice of that all-reduce's buffer."""
         start = self._span_of_part(number).start
         for chunk in self._chunks_of_part(number):
             span = self.slots.span(chunk)
@@ -256,8 +259,7 @@ class Means(Reductions):
             merge.offered *= share
 
     def _encoding_of_merge(self) -> Encoding:
-        """Return how to send the final merge: as differences to the last mean of all workers, if
-        there is one."""
+        """Return the final merge's compression: deltas to the last global average, if any."""
         self._latest.clear()
         if len(self._common) < self.parts:
             return Encoding()
@@ -269,8 +271,10 @@ class Means(Reductions):
         return Encoding(for_differences, reference=reference, max_error=MERGE_ERROR)
 
     def _are_links_slow(self, time: float) -> bool:
-        """Return whether the links need stronger compression: the previous mean is still running,
-        or would be at twice its compressed size."""
+        """Return whether the links are so slow that averaging needs stronger compression.
+
+        They are if the previous round is still running, or would be at twice its compressed size.
+        """
         if self.open or not self._slow:
             return self.open
         return 2 * (self._ended - self._began) > time - self._began
@@ -288,7 +292,7 @@ class Means(Reductions):
         if reduction.void or not self._is_safely_finite(mean):  # all workers have it, and skip it
             self.context.trace("fault", what="mean not usable", number=number // self.parts)
             del self._open[reduction.round]
-            self._begin_next()
+            self._begin_next_all_reduce()
             return
         for chunk, where in self._chunk_slices(number):
             if self._apply_to_chunk(chunk, ours[where], mean[where], reduction.verdict) is None:
@@ -302,7 +306,7 @@ class Means(Reductions):
             self.changes.on_mean(part, means + 1, mean, reduction.report, reduction.verdict)
             if has_all_living:
                 self.changes.on_seen_by_all()
-        self._count_verdict(reduction)
+        self._count_outliers(reduction)
         if self._sends_differences and not reduction.encoding.unchanged:
             self._latest[number % self.parts] = mean
             if has_all_living:
@@ -322,7 +326,7 @@ class Means(Reductions):
         self.context.instrument.on_mean(
             number, among, reduction.weight, self._chunks_of_part(number)
         )
-        self._begin_next()
+        self._begin_next_all_reduce()
 
     def _apply_to_chunk(
         self, chunk: int, ours: Array, mean: Array, verdict: m.Verdict
@@ -368,7 +372,7 @@ class Means(Reductions):
         else:
             super().receive(message, payload)
             self._skip_parts_up_to(number - AHEAD)  # the sender has done these
-            self._call(number)
+            self._schedule_parts_through(number)
 
     def _skip_parts_up_to(self, last: int) -> None:
         """Skip the all-reduces up to number `last` that this worker has not started."""
@@ -400,7 +404,7 @@ class Means(Reductions):
         return {**stored, "parts": parts, "changes": changes}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Continue with the means of a checkpoint."""
+        """Restore the averaging rounds from a checkpoint."""
         for name in STORED:
             setattr(self, name, state[name])
         if self.changes is not None:

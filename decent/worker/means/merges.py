@@ -67,7 +67,7 @@ class Merges(Reductions):
         self._missed = MissedPeers(self.context, self.topology, self.peers)
 
     def join(self, round: int, vector: Array, weight: float) -> Reduction:
-        """Contribute `vector` with `weight` to the merge, or to a mean after it."""
+        """Contribute `vector` with `weight` to the final model merge or a later all-reduce."""
         if not self and self.context.limits.asks_about_missed:
             self._missed.begin()
         return self.begin(round, vector, weight)
@@ -83,7 +83,10 @@ class Merges(Reductions):
         missed.ask()
 
     def _on_excluded(self, reduction: Reduction, workers: set[int]) -> None:
-        """Trace a fault, unless the workers were dead before the merge or its result has them."""
+        """Log a fault when the final merge has to restart without `workers`.
+
+        Nothing is logged if they were dead before the merge, or its result has them.
+        """
         if workers - self._missed.undecided and reduction.result is None:
             self.context.trace("fault", what="merging without", dead=[*reduction.dead])
         self._missed.undecided -= workers
@@ -95,8 +98,10 @@ class Merges(Reductions):
             super().receive(message, payload)
 
     def poll(self, exchanging: bool = False) -> None:
-        """Send what is due. A merge waits while this worker has an open exchange or mean, or
-        asks about a neighbour that it misses."""
+        """Send the due messages of the averaging rounds and of the final merge.
+
+        The merge waits while an exchange or a round is open, or a neighbour is suspected dead.
+        """
         self.means.poll()
         if self._missed.undecided:
             self._resolve_suspected_peers()
@@ -114,16 +119,18 @@ class Merges(Reductions):
         return min(self.means.next_s(), math.inf if waits else super().next_s())
 
     def send_heartbeats(self) -> None:
-        self._watch_only([*self.values(), *self.means.trees()])
+        self._forget_old_tree_neighbours([*self.values(), *self.means.trees()])
         self.means.send_heartbeats()
         if not self.means.open:
             super().send_heartbeats()
             if all(reduction.closed for reduction in self.values()):
                 self.tree_neighbours.clear()
 
-    def _watch_only(self, reductions: Iterable[Reduction]) -> None:
-        """Stop watching workers that were next to this one only in a tree that is no longer used.
-        They send no heartbeats any more, and would be declared dead."""
+    def _forget_old_tree_neighbours(self, reductions: Iterable[Reduction]) -> None:
+        """Stop expecting heartbeats from peers that are in none of the open `reductions`.
+
+        They send no heartbeats any more, and would be declared dead.
+        """
         present = {peer for each in reductions if not each.closed for peer in each.peers()}
         for peer in self.tree_neighbours.keys() - present:
             del self.tree_neighbours[peer]
@@ -136,4 +143,4 @@ class Merges(Reductions):
         """If a merge has begun without `peer`, tell it so."""
         for reduction in self.values():
             if peer in reduction.dead:
-                self._send_dead(peer, reduction)
+                self._send_dead_workers(peer, reduction)

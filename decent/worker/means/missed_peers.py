@@ -37,12 +37,12 @@ class MissedPeers:
     _end_s: float = math.inf
 
     def begin(self) -> None:
-        """Begin to ask about the dead neighbours that another neighbour could hear."""
+        """Start to ask other peers whether they can reach the neighbours that seem dead here."""
         dead = [peer.id for peer in self.peers.values() if peer.state == "dead"]
-        self.undecided = {worker for worker in dead if self._witnesses(worker)}
+        self.undecided = {worker for worker in dead if self._live_shared_neighbours(worker)}
         self._end_s = self.context.now_s + self.context.limits.dead_s
 
-    def _witnesses(self, worker: int) -> list[int]:
+    def _live_shared_neighbours(self, worker: int) -> list[int]:
         """Return the living neighbours that have an edge to `worker`."""
         neighbours = self.topology.neighbours(worker)
         return [
@@ -62,21 +62,29 @@ class MissedPeers:
             self.context.send(message.src, m.DeadWorkers, round=ANSWER, dead=tuple(missed))
 
     def to_leave_out(self) -> set[int]:
-        """Return the suspected-dead neighbours that no peer hears either; all after the timeout."""
+        """Return the suspected-dead neighbours that no other peer can reach either.
+
+        After the timeout, return all suspects.
+        """
         if self.context.now_s >= self._end_s:
             return set(self.undecided)
         return {
             worker
             for worker in self.undecided
-            if all(worker in self._answers.get(each, ()) for each in self._witnesses(worker))
+            if all(
+                worker in self._answers.get(each, ())
+                for each in self._live_shared_neighbours(worker)
+            )
         }
 
     def ask(self) -> None:
-        """Ask the neighbours of suspected-dead workers whom they cannot reach, if it is time."""
+        """Ask other peers which workers they cannot reach, if the next query is due."""
         if self.context.now_s < self._ask_at_s:
             return
         self._ask_at_s = self.context.now_s + self.context.limits.retry_s
-        for peer in sorted({each for worker in self.undecided for each in self._witnesses(worker)}):
+        for peer in sorted(
+            {each for worker in self.undecided for each in self._live_shared_neighbours(worker)}
+        ):
             self.context.send(peer, m.DeadWorkers, round=QUESTION, dead=())
 
     def next_s(self) -> float:

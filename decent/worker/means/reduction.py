@@ -74,10 +74,10 @@ def spanning_tree(topology: Topology, dead: Container[int], root: int | None = N
 def spanning_trees(
     topology: Topology, dead: Container[int] = (), most: int = Limits.trees
 ) -> list[Tree]:
-    """Return up to `most` trees, which chunks use in turn. Other messages use the first.
+    """Return up to `most` spanning trees, over which an all-reduce spreads its chunks.
 
-    If the dead workers cut the graph, there is only one tree, so that few workers without an edge
-    have to connect.
+    Other messages use the first. If the dead workers cut the graph, there is only one tree, so that
+    few workers without an edge have to connect.
     """
     first = spanning_tree(topology, dead)
     for worker, parent in first.items():
@@ -170,12 +170,12 @@ class Reduction:
         return 0.0 if self.verdict.leaves_out(self.me) else self.offered
 
     @property
-    def _sent_verdict(self) -> m.Verdict | UnsetType:
+    def _outlier_verdict_to_send(self) -> m.Verdict | UnsetType:
         return UNSET if self.verdict == m.Verdict() else self.verdict
 
     @property
     def _expected_result(self) -> tuple[tuple[int, ...], bool]:
-        """The workers that the awaited mean excludes, and whether a peer already has that mean."""
+        """Identifies the awaited result: (excluded workers, whether a peer already holds it)."""
         return self._result_dead, self._source is not None
 
     def _place_in_tree(self, chunk: int) -> Place:
@@ -199,7 +199,10 @@ class Reduction:
 
     @property
     def void(self) -> bool:
-        """Whether all weights are 0, so that there is no mean. Every worker has to learn this."""
+        """Whether all workers have weight 0, so that the average is undefined.
+
+        Every worker has to learn this.
+        """
         return self.total == 0
 
     def peers(self) -> list[int]:
@@ -220,8 +223,10 @@ class Reduction:
         self._expect_result(tuple({*range(self.topology.n)} - {*self.among}))
 
     def exclude(self, dead: Iterable[int]) -> bool:
-        """Start again without the workers `dead`. Return False if they are excluded already. They
-        must not include this worker."""
+        """Restart the all-reduce without the workers `dead`; return False if none is new.
+
+        They must not include this worker.
+        """
         excluded = {*self.dead, *dead}
         if len(excluded) == len(self.dead):
             return False
@@ -293,17 +298,17 @@ class Reduction:
             sent = screening.most_important(reports) or UNSET
             self._send(self.parent, m.Ready, reference=reference, reports=sent)
         elif self.round == 0:
-            self._fix_contribution(reference, screening.judge_merge(reports))
+            self._freeze_contribution(reference, screening.judge_merge(reports))
         else:
-            self._fix_contribution(reference, screening.judge_mean(reports))
+            self._freeze_contribution(reference, screening.judge_mean(reports))
 
     def _send_chunk(self, peer: int, chunk: int) -> None:
-        """Send the mean of a chunk to a receiver, or that of this subtree to the parent."""
+        """Send `peer` a chunk's final average, or its partial average on the way up the tree."""
         fields: dict[str, Any] = {
             "chunk": chunk,
             "asked_s": self.context.now_s,
             "reference": self._agreed,
-            "verdict": self._sent_verdict,
+            "verdict": self._outlier_verdict_to_send,
         }
         if peer in self._receivers(chunk):
             payload = self._encode_chunk(chunk)
@@ -354,11 +359,11 @@ class Reduction:
             case m.Ready():
                 self._ready[message.src] = message
                 if self._begun:
-                    verdict = self._sent_verdict
+                    verdict = self._outlier_verdict_to_send
                     self._send(message.src, m.Begin, reference=self._agreed, verdict=verdict)
                 return not self._begun
             case m.Begin() if message.src == self.parent and not self._begun:
-                self._fix_contribution(message.reference, message.verdict or m.Verdict())
+                self._freeze_contribution(message.reference, message.verdict or m.Verdict())
                 return self.result is not None
             case m.Partial() | m.Result():
                 return self._on_chunk(message, payload)
@@ -387,7 +392,7 @@ class Reduction:
         self._send(message.src, m.Taken, chunk=chunk, asked_s=message.asked_s)
         if isinstance(message, m.Partial):
             if not self._begun:  # the sender has heard of it before this worker
-                self._fix_contribution(message.reference, message.verdict or m.Verdict())
+                self._freeze_contribution(message.reference, message.verdict or m.Verdict())
             missing = self._start_sum(chunk)
             if message.src in missing:
                 missing.discard(message.src)
@@ -396,7 +401,7 @@ class Reduction:
                     values = values * values.dtype.type(message.weight)
                 self._values[span] += values
                 if not missing:
-                    self._on_sum(chunk)
+                    self._on_chunk_summed(chunk)
         elif chunk not in self._have and message.of == self._result_dead:
             self._values[span] = values
             self._encoded.pop(chunk, None)
@@ -407,14 +412,16 @@ class Reduction:
             parent = self._place_in_tree(chunk).parent
             if parent in self._streams:  # it has our sum, even if its `Taken` was lost
                 self._streams[parent].in_flight.pop(chunk, None)
-            self._on_mean(chunk)
+            self._on_chunk_averaged(chunk)
         return self.result is not None
 
     # sums and means
 
-    def _fix_contribution(self, reference: int, verdict: m.Verdict) -> None:
-        """Freeze this worker's input and start to sum, because all workers are ready. `reference`
-        is the checksum of an earlier mean that all of them have, or 0."""
+    def _freeze_contribution(self, reference: int, verdict: m.Verdict) -> None:
+        """Freeze this worker's input and start to sum, because all workers are ready.
+
+        `reference` is the checksum of an earlier mean that all of them have, or 0.
+        """
         if not self.started:
             self.started = True
             self.freeze()
@@ -423,7 +430,7 @@ class Reduction:
         self._agreed = reference if reference == self.encoding.checksum else 0
         self.rounded = None
         for child in self.children:
-            self._send(child, m.Begin, reference=reference, verdict=self._sent_verdict)
+            self._send(child, m.Begin, reference=reference, verdict=self._outlier_verdict_to_send)
         if self._agreed and self.encoding.is_result:
             self._values = self.vector
             self.total = 1.0
@@ -432,11 +439,10 @@ class Reduction:
             return
         for chunk in range(self.chunks):
             if not self._place_in_tree(chunk).children:
-                self._on_sum(chunk)
+                self._on_chunk_summed(chunk)
 
     def _start_sum(self, chunk: int) -> set[int]:
-        """Start the sum of a chunk with this worker's contribution, if that has not been done.
-        Return the children that are missing in it."""
+        """Initialise a chunk's sum if necessary, and return the children yet to contribute."""
         if chunk not in self._missing:
             weight = self.vector.dtype.type(self.weight)
             span = self._chunk_span(chunk)
@@ -444,17 +450,20 @@ class Reduction:
             self._missing[chunk] = {*self._place_in_tree(chunk).children}
         return self._missing[chunk]
 
-    def _on_sum(self, chunk: int) -> None:
-        """Send the mean of this subtree up the tree. At the root, it is the mean of all."""
+    def _on_chunk_summed(self, chunk: int) -> None:
+        """Send a chunk's finished partial average to the parent, or broadcast it from the root."""
         parent = self._place_in_tree(chunk).parent
         if parent is not None:
             self._stream_to(parent).queue.append(chunk)
             return
         self.total = self._sum_to_mean(chunk)
-        self._on_mean(chunk)
+        self._on_chunk_averaged(chunk)
 
     def _sum_to_mean(self, chunk: int) -> float:
-        """Turn the complete sum of a chunk into a mean, which may be rounded. Return its weight."""
+        """Divide a chunk's weighted sum by its total weight, and return that weight.
+
+        The mean may be rounded.
+        """
         total = sum(self._weights[self._tree_of_chunk(chunk)].values(), self.weight)
         if chunk in self._averaged:
             return total
@@ -476,8 +485,10 @@ class Reduction:
         return total
 
     def _absorb_rounding_error(self, chunk: int, rounded: Array, total: float) -> None:
-        """Count what rounding adds to the mean of a subtree as a part of this worker's
-        contribution. Then the result is still the mean of all contributions."""
+        """Attribute the quantization error of a partial average to this worker's input.
+
+        Then the result is still the mean of all contributions.
+        """
         span = self._chunk_span(chunk)
         is_final = self.round == 0
         if not is_final and not self._place_in_tree(chunk).children:
@@ -490,7 +501,7 @@ class Reduction:
         else:
             self.vector[span] += change
 
-    def _on_mean(self, chunk: int) -> None:
+    def _on_chunk_averaged(self, chunk: int) -> None:
         """Forward the mean of a chunk, and complete the result after the last one."""
         self._have.add(chunk)
         for receiver in self._receivers(chunk):

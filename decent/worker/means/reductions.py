@@ -31,7 +31,7 @@ FIRST_MEAN = 1 << 40
 
 @dataclass(eq=False)
 class Reductions(dict[int, Reduction]):
-    """The reductions of worker `context.me`, by round. `peers` are its neighbours.
+    """One worker's all-reduce operations, by round number. `peers` are its neighbours.
 
     `freeze` is called when the final merge starts to use the parameters.
     """
@@ -55,8 +55,10 @@ class Reductions(dict[int, Reduction]):
 
     @property
     def complete(self) -> bool:
-        """Whether this worker has taken part in a mean, and has the results of all. No peer ends
-        normally before that."""
+        """Whether at least one all-reduce has begun here, and all have their results.
+
+        No peer ends normally before that.
+        """
         return bool(self) and all(reduction.result is not None for reduction in self.values())
 
     def begin(
@@ -68,9 +70,11 @@ class Reductions(dict[int, Reduction]):
         encoding: Encoding | None = None,
         report: m.Report | None = None,
     ) -> Reduction:
-        """Contribute `vector` with `weight` to the mean of this round. Its first chunk uses the
-        tree number `first_tree`. Without an `encoding`, values are sent unchanged. Without a
-        `report`, the contribution always counts."""
+        """Start the all-reduce of `round`, contributing `vector` with `weight`.
+
+        Its first chunk uses the tree number `first_tree`. Without an `encoding`, values are sent
+        unchanged. Without a `report`, the contribution always counts.
+        """
         if not 0 <= weight <= MAX_WEIGHT:
             allowed = f"a number from 0 to {MAX_WEIGHT:g}"
             raise ModelError(f"a worker's weight in a merge must be {allowed}, not {weight}")
@@ -95,7 +99,7 @@ class Reductions(dict[int, Reduction]):
         return reduction
 
     def _is_absent(self, peer: Peer) -> bool:
-        """Return whether a mean begins without `peer`."""
+        """Return whether a new all-reduce excludes `peer`."""
         return peer.state == "dead"
 
     def poll(self) -> None:
@@ -128,21 +132,21 @@ class Reductions(dict[int, Reduction]):
         if not excluded:  # an excluded worker cannot exclude others
             self._exclude(reduction, set(message.dead))
         if reduction.dead != message.dead:
-            self._send_dead(message.src, reduction)
+            self._send_dead_workers(message.src, reduction)
         else:
             reduction.receive(message, payload)
             self._check_result(reduction)
 
     def exclude(self, dead: set[int]) -> None:
-        """Continue every mean without the workers `dead`."""
+        """Continue every all-reduce without the workers `dead`."""
         for reduction in self.values():
             self._exclude(reduction, dead)
 
-    def _send_dead(self, to: int, reduction: Reduction) -> None:
+    def _send_dead_workers(self, to: int, reduction: Reduction) -> None:
         self.context.send(to, m.DeadWorkers, round=reduction.round, dead=reduction.dead)
 
     def _store_early_message(self, message: m.ReduceMessage, payload: Array | None) -> None:
-        """Store a message about a mean that this worker has not begun."""
+        """Buffer a message for an all-reduce that this worker has not started yet."""
         if self.returned and self.context.me in message.dead:
             self._fail_excluded()
         if payload is None and 0 <= message.src < self.topology.n:
@@ -194,7 +198,7 @@ class Reductions(dict[int, Reduction]):
         among = reduction.among
         self.context.trace("merge", round=reduction.round, among=list(among))
         if reduction.round == 0:
-            self._count_verdict(reduction)
+            self._count_outliers(reduction)
             self.context.stats.outdated = [*reduction.verdict.outdated]
             self.context.stats.weightless = [*filter(reduction.verdict.leaves_out, among)]
             own = reduction.vector
@@ -202,16 +206,18 @@ class Reductions(dict[int, Reduction]):
             instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, among)
             self._fail_if_merged_alone(among)
 
-    def _count_verdict(self, reduction: Reduction) -> None:
-        """Count the workers whose changes were far larger than the others' in this mean."""
+    def _count_outliers(self, reduction: Reduction) -> None:
+        """Count the outlier workers of an all-reduce in the statistics."""
         verdict = reduction.verdict
         for worker in (*verdict.dropped, *verdict.suspect):
             if worker < self.topology.n:
                 self.context.count_far_change(worker, left_out=worker in verdict.dropped)
 
     def _fail_if_merged_alone(self, among: tuple[int, ...]) -> None:
-        """Stop this worker if it was merged with no other, because the others may have merged
-        without it. That is impossible if all of them are known to have ended."""
+        """Stop this worker with an error if no other worker took part in its final merge.
+
+        The others may have merged without it. That is impossible if all are known to have ended.
+        """
         me = self.context.me
         n = self.topology.n
         have_ended = sum(peer.gone for peer in self.peers.values())

@@ -44,9 +44,9 @@ def most_important(reports: Iterable[Report]) -> tuple[Report, ...]:
 def judge_mean(reports: Sequence[Report]) -> Verdict:
     """Decide which workers a periodic mean excludes, as outliers or as outdated."""
     refused, suspect = _find_outliers(reports, strict_from=Degree.ABRUPT)
-    witnesses = [each for each in reports if _normal_change(each) > 0]
+    witnesses = [each for each in reports if _reference_update_size(each) > 0]
     if len(witnesses) == 1 and any(each.step == 0 for each in reports):
-        refused = _abrupt_reports(witnesses)  # until another worker has made a step
+        refused = _reports_of_abrupt_changes(witnesses)  # until another worker has made a step
     accepted = [each for each in reports if each not in refused]
     if not accepted:
         return Verdict()
@@ -59,14 +59,17 @@ def judge_mean(reports: Sequence[Report]) -> Verdict:
         held=_workers_of(each for each in (*refused, *early) if each not in dropped),
         dropped=_workers_of(dropped),
         suspect=_workers_of(each for each in suspect if each not in early),
-        outdated=_workers_of([*late, *_find_missed_means(current)]),
+        outdated=_workers_of([*late, *_find_lagging_workers(current)]),
         plain=any(each.written or each.delayed for each in accepted),
     )
 
 
 def judge_merge(reports: Sequence[Report]) -> Verdict:
-    """Decide which workers the final merge excludes, as outliers or as outdated. A slow worker
-    reports changes from any time after the others' end, so their last ones are no yardstick."""
+    """Decide which workers the final merge excludes, as outliers or as outdated.
+
+    A slow worker reports changes from any time after the others' end, so their last ones are no
+    yardstick.
+    """
     refused, suspect = _find_outliers(reports, strict_from=Degree.SUSPENDED)
     accepted = [each for each in reports if each not in refused]
     if not accepted:
@@ -82,27 +85,33 @@ def judge_merge(reports: Sequence[Report]) -> Verdict:
 def _find_outliers(
     reports: Sequence[Report], strict_from: Degree
 ) -> tuple[list[Report], list[Report]]:
-    """Return the workers whose changes are far larger than the median: those that have to be left
-    out, and those that are only suspect. Changes of the degree `strict_from` or higher are also
-    compared with the median's present change."""
-    witnesses = sorted((each for each in reports if _normal_change(each) > 0), key=_normal_change)
+    """Return the reports of updates far above the median size, as (excluded, only suspect).
+
+    Changes of the degree `strict_from` or higher are also compared with the median's present
+    change.
+    """
+    witnesses = sorted(
+        (each for each in reports if _reference_update_size(each) > 0), key=_reference_update_size
+    )
     if not witnesses:
         return [], []
     median = witnesses[(len(witnesses) - 1) // 2]
     far = [each for each in witnesses if _is_outlier(each, median, each.degree >= strict_from)]
     if 2 * len(far) < len(witnesses):
         return far, []
-    abrupt = _abrupt_reports(far)
+    abrupt = _reports_of_abrupt_changes(far)
     return abrupt, [each for each in far if each not in abrupt]
 
 
-def _abrupt_reports(reports: Sequence[Report]) -> list[Report]:
+def _reports_of_abrupt_changes(reports: Sequence[Report]) -> list[Report]:
     return [each for each in reports if each.degree >= Degree.ABRUPT]
 
 
-def _normal_change(report: Report) -> float:
-    """Return a worker's reference update size: the larger of its current and earlier ones, because
-    its learning rate may have decayed before that of a slower worker."""
+def _reference_update_size(report: Report) -> float:
+    """Return the larger of a worker's current and usual update sizes.
+
+    Its learning rate may have decayed before that of a slower worker.
+    """
     return max(report.change, report.usual)
 
 
@@ -113,7 +122,7 @@ def _is_outlier(report: Report, median: Report, strict: bool) -> bool:
         factor = FAR_AGAIN
     elif report.degree == Degree.ABRUPT and median.degree < Degree.ABRUPT:
         factor = FAR_IF_ABRUPT
-    limit = factor * _normal_change(median)
+    limit = factor * _reference_update_size(median)
     is_behind = report.step < (1 - BEHIND) * median.step
     if strict and not is_behind and median.change > 0:
         # What remains of a ruined model is far larger than the others' changes once their learning
@@ -144,8 +153,8 @@ def has_replaced_values(report: Report) -> bool:
     return report.written and (is_first or report.degree >= Degree.ABRUPT)
 
 
-def _find_missed_means(reports: Sequence[Report]) -> list[Report]:
-    """Return the workers that have missed at least two means which most others have."""
+def _find_lagging_workers(reports: Sequence[Report]) -> list[Report]:
+    """Return the workers that are at least two averaging rounds behind most others."""
     counts = [each.means for each in reports if each.means is not None]
     if not counts:
         return []

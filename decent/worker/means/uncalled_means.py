@@ -9,9 +9,10 @@ from decent.worker.slots import Array
 
 
 class UncalledMeans(Means):
-    """A worker begins a mean only when its own schedule asks for it, and the one before is done.
+    """Periodic averaging in which each worker starts rounds only by its own schedule.
 
-    Each mean has the whole model in one part, and its values are sent unchanged.
+    A round begins when the previous one is done. Each mean has the whole model in one part, and its
+    values are sent unchanged.
     """
 
     def __post_init__(self) -> None:
@@ -20,15 +21,15 @@ class UncalledMeans(Means):
 
     def request(self) -> None:
         self._called += 1
-        self._begin_next()
+        self._begin_next_all_reduce()
 
-    def _may_begin(self, number: int) -> bool:
-        return not self.open and super()._may_begin(number)
+    def _may_begin_all_reduce(self, number: int) -> bool:
+        return not self.open and super()._may_begin_all_reduce(number)
 
-    def _call(self, number: int) -> None:
-        """Do nothing if another worker has begun a mean."""
+    def _schedule_parts_through(self, number: int) -> None:
+        """Ignore a peer's request to start an averaging round."""
 
-    def _call_others(self, reduction: Reduction) -> None:
+    def _announce_all_reduce(self, reduction: Reduction) -> None:
         """Send nothing: the other workers follow their own schedules."""
 
     def _encoding(self, reference: Array | None) -> Encoding:

@@ -34,7 +34,7 @@ PATIENCE = 4
 
 
 class Exchanges:
-    """Starts, answers and settles one worker's exchanges with its `peers`."""
+    """Runs one worker's pairwise parameter exchanges, as initiator and as responder."""
 
     def __init__(self, context: Context, mixing: Mixing, peers: Mapping[int, Peer]) -> None:
         self.context = context
@@ -47,7 +47,7 @@ class Exchanges:
         """Start an exchange with `peer`, or count the reason why it is skipped."""
         reason = self._reason_to_skip(peer)
         if reason:
-            self._skip_contact(peer, reason)
+            self._skip_exchange(peer, reason)
             return
         mix = tuple(map(float, self.slots.system.mix))
         chunks = range(self.slots.chunks)
@@ -75,7 +75,7 @@ class Exchanges:
         self.open[peer.id] = exchange
         return exchange
 
-    def _skip_contact(self, peer: Peer, reason: str) -> None:
+    def _skip_exchange(self, peer: Peer, reason: str) -> None:
         self.context.stats.skipped[reason] += 1
         self.context.trace("skip", peer=peer.id, reason=reason)
 
@@ -265,7 +265,7 @@ class Exchanges:
         instrument = self.context.instrument
         instrument.on_exchange(peer.id, peer.epoch, True, exchange.seq, [reply.chunk])
         self._send_chunks(peer)
-        self._settle_if_complete(peer, exchange)
+        self._finish_exchange_if_complete(peer, exchange)
 
     def on_decline(self, peer: Peer, decline: m.Decline) -> None:
         """Stop sending chunks, because the peer declined. Those in flight get their own replies."""
@@ -279,10 +279,10 @@ class Exchanges:
             self.mixing.diagnose(decline.chunk, sent)
         exchange.queue.clear()
         exchange.declined = decline.reason or "without a reason"
-        self._settle_if_complete(peer, exchange)
+        self._finish_exchange_if_complete(peer, exchange)
 
-    def _settle_if_complete(self, peer: Peer, exchange: Exchange) -> None:
-        """Settle the exchange if no chunk is waiting or in flight."""
+    def _finish_exchange_if_complete(self, peer: Peer, exchange: Exchange) -> None:
+        """Finish the exchange if no chunk is queued or in flight."""
         if exchange.queue or exchange.in_flight:
             return
         if exchange.mixed:
@@ -292,10 +292,10 @@ class Exchanges:
             return
         del self.open[peer.id]
         if exchange.declined:
-            self._skip_contact(peer, STARTED_AT_ONCE)
+            self._skip_exchange(peer, STARTED_AT_ONCE)
             return
         if exchange.mixed != self.slots.values:
-            mixed = f"{exchange.mixed} of {self.slots.values} values mixed"
+            mixed = f"{exchange.mixed} of {self.slots.values} values averaged"
             raise RuntimeFault(f"exchange {exchange.seq} with worker {peer.id} ended with {mixed}")
         stats = self.context.stats
         stats.completed += 1

@@ -113,8 +113,11 @@ class Mixing(Checkpointed):
         return ours.payload
 
     def apply(self, packet: m.Packet, ours: EncodedChunk | None, mix: Mix) -> float:
-        """Average our chunk with the peer's reply to `ours`, and return ‖theirs − ours‖². Raises
-        ProtocolError for an invalid payload, and Overwritten if it is gone."""
+        """Apply the peer's reply to our chunk, and return the squared distance between the two.
+
+        `ours` is what we sent. Raises ProtocolError for an invalid payload, and Overwritten if the
+        payload is gone.
+        """
         reply = packet.message
         payload = packet.payload
         assert isinstance(reply, m.Reply)
@@ -168,8 +171,10 @@ class Mixing(Checkpointed):
         ours: EncodedChunk | None,
         sign: float = 1.0,
     ) -> float:
-        """Compute the `difference` from the packet's payload, clip it, and add it to the slots.
-        Return its squared norm."""
+        """Apply the clipped difference between a peer's chunk and ours to the state.
+
+        `compute` fills `difference` from the packet's payload. Return its squared norm.
+        """
 
         def read(block: slice) -> None:
             compute(block, difference[block])
@@ -213,7 +218,7 @@ class Mixing(Checkpointed):
             self.context.stats.codec_error = math.sqrt(self._lost / self._norm)
 
     def _values_to_send(self, peer: int, chunk: int) -> Array:
-        """Return what we send of `chunk`: a copy, unless the codec is sure to make one."""
+        """Return a chunk's values for sending. They are copied unless the codec will copy them."""
         if not self.codec.sends_unchanged(self._dtype, self.slots.size(chunk)):
             return self.slots.message(chunk, self.context.time)
         out = self._payload_buffer(peer, chunk, answer=False) if self._exact else None

@@ -51,8 +51,7 @@ class Membership:
     # greetings
 
     def greet(self, peer: Peer, hello: m.Hello | None = None) -> None:
-        """Send a hello to `peer`: in reply to its own `hello`, or as the first, which asks for a
-        reply."""
+        """Send a handshake message to `peer`: a reply if `hello` is given, else a request."""
         self.context.send(
             peer.id,
             m.Hello,
@@ -135,7 +134,7 @@ class Membership:
         self.context.send(message.src, m.Refuse, reason=reason)
 
     def on_refusal(self, by: int, why: str, final: bool = True) -> None:
-        """Note that worker `by` does not accept this one.
+        """Handle the rejection of this worker by the peer `by`.
 
         That is fatal if this worker has dialled the other (the higher of two numbers does) and has
         not met it. Otherwise it is only traced, because a stranger may have sent it. A refusal that
@@ -253,8 +252,10 @@ class Membership:
         self._on_death(peer)
 
     def _on_death(self, peer: Peer) -> None:
-        """Continue without `peer`. Stop this worker if it has never met any neighbour, so that no
-        second result is made."""
+        """Continue without a dead `peer`, or fail if no neighbour has ever connected.
+
+        Failing keeps an isolated worker from producing a second result.
+        """
         self.exchanges.abandon_all(peer, "the peer is dead")
         self.reductions.exclude({peer.id})
         if any(each.state != "dead" or each.greeted for each in self.peers.values()):

@@ -32,16 +32,21 @@ class Exchange(Stream):
 
     @property
     def open(self) -> bool:
-        """Whether a chunk may be sent. The peer stores its replies from the first chunk in flight
-        on, and never more than `limits.window`."""
+        """Whether the next chunk fits into the sliding window.
+
+        The peer stores its replies from the first chunk in flight on, and never more than
+        `limits.window`.
+        """
         first = min(self.in_flight, default=math.inf)
         return super().open and self.queue[0] - first < self.context.limits.window
 
 
 @dataclass
 class Answers:
-    """The responder's memory of one peer's latest exchange: the chunks that it answered, and
-    the replies that may be needed again. A new exchange settles every earlier one."""
+    """A cache of our replies in a peer's latest exchange, to answer retransmitted requests.
+
+    A new exchange settles every earlier one.
+    """
 
     seq: int = -1
     answered: set[int] = field(default_factory=set)
@@ -102,7 +107,7 @@ class Peer:
         return was_silent
 
     def check_silence(self, now_s: float, limits: Limits) -> State | None:
-        """Update the state by how long the peer was silent. Return it if it has changed."""
+        """Mark the peer as silent or dead after a timeout. Return its new state, or None."""
         before = self.state
         if before == "dead":
             return None

@@ -44,8 +44,10 @@ def largest_payload(chunk: int, dtype: np.dtype[Any]) -> int:
 
 
 def encode(packet: m.Packet, run: str, place: Place | None = None) -> list[Any]:
-    """Return the frames of `packet`: the header, and the payload unless it is at `place`. The
-    payload is not copied."""
+    """Serialize `packet` into a header frame and a zero-copy payload frame.
+
+    A payload in shared memory, at `place`, gets no frame.
+    """
     payload = packet.payload
     check = None
     if payload is not None and place is None:
@@ -73,8 +75,10 @@ def fingerprint(packet: m.Packet) -> int:
 
 
 def earlier_fingerprint(packet: m.Packet, version: int, fields: Sequence[str]) -> int:
-    """Return the fingerprint of a packet with a payload in another `version` of the protocol, in
-    which its message had only these `fields`."""
+    """Return the hash that `packet` had in an older `version` of the wire protocol.
+
+    In that version its message had only these `fields`. The packet must have a payload.
+    """
     assert packet.payload is not None
     message = packet.message
     values = {name: getattr(message, name) for name in fields}
@@ -113,29 +117,37 @@ def decode(
 
 
 def decode_header(frames: Sequence[Any]) -> tuple[str, msgspec.Raw, int | None, Place | None]:
-    """Return the run, the encoded message, and the checksum and place of its payload. Raise the
-    same errors as `decode`."""
+    """Parse a header into (run id, message body, payload checksum, shared-memory location).
+
+    Raise the same errors as `decode`.
+    """
     if not 1 <= len(frames) <= 2:
-        raise ProtocolError(f"{len(frames)} frames instead of a header and at most one payload")
+        raise ProtocolError(
+            f"a message has {len(frames)} frames instead of a header and at most one payload"
+        )
     if len(frames[0]) > HEADER_BYTES:
         raise ProtocolError(f"a header has {len(frames[0])} bytes, the maximum is {HEADER_BYTES}")
     try:
         version, run, body, check, place, sum_ = _header_decoder.decode(frames[0])
     except msgspec.ValidationError as error:
         _check_version(frames[0])
-        raise ProtocolError(f"a header is not [version, run, message, …]: {error}") from None
+        raise ProtocolError(
+            f"a message header is not [version, run, message, …]: {error}"
+        ) from None
     except Exception as error:
         raise ProtocolError(f"a header is not MessagePack ({type(error).__name__})") from None
     if sum_ != _header_checksum(version, run, memoryview(body), check, place):
-        raise ProtocolError("a header is damaged")
+        raise ProtocolError("a message header is damaged: its checksum does not match")
     if version != VERSION:
         raise PeerRefused(OTHER_VERSION.format(version))
     return run, body, check, place
 
 
 def _check_version(header: Any) -> None:
-    """Raise PeerRefused if a header seems to be malformed because it has another version: it is a
-    short list that begins with another small number."""
+    """Raise PeerRefused if an unparsable header seems to be from another protocol version.
+
+    Such a header is a short list that begins with another small number.
+    """
     start = bytes(header[:2])
     if len(start) == 2 and 0x90 < start[0] < 0xA0 and start[1] < 0x80 and start[1] != VERSION:
         raise PeerRefused(OTHER_VERSION.format(start[1]))
@@ -153,8 +165,7 @@ def _header_checksum(
 def _check_payload_location(
     message: m.Message, framed: bool, check: int | None, place: Place | None
 ) -> None:
-    """Raise ProtocolError unless a payload is in exactly one place if the message needs one, and
-    nowhere if it does not."""
+    """Raise ProtocolError if a message's payload is missing, unexpected or given twice."""
     needed = isinstance(message, m.WithPayload)
     if framed != (check is not None) or needed != (framed != (place is not None)):
         with_or_without = "without" if needed else "with"
@@ -172,5 +183,7 @@ def _typed_payload(
     if isinstance(message, m.ContinuousMessage):
         most = largest_payload(limit, dtype)
     if not 0 < size <= most or size % number.itemsize:
-        raise ProtocolError(f"a payload of {number} has {size} bytes, which is not in 1 … {most}")
+        raise ProtocolError(
+            f"a payload has {size} bytes, but must be an array of {number} with 1 to {most} bytes"
+        )
     return np.frombuffer(memory, number)

@@ -44,8 +44,11 @@ Counts = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_REPORTS)]
 
 
 class Lease(NamedTuple):
-    """Assigns the samples from `start` to before `stop` to `worker`, in its incarnation `since`. Of
-    two leases for a sample, the one with the higher `version` counts."""
+    """An assignment of the samples [`start`, `stop`) to `worker`.
+
+    `since` identifies the worker's process. Of two leases for a sample, the one with the higher
+    `version` counts.
+    """
 
     start: Count
     stop: Count
@@ -115,8 +118,10 @@ class Training(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True):
-    """How far a worker is, after `steps` own steps that take `step_s` each. `worker.progress`
-    describes the other fields."""
+    """A worker's progress report, with its step count and its seconds per step.
+
+    `worker.progress` describes the other fields.
+    """
 
     training: Training
     steps: Count = 0
@@ -132,15 +137,17 @@ class Progress(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Counted(msgspec.Struct, frozen=True, kw_only=True):
-    """Base: `cut` is the index of the sender's latest checkpoint (see `checkpoint`)."""
+    """Base class of messages that carry `cut`, the index of the sender's latest checkpoint."""
 
     cut: Count = 0
 
 
 class Message(Counted, frozen=True, forbid_unknown_fields=True, tag_field="kind", tag=str.lower):
-    """Base of all messages: the sender, the addressee, and the sender's epoch, which is higher
-    after each restart. A request has the time `asked_s` on the sender's clock, and the reply
-    repeats it."""
+    """Base class of all messages, with the sender, the receiver and the sender's restart count.
+
+    `epoch` is higher after each restart. A request has the time `asked_s` on the sender's clock,
+    and the reply repeats it.
+    """
 
     src: Count
     dst: Known
@@ -153,8 +160,11 @@ class Message(Counted, frozen=True, forbid_unknown_fields=True, tag_field="kind"
 
 
 class Hello(Message, frozen=True):
-    """The first message on a connection. `identity` has what must be equal at all workers of a run,
-    each with a name for people. `answer` asks for the peer's own hello."""
+    """The handshake message that opens a connection between two workers.
+
+    `identity` has what must be equal at all workers of a run, each with a name for people. `answer`
+    asks for the peer's own hello.
+    """
 
     identity: dict[str, Count | str]
     answer: bool
@@ -164,14 +174,13 @@ class Hello(Message, frozen=True):
 
 
 class Refuse(Message, frozen=True):
-    """The sender does not accept the peer, for a reason in words."""
+    """A message that rejects a peer, with a human-readable reason."""
 
     reason: str
 
 
 class Beat(Message, frozen=True):
-    """A heartbeat. `answer` asks for one with the same `asked_s`, the time on the clock of the
-    worker that asks."""
+    """A heartbeat message. With `answer`, it asks the peer to echo the timestamp `asked_s`."""
 
     asked_s: Real | None = None
     answer: bool = False
@@ -192,8 +201,11 @@ class ExchangeMessage(Message, frozen=True):
 
 
 class ChunkRequest(ExchangeMessage, frozen=True):
-    """Base of requests to average `chunk`. Both ends use the coefficients in `mix`. The peer may
-    drop its stored replies for the chunks below `settled`."""
+    """Base class of requests to average one chunk of parameters with a peer.
+
+    Both ends use the coefficients in `mix`. The peer may drop its stored replies for the chunks
+    below `settled`.
+    """
 
     chunk: Count
     asked_s: Real
@@ -202,11 +214,11 @@ class ChunkRequest(ExchangeMessage, frozen=True):
 
 
 class Request(ChunkRequest, frozen=True):
-    """A request with the sender's values of the chunk."""
+    """A request to average a chunk, with the sender's values as its payload."""
 
 
 class Look(ChunkRequest, frozen=True):
-    """A request without values: the addressee reads them in shared memory."""
+    """A request to average a chunk whose values the receiver reads from shared memory."""
 
 
 class Reply(ExchangeMessage, frozen=True):
@@ -244,15 +256,14 @@ class Shown(Message, frozen=True):
 
 
 class ReduceMessage(Message, frozen=True):
-    """Base of the messages of the global merge: its `round`, and the workers `dead` that it leaves
-    out."""
+    """Base class of all-reduce messages, with the `round` and the excluded workers, `dead`."""
 
     round: Count
     dead: tuple[Count, ...]
 
 
 class Degree(IntEnum):
-    """How large a worker's change of the common model is, regardless of other workers."""
+    """A severity level for the size of a worker's update, judged without comparing to peers."""
 
     SLIGHT = 0
     ORDINARY = 1
@@ -285,8 +296,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The workers that a mean excludes or flags as outliers (see `means.screening`). No outer step
-    follows a `plain` mean."""
+    """The workers that an averaging round excludes or flags as outliers (`means.screening`).
+
+    No outer step follows a `plain` mean.
+    """
 
     held: tuple[Count, ...] = ()
     dropped: tuple[Count, ...] = ()
@@ -303,8 +316,10 @@ Reports = Annotated[tuple[Report, ...], msgspec.Meta(max_length=MAX_REPORTS)]
 
 
 class WithReference(ReduceMessage, frozen=True, kw_only=True):
-    """Base: if workers send the differences of their values to an earlier mean, `reference` is the
-    checksum of that mean. It is 0 if they send the values themselves."""
+    """Base class of all-reduce messages that support delta encoding against an earlier average.
+
+    `reference` is the checksum of that average, or 0 if workers send the values themselves.
+    """
 
     reference: Check = 0
 
@@ -316,14 +331,16 @@ class WithVerdict(WithReference, frozen=True, kw_only=True):
 
 
 class Ready(WithReference, frozen=True):
-    """The sender and all workers below it in the tree have finished training. `reports` are theirs,
-    if any has one."""
+    """Tells the parent in an all-reduce tree that the sender's whole subtree is ready.
+
+    `reports` are the subtree's outlier reports, if there are any.
+    """
 
     reports: Reports | msgspec.UnsetType = msgspec.UNSET
 
 
 class Begin(WithVerdict, frozen=True):
-    """All workers have finished training, so what each contributes does not change any more."""
+    """Starts the summing of an all-reduce: all workers are ready, and freeze their inputs."""
 
 
 class Partial(WithVerdict, frozen=True):
@@ -335,8 +352,10 @@ class Partial(WithVerdict, frozen=True):
 
 
 class Result(WithVerdict, frozen=True):
-    """One chunk of the weighted mean, and the weight of all workers. `of` has the workers that this
-    mean leaves out."""
+    """One chunk of an all-reduce's result, with the total weight of the workers.
+
+    `of` has the workers that this mean leaves out.
+    """
 
     chunk: Count
     asked_s: Real
@@ -356,7 +375,10 @@ class Fetch(ReduceMessage, frozen=True):
 
 
 class Held(ReduceMessage, frozen=True):
-    """Says that the sender has the result of an earlier attempt, without the workers `of`."""
+    """Announces that the sender holds the result of an earlier attempt at this all-reduce.
+
+    That result excludes the workers `of`.
+    """
 
     of: tuple[Count, ...]
 
@@ -374,8 +396,10 @@ class DeadWorkers(ReduceMessage, frozen=True, tag="obituary"):
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True):
-    """A magnitude level of a quantized sparse vector: how many values reach it, and the magnitude
-    of those that reach no higher one (see `continuous.sparse`)."""
+    """One quantization level of a sparse vector's magnitudes (see `continuous.sparse`).
+
+    `count` values reach this level. Those that reach no higher one have this `magnitude`.
+    """
 
     count: Annotated[int, msgspec.Meta(ge=1, lt=2**32)]
     magnitude: Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
@@ -400,7 +424,7 @@ class Content(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Timing(msgspec.Struct, frozen=True, array_like=True):
-    """When an update was sent, and how long it takes at the `rate` of that time, in bytes/s."""
+    """An update's send time, expected transfer time, and sending `rate` in bytes per second."""
 
     sent_s: Seconds
     planned_s: Duration
@@ -415,8 +439,10 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """A version of the common model: the hash `root` of its initial values, and the count and last
-    checksum of each worker's updates. `generation` increases when scripts replace the model."""
+    """A version vector of the shared model: each worker's update count and last checksum.
+
+    `root` is the hash of the initial values. `generation` increases when scripts replace the model.
+    """
 
     root: Count
     generation: Count
@@ -437,7 +463,7 @@ class Stage(IntEnum):
 
 
 class ContinuousMessage(Message, frozen=True):
-    """Base of the messages of continuous means."""
+    """Base class of the messages of continuous averaging, which streams sparse updates."""
 
 
 class Update(ContinuousMessage, frozen=True):
@@ -494,7 +520,10 @@ class Missing(ContinuousMessage, frozen=True):
 
 
 class Read(ContinuousMessage, frozen=True):
-    """Requests a slice of the receiver's common model. `begins` is true until one has arrived."""
+    """Requests a slice of the shared model from a peer, during a model download.
+
+    `begins` is true until the first slice has arrived.
+    """
 
     chunk: Count
     asked_s: Real
