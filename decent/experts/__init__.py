@@ -60,7 +60,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Return a name of `_MODULES`, or a module of this package, such as `model`."""
+    """Import a public name or a submodule of this package lazily, on first access."""
     if name in _MODULES:
         return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
     if not name.startswith("_"):

@@ -27,7 +27,7 @@ LOGIT_SPREAD = 5.0
 def bench_experts(
     network: str, width: int, batch: int, rounds: int, threads: int
 ) -> dict[str, Any]:
-    """Return the milliseconds of each forward pass, and the two ratios."""
+    """Time forward passes of single experts and of ensembles. Return milliseconds and ratios."""
     for name, value in (("batch", batch), ("rounds", rounds), ("threads", threads)):
         if value < 1:
             raise ConfigError(f"--{name} {value}", "1 or more")

@@ -115,8 +115,11 @@ class Expert:
         from_experts: int = 0,
         seed: int = 0,
     ) -> None:
-        """`from_experts` is the number of samples that the experts draw for the router, instead of
-        using the data."""
+        """Set up the training of the network `expert` of the ensemble in `folder`.
+
+        `from_experts` is the number of samples that the experts draw for the router, instead of
+        using the data.
+        """
         self.folder = Path(folder).resolve()
         self.seed = seed
         self.device = "cpu"

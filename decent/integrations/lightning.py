@@ -81,7 +81,7 @@ class Gossip(Evaluations, Callback):
         self._steps = trainer.global_step
 
     def _set_loop_counters(self, trainer: Trainer, planned: float) -> None:
-        """Set Lightning's loops to the number of steps, if there is no checkpoint of them."""
+        """Set Lightning's step and epoch counters to the run's step, when no checkpoint does."""
         assert self.gossip is not None
         steps = self.gossip.steps
         loop = trainer.fit_loop.epoch_loop

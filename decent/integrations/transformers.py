@@ -57,7 +57,7 @@ class Scheduler:
 
 
 class Progress:
-    """What the Trainer knows about its training so far, except the step and the epoch."""
+    """Saves and restores Trainer state such as the log history, but not the step or the epoch."""
 
     KEPT = (
         "log_history",
@@ -179,14 +179,14 @@ class Gossip(Evaluations):
                 self.gossip.keep(trainer=self._progress)
             self.gossip.world.readers.end()  # the Trainer itself continues in its data
         else:
-            self._begin_again(state, scheduler)
+            self._on_trainer_restart(state, scheduler)
         if "steps" not in self._options:  # otherwise the plan is not the Trainer's
             self.gossip.catch_up()
         if self.gossip.steps > state.global_step:
             self._continue_trainer(args, state, given["train_dataloader"])
 
-    def _begin_again(self, state: Any, scheduler: Any) -> None:
-        """Continue with the same model and optimizer, because the Trainer has begun again.
+    def _on_trainer_restart(self, state: Any, scheduler: Any) -> None:
+        """Adopt the new state and LR scheduler when the Trainer restarts its training loop.
 
         With `auto_find_batch_size` it does so with smaller batches when memory runs out.
         """
@@ -283,7 +283,7 @@ def skip_steps(args: Any, state: Any, control: Any, skipped: int) -> None:
 
 
 def _running_trainer() -> Any:
-    """Return the Trainer that is calling a callback, or None. It does not pass itself."""
+    """Find the calling Trainer on the stack, as callbacks are not given it; None if absent."""
     frame = inspect.currentframe()
     while frame is not None:
         if isinstance(frame.f_locals.get("self"), Trainer):

@@ -33,7 +33,7 @@ RENDEZVOUS = "DECENT_RENDEZVOUS"
 
 @dataclass
 class Phase:
-    """One training of a script, with a `Gossip` of its own."""
+    """One of the trainings that a script runs in sequence, each with its own `Gossip` object."""
 
     number: int
     """counted from 1"""
@@ -121,7 +121,7 @@ class World:
         )
 
     def add_gossip(self) -> Phase:
-        """Note that a Gossip is being created, and return its phase.
+        """Register a new `Gossip` object, and return the training phase that it starts.
 
         Raises ConfigError if the run has another that has not ended, because peers, files and the
         summary know one model for each worker at a time.

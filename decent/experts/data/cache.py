@@ -84,7 +84,7 @@ def compute_rows(
 def work_through(
     done: int, count: int, size: int, what: str, tell: Tell, save: Callable[[int], object]
 ) -> Iterator[slice]:
-    """Yield the rows from `done` to `count`, `size` at a time.
+    """Yield slices of `size` rows from `done` to `count`, saving and reporting the progress.
 
     `save` is called now and then with the number of rows that are complete, and `tell` with the
     remaining time if it is long.
@@ -132,7 +132,7 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 
 class LazyRows:
-    """Values for the samples `indices` [n], which the function `read` returns when they are used.
+    """A lazy array over the samples `indices` [n], whose rows are fetched with `read` on access.
 
     All of them together may be larger than memory.
     """

@@ -93,7 +93,9 @@ def _reseed_empty_clusters(features: Rows, centroids: NDArray[np.float32]) -> ND
 def group_centroids(
     centroids: Rows, weights: NDArray[Any], experts: int, balance: float, seed: int
 ) -> Indices:
-    """Return the group [F], 0 to K − 1, of each fine centroid; each group has samples.
+    """Group F k-means centroids into K balanced clusters, and return the cluster of each [F].
+
+    There is one cluster for each expert, and none is empty.
 
     `weights` [F] are numbers of samples. Raises TaskError if fewer than K of them are above 0.
     """
@@ -140,7 +142,7 @@ class _BalancedKMeans:
         return groups
 
     def cost(self, groups: Indices) -> tuple[float, float]:
-        """Return how far the sizes are out of bounds, and the weighted sum of squares."""
+        """Score a clustering: its violation of the size limits, then its k-means objective."""
         sizes = self._group_sizes(groups)
         squares = _squared_distances(self.points, self._weighted_means(groups))
         spread = float(self.mass @ squares[np.arange(len(groups)), groups])
@@ -228,8 +230,10 @@ def group_near_duplicates(features: Rows, share: float) -> Indices:
 
 
 def _split_at_medians(features: Rows, rows: Indices) -> Iterator[Indices]:
-    """Yield the rows in parts of at most two chunks, cut at the median of the feature with the
-    largest spread. A part of equal rows may be larger."""
+    """Split `rows` recursively at the median of the widest feature, like a k-d tree.
+
+    Each part has at most 2 · CHUNK rows, but a part of equal rows may be larger.
+    """
     if len(rows) > 2 * CHUNK:
         some = features[rows[:: len(rows) // CHUNK]]
         column = features[rows, some.std(0).argmax()]

@@ -76,7 +76,9 @@ def write_image_archive(
     captions: bool = False,
     size: int = 0,
 ) -> None:
-    """Write the images `items` to the archive `out`, completely or not at all. `source` names them.
+    """Decode the images `items`, and write them atomically to the archive `out`.
+
+    `source` names them in messages.
 
     With a `size`, images are scaled to that height and width, and the longer side is cut off
     equally at both ends. `begin` is called with the shape of the first image, before the others are
@@ -195,7 +197,7 @@ def _check_image(
 
 
 def find_images(folder: Path, tell: Tell = ignore_message) -> list[Item]:
-    """Return the images in `folder` and its subfolders, as `layout` describes them."""
+    """Return the images in `folder` and its subfolders, with their labels and captions."""
     files = {
         standard_path(file.relative_to(folder).as_posix()): file for file in visible_files(folder)
     }
@@ -225,8 +227,7 @@ def visible_files(folder: Path) -> Iterator[Path]:
 
 
 def standard_path(name: str) -> str:
-    """Return a path inside a collection as `layout` needs it. macOS writes accented letters in two
-    parts, and Windows "\\" between folders."""
+    """Normalise a relative path's separators and Unicode form, which differ between systems."""
     return text_files.normalise_text(name.replace("\\", "/")).removeprefix("./")
 
 

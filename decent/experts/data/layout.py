@@ -56,7 +56,7 @@ MASK_FOLDERS = {
 
 
 class Described(NamedTuple):
-    """An image, and what the collection says about it."""
+    """An image's path in a data set, with its label, caption and split."""
 
     path: str
     label: str = ""
@@ -86,7 +86,9 @@ def is_text(path: str) -> bool:
 
 
 def describe(paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = False) -> Collection:
-    """Describe the images among `paths`. `texts` has the contents of all files that are text.
+    """Find the images among `paths`, with their labels, captions and splits.
+
+    `texts` has the contents of all text files.
 
     With `shards`, the first part of each path is the name of a tar file.
     """

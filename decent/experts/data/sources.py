@@ -138,7 +138,7 @@ class Data:
 
     @cached_property
     def digest(self) -> str:
-        """xxh3-128 of shapes, types and contents, in hexadecimal. The data are read in pieces."""
+        """A hexadecimal xxh3-128 hash of the samples, labels and captions, read in chunks."""
         state = xxhash.xxh3_128()
         for array in (self.x, self.labels, self.texts):
             if array is None:

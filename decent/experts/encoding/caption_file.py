@@ -90,7 +90,7 @@ class Captions:
         return lengths.clip(min=0)
 
     def read(self, indices: Indices, draw: bool = False) -> Tensor:
-        """Return the captions [m, 1 + T, W] of the samples `indices` [m].
+        """Return the padded caption embeddings [m, 1 + T, W] of the samples `indices` [m].
 
         Of several captions it is the first one, or with `draw` one that torch's global generator
         chooses.
@@ -108,8 +108,7 @@ class Captions:
 
 
 def read_sizes(folder: Path) -> Sizes | None:
-    """Return the sizes of the captions in `folder`; None if there are none, as in ensembles of
-    earlier releases."""
+    """Return the dimensions of the caption embeddings cached in `folder`; None without a cache."""
     if not (folder / RECORD).exists():
         return None
     record: CaptionsRecord = read_stored(folder / RECORD, "rows", CaptionsRecord)
@@ -133,7 +132,7 @@ def write_captions(
     width = record.sizes.row
 
     def save(done: int, complete: bool = False) -> None:
-        """Write the file's header and everything about the captions that are encoded."""
+        """Save the header, index and progress of the embedding cache after `done` captions."""
         _write_header(file, starts[-1], width)
         os.fsync(file.fileno())
         arrays = {"starts": np.array(starts)}

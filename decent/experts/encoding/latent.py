@@ -58,7 +58,7 @@ Features = Callable[[Tensor], NDArray[np.float32]]
 
 
 class Latent(nn.Module):
-    """Encodes and decodes data of `shape`.
+    """Maps samples of `shape` to a latent space and back, by PCA or as the identity.
 
     It has buffers but no parameters, and is stored by name like any other network.
     """
@@ -75,7 +75,7 @@ class Latent(nn.Module):
         outputs: int | None = None,
         size: int | None = None,
     ) -> None:
-        """`size` is the number of principal components; None keeps the data itself."""
+        """Create an unfitted PCA with `size` components, or the identity if `size` is None."""
         super().__init__()
         self.data_shape = shape
         self.size = size
@@ -93,7 +93,7 @@ class Latent(nn.Module):
 
     @property
     def options(self) -> dict[str, Any]:
-        """The options with which `networks.build_network` builds it again."""
+        """The constructor options that `networks.build_network` needs to rebuild this encoder."""
         return {"size": self.size}
 
     def encode(self, x: Tensor) -> Tensor:
@@ -176,7 +176,9 @@ def check_row_shape(x: Tensor, shape: tuple[int, ...], what: str) -> None:
     """Raise ModelError if the rows of `x` do not have `shape`."""
     if tuple(x.shape[1:]) != shape:
         expected = ", ".join(map(str, ("N", *shape)))
-        raise ModelError(f"{what} of shape {list(x.shape)} do not fit, which must be [{expected}]")
+        raise ModelError(
+            f"{what} of shape {list(x.shape)} do not fit: the shape must be [{expected}]"
+        )
 
 
 def _leading_eigenvectors(data: Data, mean: Matrix, size: int) -> tuple[Matrix, Matrix]:

@@ -35,8 +35,9 @@ BATCH = 64
 def write_latents(
     settings: Settings, data: Data, encoder: Latent, digest: str, folder: Path, tell: Tell
 ) -> Rows | None:
-    """Encode all samples, and return the latents of those for training, or None if nothing has to
-    be stored.
+    """Encode all samples, cache their latents in `folder`, and return the training latents.
+
+    Return None if the settings use no latent space.
 
     `digest` is that of the `encoder`.
     """

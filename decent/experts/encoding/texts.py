@@ -52,7 +52,7 @@ Index = dict[str, Any]
 
 
 class Encoder:
-    """Encodes texts."""
+    """The base class of text encoders, which turn captions into embeddings."""
 
     sizes: Sizes
     """sizes of its captions"""
@@ -138,8 +138,9 @@ def _refuse_custom_code(folder: Path, index: dict[str, Any]) -> None:
 
 
 class PipelineEncoder(Encoder):
-    """The text encoders of the pipeline that diffusers loads from `path`, on `device`, or else on a
-    GPU if there is one. They have bfloat16 where the device has it.
+    """Embeds captions with the text encoders of the diffusers pipeline at `path`.
+
+    They run on `device`, or else on a GPU if there is one, in bfloat16 where that is supported.
 
     Nothing else of the pipeline is loaded. Raises MissingExtra if diffusers or transformers is not
     installed, and ConfigError if `path` is not a pipeline that encodes texts.
@@ -233,8 +234,7 @@ def load_pretrained_encoder(text: str, device: str | None = None) -> Encoder:
 
 
 def load(folder: Path, expected: str, device: str | None = None) -> Encoder:
-    """Load the text encoder in an ensemble's folder. Its captions have the sizes of those that the
-    ensemble was trained with.
+    """Load an ensemble's text encoder, set to the embedding sizes that were used in training.
 
     Raises TaskError if its digest is not `expected`.
     """

@@ -104,8 +104,10 @@ def _check_exportable(place: Path, record: Record | None) -> None:
 
 
 def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequence[str]) -> str:
-    """Write the latent space, the networks `experts`, and the router if there are several. Return
-    the name of the module with their code."""
+    """Export the experts, router and latent encoder. Return the name of their code module.
+
+    A single expert gets no router.
+    """
     parts = {LATENT: store.record(folder / LATENT)}
     both: dict[str, Any] = {LATENT: pipeline.latent}
     if len(experts) > 1:
@@ -148,7 +150,7 @@ def merge_adapters(module: nn.Module) -> None:
 
 
 def _network_config(record: Record) -> dict[str, object]:
-    """Return how to build a network, with the name of its class."""
+    """Return a network's class name and constructor arguments, for the exported config."""
     keys = ("shape", "classes", "outputs")
     return {
         "network": BUILT_IN[record.network].partition(":")[2],
@@ -158,8 +160,7 @@ def _network_config(record: Record) -> dict[str, object]:
 
 
 def _write_code(folder: Path, module: str, also: Iterable[str] = ()) -> str:
-    """Write a module and all code that it needs to one file, and return the name of that file's
-    module."""
+    """Bundle `module` and its dependencies into one file, and return the bundle's module name."""
     code = in_one_file(f"{__name__}.{module}", also).encode()
     name = f"expert_{module}_{xxhash.xxh3_64_hexdigest(code)}"
     write_atomic(folder / f"{name}.py", code)

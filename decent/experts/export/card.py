@@ -54,8 +54,10 @@ OTHERS = 'samples = pipeline(batch_size=4, output_type="pt").images'
 
 
 def card(name: str, pipeline: Pipeline, single: str = "") -> str:
-    """Return the README in Markdown of an ensemble, or of its model `single`, for a folder called
-    `name`."""
+    """Return the Markdown model card for an exported ensemble, or for its model `single`.
+
+    `name` is the name of the exported folder.
+    """
     made = pipeline.manifest
     labels = pipeline.labels
     image = len(made.shape) == 3 and made.shape[0] in (1, 3)

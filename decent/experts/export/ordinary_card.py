@@ -110,7 +110,7 @@ def ordinary_card(
 
 
 def _numbers_as_code(values: Sequence[float]) -> str:
-    """Return Python code for one number, or for one of each channel."""
+    """Return Python source for `values`: a scalar, or a tensor with one value per channel."""
     if len(values) == 1:
         return repr(values[0])
     return f"torch.tensor({[*values]}).view(1, -1, 1, 1)"

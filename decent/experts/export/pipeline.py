@@ -87,8 +87,7 @@ class ExpertPipeline(DiffusionPipeline):
 
     @classmethod
     def _get_signature_types(cls) -> dict[str, Any]:
-        """Let diffusers 0.35 load this class. It cannot read annotations that are postponed, and
-        then fails to look up the types of the arguments."""
+        """Work around diffusers 0.35, which cannot load a class with postponed annotations."""
         return defaultdict(lambda: (inspect.Signature.empty,), super()._get_signature_types())
 
     @torch.no_grad()

@@ -58,7 +58,7 @@ def in_one_file(module: str, also: Iterable[str] = ()) -> str:
 
 
 def _join_module_parts(place: str, texts: dict[int, str]) -> str:
-    """Join the parts of one module in their order."""
+    """Join source snippets of the module `place` in their original order, below its name."""
     return "\n".join([f"# {place}\n", *(text for _, text in sorted(texts.items()))])
 
 
@@ -69,8 +69,10 @@ def _module_source(module: str) -> str:
 
 @cache
 def _definitions(module: str) -> dict[str, tuple[ast.stmt, str]]:
-    """Return the statement that defines or imports each name, and its text with the docstring after
-    it."""
+    """Map each top-level name of `module` to its defining statement and its source text.
+
+    The text includes a docstring that follows the statement.
+    """
     source = _module_source(module)
     lines, body = source.splitlines(), ast.parse(source).body
     found: dict[str, tuple[ast.stmt, str]] = {}

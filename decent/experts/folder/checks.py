@@ -65,7 +65,7 @@ def check_names(settings: Settings) -> None:
 
 
 def check_first_image(settings: Settings, shape: tuple[int, ...]) -> None:
-    """Check the networks as soon as one image has been read. The classes are not known yet."""
+    """Fail early if the expert or the router cannot run on images of the first one's `shape`."""
     _try_networks(settings, 1, open_space(settings.data.latent, shape).shape)
 
 

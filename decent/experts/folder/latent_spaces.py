@@ -19,7 +19,7 @@ ENSEMBLE = "ensemble:"
 
 
 def is_fitted(name: str) -> bool:
-    """Return whether the space called `name` is fitted to the data."""
+    """Return whether the latent space `name` has to be fitted to the data, rather than loaded."""
     return not name.startswith((PRETRAINED, ENSEMBLE))
 
 
@@ -48,8 +48,10 @@ def open_space(name: str, shape: tuple[int, ...], device: str | None = None) -> 
 
 
 def check_start(start: str, digest: str) -> None:
-    """Warn if the network in the folder `start` was trained in another latent space than the one
-    with this `digest`."""
+    """Warn if the initial weights in `start` were trained in a different latent space.
+
+    `digest` is the hash of the current latent encoder.
+    """
     ensemble = Path(start).resolve().parent
     space = ensemble / store.LATENT
     if (space / store.CONFIG).is_file() and store.record(space).digest != digest:

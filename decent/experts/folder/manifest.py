@@ -103,7 +103,7 @@ class Manifest(ManifestFile, frozen=True, kw_only=True):
         return len(self.sizes)
 
     def summary(self) -> dict[str, Any]:
-        """Return everything except the arrays, as builtins."""
+        """Return the partition's metadata and cluster sizes as a plain dict, without its arrays."""
         names = (*ManifestFile.__struct_fields__, "count", "sizes", "pi", "held_out")
         return {name: getattr(self, name) for name in names}
 
@@ -169,7 +169,7 @@ def read(folder: Path) -> Manifest:
         facts = read_stored(folder / FILE, "manifest", ManifestFile)
     with TaskError.about(folder / ARRAYS, remedy=AGAIN):
         if digests.compute_digest(folder / ARRAYS) != facts.arrays:
-            raise ValueError(f"its digest is not {facts.arrays}, which {FILE} has")
+            raise ValueError(f"the file's digest is not {facts.arrays}, which {FILE} records")
         arrays = _read_arrays(folder / ARRAYS)
         if arrays["clusters"].shape != arrays["held_out"].shape:
             raise ValueError("clusters and held_out have different lengths")

@@ -409,7 +409,7 @@ def _divide_samples(
     folder: Path,
     tell: Tell,
 ) -> Arrays:
-    """Divide the samples and return the arrays of the manifest."""
+    """Assign each sample to an expert's cluster and choose the held-out ones, as arrays."""
     table = settings.partition
     share = _validation_share(settings, data)
     arrays = {} if table.method == "features" else _divide_by_label_or_randomly(settings, data)

@@ -58,8 +58,7 @@ def save_preview(folder: Path, name: str, step: int, png: bytes) -> None:
 
 
 def remove_previews(folder: Path, name: str) -> None:
-    """Remove the previews of the network `name`, which is trained again, and that of the ensemble
-    if it took part in it."""
+    """Delete the preview images that retraining the network `name` makes stale."""
     home = folder / FOLDER
     outdated = _previews(home, name)
     if outdated and name not in (DENSE, STUDENT):
@@ -69,7 +68,7 @@ def remove_previews(folder: Path, name: str) -> None:
 
 
 def update_page(folder: Path, ensemble: bytes | None = None) -> None:
-    """Write the page, and the grid of the ensemble, with all previews that exist now.
+    """Regenerate the HTML page of training previews, and the ensemble's image grid.
 
     `ensemble` is a grid that the experts and the router have drawn together. Without it, the grid
     is assembled from those of the experts, unless there is one by a complete ensemble.
@@ -100,7 +99,7 @@ def _previews(home: Path, name: str) -> list[Path]:
 def _combine_grids(
     grids: Sequence[Path | None], pi: Sequence[float], shape: Sequence[int]
 ) -> bytes | None:
-    """Return a grid with images from those of the experts, in proportion to their shares `pi`."""
+    """Combine the experts' preview grids into one, in proportion to their data fractions `pi`."""
     shares = [0.0 if grid is None else share for grid, share in zip(grids, pi, strict=True)]
     if not any(shares):
         return None

@@ -77,7 +77,7 @@ def build_network(record: Record, start: str) -> nn.Module:
 def _pretrained_options(
     table: TrainingTable, shape: tuple[int, ...], classes: int
 ) -> dict[str, Any]:
-    """Return the options of the network for data of `shape` that starts from a pretrained model."""
+    """Return the constructor options for an expert that starts from a pretrained model."""
     found = pretrained.find_model(table.start)
     given = dict(table.options)
     if given.pop("model", found.model) != found.model:
@@ -101,7 +101,7 @@ def _pretrained_options(
 
 
 def fit_options(found: Pretrained, shape: tuple[int, ...], classes: int) -> dict[str, Any]:
-    """Return the options of the pretrained model's class for data of `shape`."""
+    """Return a pretrained model's config, adapted to the data's `shape` and `classes`."""
     options = found.options
     if len(shape) != 3:
         raise ConfigError(

@@ -46,7 +46,7 @@ class TrainingsView(View):
         self._speed = Pace(clock)
 
     def _print(self, line: str) -> None:
-        """Print the line like `View`, but less and less often, so that logs stay short."""
+        """Print a progress line, at growing intervals so that logs stay short."""
         super()._print(line)
         elapsed_s = self._clock() - self._start_s
         self._due_s = self._clock() + min(max(LINE_EVERY_S, elapsed_s / 20), RARELY_S)
@@ -111,8 +111,11 @@ class Pace:
         """the latest steps per second of each network, also of those that are done"""
 
     def __call__(self, statuses: Sequence[Status]) -> str:
-        """Return a text such as "350 steps/s each, 0:01:40 left", where the time includes networks
-        that wait. Empty if no network is trained, or nothing is known yet."""
+        """Return the training speed and remaining time, such as "350 steps/s each, 0:01:40 left".
+
+        The time includes queued networks. The text is empty if nothing trains or no speed is known
+        yet.
+        """
         training = [each for each in statuses if each.get("state") == "training"]
         for each in training:
             self._measure(each.get("name"), each.get("step") or 0)

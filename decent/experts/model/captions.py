@@ -25,7 +25,7 @@ Text = int | Mapping[str, int]
 
 
 class Sizes(NamedTuple):
-    """The sizes of encoded captions."""
+    """The dimensions of caption embeddings: token count, token width and pooled width."""
 
     tokens: int
     """T, the number of tokens"""
@@ -41,7 +41,7 @@ class Sizes(NamedTuple):
 
 
 class Encoded(NamedTuple):
-    """Captions as an encoder returns them."""
+    """A text encoder's output for some captions: token embeddings, and pooled vectors if any."""
 
     tokens: Sequence[Tensor]
     """[t, width] for each caption, without padding"""
@@ -88,7 +88,7 @@ def caption_shape(text: Text) -> tuple[int, ...]:
 
 
 def vector_size(text: Text) -> int:
-    """Return the size of the pooled vector, or of the mean of the tokens if there is none."""
+    """Return the width of a caption's pooled embedding, or else the width of its tokens."""
     if isinstance(text, int):
         return text
     return text["pooled"] or text["width"]

@@ -85,7 +85,10 @@ class Conversion(nn.Module):
                 self.last = min(self.last, math.acos(LEAST_SIGNAL))
 
     def forward(self, model: Callable[[Tensor, Tensor], Tensor], x: Tensor, t: Tensor) -> Tensor:
-        """Return the velocity at x [N, *S], t [N]. `model` takes x̃ and timesteps [N]."""
+        """Call the pretrained `model` at x, t, and convert its output to a flow velocity.
+
+        x is [N, *S] and t is [N]. `model` takes x̃ and timesteps [N].
+        """
         if self.kind == "velocity" and self.scale == 1:
             return model(x, VELOCITY_STEPS * t)
         if self.kind == "velocity":
@@ -114,7 +117,7 @@ class Conversion(nn.Module):
         return torch.where(broadcast_times(is_unknown, x) > 0, rescaled, velocity)
 
     def loss_weight(self, t: Tensor) -> Tensor:
-        """Return the factors [N] for squared errors of the velocity at t [N]."""
+        """Return the loss weights [N] for the velocity's squared error at the times t [N]."""
         data, noise = self._data_and_noise_factors(t)
         return (noise.o - data.o / self.scale) ** -2
 

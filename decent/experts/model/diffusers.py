@@ -166,7 +166,7 @@ class Diffusers(nn.Module):
         return velocity
 
     def loss_weight(self, t: Tensor) -> Tensor:
-        """Return the factors [N] for squared errors of the velocity at t [N]."""
+        """Return the loss weights [N] for the velocity's squared error at the times t [N]."""
         return self.conversion.loss_weight(t)
 
     def _label_inputs(self, t: Tensor, condition: Tensor | None) -> dict[str, Any]:

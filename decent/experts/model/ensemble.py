@@ -64,7 +64,7 @@ class Guided(nn.Module):
 
 
 class EulerSteps(NamedTuple):
-    """Several Euler steps that an expert takes by itself, each `h` long, with guidance."""
+    """A sequence of Euler steps of size `h` that one expert takes without consulting the router."""
 
     steps: int = 1
     h: float = 0.0
@@ -87,7 +87,9 @@ class EulerSteps(NamedTuple):
 
 
 class Ensemble(nn.Module):
-    """Experts with the signature of one model: (x [N, *S], t [N], condition) → velocity [N, *S].
+    """A mixture of diffusion experts that is called like a single flow-matching model.
+
+    It maps (x [N, *S], t [N], condition) to the velocity [N, *S].
 
     `router` returns logits [N, K]. Without one, the strategy must need only `pi` [K], the shares of
     the clusters. `floor` is the smallest total weight of the remaining experts for a row, once some
@@ -121,7 +123,7 @@ class Ensemble(nn.Module):
 
     @property
     def active(self) -> float:
-        """The mean number of experts per row so far."""
+        """The mean number of experts that were evaluated per sample and call so far."""
         return self.asked / max(self.rows, 1)
 
     @contextmanager
@@ -178,7 +180,8 @@ class Ensemble(nn.Module):
             raise ConfigError(f"there are {shares} shares π for {count} experts: pi needs one each")
         if self.router is None and (self.log_pi is None or self.strategy.routed):
             raise ConfigError(
-                "an ensemble without a router needs the shares π and a strategy without router",
+                "an ensemble without a router needs the cluster prior pi, and a strategy that "
+                "uses no router",
                 remedy="use the strategy ancestral, or train a router",
             )
 
@@ -216,7 +219,7 @@ class Ensemble(nn.Module):
         return self.strategy(logits, t[:count], trajectories).reshape(-1, logits.shape[-1])
 
     def _check_remaining_weight(self, logits: Tensor, t: Tensor) -> None:
-        """Check that the remaining experts have enough weight.
+        """Raise RuntimeFault if the reachable experts have less routing weight than `floor`.
 
         Along trajectories, this is checked for each row at its start, where p(k | x_1, 1, c) are
         the shares of what it can become. Elsewhere it is checked for each row.
@@ -236,7 +239,7 @@ class Ensemble(nn.Module):
     def _ask_experts(
         self, x: Tensor, t: Tensor, condition: Tensor | None, weights: Tensor
     ) -> tuple[dict[int, Answer], dict[int, ExpertLost]]:
-        """Ask each expert for its rows. Return the answers, and the experts that were lost."""
+        """Run each expert on the samples routed to it. Return outputs and unreachable experts."""
         experts, rows = weights.mT.nonzero().unbind(1)  # sorted by expert
         parts = rows.split_with_sizes(experts.bincount(minlength=len(self.experts)).tolist())
         calls = {}

@@ -252,8 +252,7 @@ def router_loss(
 def _noised_inputs(
     model: Model, x: Tensor, labels: Tensor | None, table: TrainingTable
 ) -> tuple[Inputs, Tensor]:
-    """Draw times and noise. Return the inputs of `model` for samples x [N, *Z], and the velocities
-    there."""
+    """Noise the samples x at random times. Return the model's inputs and the target velocities."""
     t = draw_times(len(x), table.times)
     noise = torch.randn_like(x)
     x, t, condition = inputs_on_device(

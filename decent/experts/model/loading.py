@@ -70,7 +70,7 @@ def load_pipeline(name: str, dtype: torch.dtype) -> Any:
 
 
 def _load_folder(name: str, dtype: torch.dtype, **parts: nn.Module) -> Any:
-    """Load a pipeline, except for the `parts` that are given."""
+    """Load a diffusers pipeline, reusing the components in `parts` instead of loading them."""
     kind, index = _read_index(name)
     absent = {part: None for part, value in index.items() if value == [None, None]}
     return load_any_variant(kind, name, torch_dtype=dtype, **absent, **parts)

@@ -230,8 +230,10 @@ class DiT(nn.Module):
         size: str = "",
         text: Text | None = None,
     ) -> None:
-        """`size`, such as S/2, sets `width`, `depth` and `heads` as in the paper (S, B, L or XL),
-        and `patch` to the number after it."""
+        """Build the transformer. A `size` such as "S/2" selects a preset of the DiT paper.
+
+        S, B, L or XL sets `width`, `depth` and `heads`, and the number sets `patch`.
+        """
         super().__init__()
         if size:
             name, _, cut = size.partition("/")

@@ -189,7 +189,7 @@ def read_shift(found: Pretrained) -> float:
 
 
 def save_empty_caption(folder: Path, caption: Tensor) -> None:
-    """Write the encoded empty `caption` [1 + T, W] to the ensemble's folder `folder`."""
+    """Save the empty prompt's embedding [1 + T, W] in the ensemble's `folder`."""
     write_atomic(folder / PRETRAINED / EMPTY_CAPTION, save({"no_caption": caption.contiguous()}))
 
 
@@ -218,8 +218,10 @@ def load_model(found: Pretrained) -> nn.Module:
 
 
 def copy_model(start: str, folder: Path) -> None:
-    """Write the model that `start` names to the ensemble's folder `folder`, if it is a model of
-    diffusers, and not there yet."""
+    """Copy the pretrained diffusers model `start` into the ensemble's `folder`, if missing.
+
+    Does nothing if `start` is not a diffusers model.
+    """
     target = folder / PRETRAINED
     if not is_pretrained(start):
         return

@@ -32,7 +32,7 @@ SOURCE = "_name_or_path"
 
 
 class Prediction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The quantity that a network predicts, its path, and the factor that scales its time input."""
+    """A diffusion network's parameterisation: prediction target, noise schedule and time scale."""
 
     kind: Literal["velocity", "noise", "data", "v"] = "velocity"
     path: Literal["linear", "cosine"] = "linear"

@@ -198,7 +198,7 @@ class _SamplingRun:
         return metadata | {"lost": lost, "restarted": sorted(self.restarted)}
 
     def _count_expert_calls(self) -> tuple[int, int]:
-        """Return how many rows the ensemble answered, and how many its experts computed."""
+        """Return the number of per-sample evaluations so far: of the ensemble, and of experts."""
         return (self.ensemble.rows, self.ensemble.asked) if self.ensemble else (0, 0)
 
 
@@ -210,7 +210,7 @@ def draw_from_experts(
     seed: int,
     label_counts: Sequence[Sequence[int]] | None = None,
 ) -> list[Tensor]:
-    """Let `experts` draw about `count` samples in proportion `pi`, at least one each.
+    """Generate about `count` samples, of which expert k makes the fraction `pi[k]`, at least one.
 
     Returns the samples [n, *shape], the expert of each [n], and, if `label_counts` [K, classes] are
     given, labels [n] in that proportion. All are on the CPU.
@@ -237,7 +237,7 @@ def draw_from_experts(
 def make_solver(
     method: str, shift: float = 1.0
 ) -> Callable[[Field, Tensor, int, Progress], Tensor]:
-    """Return a function that computes x at t = 0 from a field, x at t = 1 and a number of steps.
+    """Return the ODE solver `method`, which integrates from noise at t = 1 to data at t = 0.
 
     Raises ConfigError for an unknown method, and unless `shift` is above 0.
     """
@@ -378,7 +378,7 @@ def log_likelihood(
 
 
 def bits_per_dimension(log_likelihood: Tensor, dims: int, width: float = 1.0) -> Tensor:
-    """Convert log-likelihoods to bits for each of `dims` values, which are `width` apart.
+    """Convert log-likelihoods to bits per dimension, for data quantised in bins of `width`.
 
     The width is 2/255 for bytes in [−1, 1].
     """

@@ -107,7 +107,7 @@ class Trajectories:
         self.committed[self.rows] |= rows.cpu()
 
     def restart(self) -> None:
-        """Reset the selected rows for a new start. Their random streams continue."""
+        """Unpin these samples from their experts for a restart, without reseeding them."""
         self.cluster[self.rows] = -1
         self.committed[self.rows] = False
 
@@ -253,7 +253,7 @@ class Strategy:
 
     @property
     def steps(self) -> int:
-        """The number of steps that an expert takes by itself before the router is asked again."""
+        """The number of denoising steps between two calls of the router."""
         if self.choices and self.choices[0].name == "travel":
             return int(self.choices[0].number)
         return 1
@@ -303,7 +303,7 @@ def strategy(text: str | Strategy) -> Strategy:
             remedy="write it like full@0.7, top_k:1",
         )
     if len(choices) > 1 and any(choice.name == "travel" for choice in choices):
-        raise ConfigError(f"strategy {text!r}: travel cannot be combined with others")
+        raise ConfigError(f"strategy {text!r}: travel cannot be combined with other routing rules")
     return Strategy(tuple(choices))
 
 

@@ -19,7 +19,7 @@ Entry = Mapping[str, Any]
 
 
 def render_clusters(manifest: Mapping[str, Any]) -> RenderableType:
-    """Return a row with a bar for each expert's part of the data, and how equal the parts are.
+    """Render a bar chart of each expert's fraction of the data, and a line about their balance.
 
     exp H(π), with the entropy H, is the number of parts of equal size that would be as hard to tell
     apart.

@@ -52,7 +52,7 @@ class Replica(Strict, frozen=True):
 
 
 class Hosts(Strict, frozen=True):
-    """A file of hosts: the addresses of the experts, and time limits."""
+    """The content of the hosts file: the addresses of the remote experts, and timeouts."""
 
     expert: tuple[Replica, ...]
     deadline_s: Seconds = 30.0
@@ -64,7 +64,7 @@ class Hosts(Strict, frozen=True):
 def connect(
     path: Path, experts: int, records: Mapping[str, Record] | None = None, insecure: bool = False
 ) -> Experts:
-    """Connect to experts 0 … `experts` − 1, which are served as the file of hosts at `path` says.
+    """Connect to the servers of all remote experts, as listed in the hosts file at `path`.
 
     The digest of each expert must be in the file, in `records` (by name, as in an opened pipeline),
     or in both.

@@ -224,7 +224,7 @@ class Experts(list["RemoteExpert"]):
         self.close()
 
     def wait_until_known(self, timeout_s: float) -> None:
-        """Wait until each host can be asked, for `timeout_s` at most.
+        """Wait up to `timeout_s` until each expert server is ready or has failed for good.
 
         Raises ConfigError for a host that has a permanent problem. A host that is not connected
         gets no requests until it is.
@@ -354,8 +354,9 @@ class RemoteExpert:
 
 
 def number_captions(condition: Tensor) -> tuple[dict[str, Tensor], Tensor]:
-    """Return the different captions among `condition` [N, …], by their digests, and the number of
-    each row's caption [N]; −1 for a caption that was left out.
+    """Deduplicate a batch's caption embeddings. Return them by hash, and each row's index [N].
+
+    The index is −1 for a row without a caption.
 
     Raises ConfigError for more captions than fit into a request.
     """
@@ -376,8 +377,10 @@ def number_captions(condition: Tensor) -> tuple[dict[str, Tensor], Tensor]:
 
 
 def encode_caption(seq: int, captions: Mapping[str, Tensor], digest: str) -> list[bytes]:
-    """Return the message with a caption that a host has asked for, in half precision if that
-    changes nothing. Raises ProtocolError for another caption."""
+    """Serialise the caption embedding that a server has requested by its hash, `digest`.
+
+    It is sent in half precision if that is lossless. Raises ProtocolError for an unknown hash.
+    """
     if digest not in captions:
         raise ProtocolError("asks for a caption that is not in the request")
     caption = captions[digest]

@@ -179,7 +179,7 @@ class Server:
                 note(noted)
 
     def round(self, wait_s: float) -> None:
-        """Do a slice of work, then receive requests. Without work, wait for `wait_s` at most."""
+        """Serve one client for a time slice, then read requests; if idle, wait up to `wait_s`."""
         if not self._serve_next_client():
             self._transport.poller.poll(int(1000 * (SLICE_S if self.queues else wait_s)))
         for refusal in self._transport.refusals():

@@ -64,7 +64,7 @@ def estimate_mean(values: Tensor) -> Estimate:
 
 
 class PairedLoss:
-    """The flow-matching loss of any model on the same x₀ [N, *S], noise and times.
+    """Computes flow-matching losses on fixed samples, noise and times, to compare models.
 
     Batches are moved to the device of the model, and losses are moved back. Times are stratified
     between `low` and `high`: one in each of N equal parts, in random order.
@@ -91,7 +91,7 @@ class PairedLoss:
 
     @torch.no_grad()
     def __call__(self, model: Model, batch: int = BATCH) -> Tensor:
-        """Return the loss of each pair [N], the mean over its values."""
+        """Return the mean squared velocity error of `model` for each of the N fixed samples."""
         ensemble = find_ensemble(model)
         device = device_of(model)
         losses = []
@@ -121,7 +121,7 @@ def evaluate(
     features: str = "",
     tell: Tell = ignore_message,
 ) -> dict[str, Any]:
-    """Compare the ensemble with each of `strategies`, and the dense model and the student.
+    """Evaluate the ensemble under each routing strategy, next to the dense and distilled models.
 
     On at most `count` held-out samples, this measures for each: name, loss, its error, the
     difference to the first one and its error, active experts, and multiply-adds per evaluation. If
@@ -154,7 +154,7 @@ def evaluate(
     losses: dict[str, Tensor | None] = {}
     active: dict[str, float] = {}
     for name, model in models.items():
-        has_loss = name in singles or _has_loss(name)
+        has_loss = name in singles or _has_measurable_loss(name)
         losses[name] = paired(model) if has_loss else None
         active[name] = model.active if isinstance(model, Ensemble) and has_loss else 1.0
     if drawn is None:
@@ -209,7 +209,7 @@ def _seconds_to_call(model: Model, x: Tensor, condition: Tensor | None) -> float
     return time.perf_counter() - begun_s
 
 
-def _has_loss(name: str) -> bool:
+def _has_measurable_loss(name: str) -> bool:
     """Return whether the strategy routes anew at each step, so that its loss can be measured."""
     return all(choice.routed for choice in strategy(name).choices)
 
@@ -217,7 +217,7 @@ def _has_loss(name: str) -> bool:
 def _check_strategies(strategies: Sequence[str], bits: int, drawn: bool) -> None:
     """Raise ConfigError for a routing strategy that the requested metrics cannot evaluate."""
     for text in strategies:
-        if not drawn and not _has_loss(text):
+        if not drawn and not _has_measurable_loss(text):
             raise ConfigError(
                 f"the strategy {text!r} has no paired loss, because it keeps an expert for a whole "
                 "trajectory",
@@ -225,8 +225,8 @@ def _check_strategies(strategies: Sequence[str], bits: int, drawn: bool) -> None
             )
         if bits and str(strategy(text)) != "full":
             raise ConfigError(
-                f"the strategy {text!r} has no density: where experts are left out, it does not "
-                "integrate to 1",
+                f"the strategy {text!r} gives no likelihood: it leaves out experts, so its "
+                "density does not integrate to 1",
                 remedy="use --bits with the strategy full, or compare losses without --bits",
             )
 
@@ -305,9 +305,11 @@ def router_report(folder: Path, device: str = "cpu") -> dict[str, Any]:
 def prior_error(
     router: Model, pi: Sequence[float], shape: tuple[int, ...], labels: Any = None
 ) -> float:
-    """Return the total variation, 0 to 1, between `pi` [K] and the mean softmax of `router` at t =
-    1, where the state says nothing. If the router is conditional, the mean is over the data's
-    `labels`."""
+    """Measure how far the router's mean prediction on pure noise is from the cluster prior `pi`.
+
+    The result is the total variation, 0 to 1. If the router is conditional, the mean is over the
+    data's `labels`.
+    """
     rng = stream(0, "router", "prior")
     count = 4096
     noise = torch.from_numpy(rng.standard_normal((count, *shape), dtype=np.float32))

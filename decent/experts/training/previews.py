@@ -72,7 +72,7 @@ class Previews:
         self._works = True
 
     def draw(self, model: nn.Module, step: int, trained_s: float, last: bool = False) -> None:
-        """Draw a preview of `model` after `step` steps, if there is time for it.
+        """Generate and save preview images of `model` at `step`, if the time budget allows it.
 
         `trained_s` is the time that training has taken so far. A `last` preview is always drawn.
         """
@@ -160,7 +160,7 @@ def draw_ensemble(folder: Path, device: str) -> None:
 def _time_model_call(
     model: nn.Module, latent: Latent, condition: Tensor | None
 ) -> tuple[float, float]:
-    """Return how long one call of `model` with all images takes, and decoding one image."""
+    """Return the seconds for one denoising step on a preview batch, and for decoding one image."""
     noise = torch.zeros(IMAGES, *latent.shape, device=device_of(model))
     calls: list[Callable[[], Tensor]] = [
         lambda: sample(model, noise, 1, condition=condition).x,
@@ -178,8 +178,10 @@ def _time_model_call(
 def _affordable_images_and_steps(
     costs: tuple[float, float], most_steps: int, free_s: float
 ) -> tuple[int, int]:
-    """Return how many images can be drawn in `free_s`, and in how many steps. If there is no time
-    for any, return 0 and the fewest steps."""
+    """Return how many preview images and denoising steps fit into `free_s` seconds.
+
+    If there is no time for any image, return 0 and the fewest steps.
+    """
     call_s, decode_s = costs
     for images, part in CHOICES:
         steps = max(round(part * most_steps), 1)

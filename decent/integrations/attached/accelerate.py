@@ -62,7 +62,7 @@ class _Hooks:
             self._script.wait_for_main("wait_for_everyone")
 
     def iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        """Yield the batches of a prepared loader, without those that other workers accumulate."""
+        """Yield only this worker's batches of each gradient accumulation window of `loader`."""
         batches = original(loader)
         for batch in batches:
             training = self._script.running

@@ -78,18 +78,18 @@ def _fit(
     *arguments: Any,
     **options: Any,
 ) -> None:
-    trainer.callbacks = [each for each in trainer.callbacks if not isinstance(each, _Steps)]
+    trainer.callbacks = [each for each in trainer.callbacks if not isinstance(each, _StepCallback)]
     has_gossip = any(isinstance(each, callbacks.Evaluations) for each in trainer.callbacks)
     script.turns.wait_until_prepared()  # only the main process calls `prepare_data`
     if has_gossip or not script.is_observed:
         return original(trainer, *arguments, **options)
-    steps = type("Gossip", (_Steps, package.Callback), {})(script)
+    steps = type("Gossip", (_StepCallback, package.Callback), {})(script)
     trainer.callbacks.append(steps)
     with replaced(trainer.strategy, "training_step", steps.train_on):
         original(trainer, *arguments, **options)
 
 
-class _Steps(callbacks.Evaluations):
+class _StepCallback(callbacks.Evaluations):
     """Lightning callback methods that track the training, and skip other workers' batches."""
 
     def __init__(self, script: Script) -> None:

@@ -38,10 +38,10 @@ def _train(
     **options: Any,
 ) -> Any:
     present = trainer.callback_handler.callbacks
-    present[:] = [each for each in present if not isinstance(each, _Steps)]
+    present[:] = [each for each in present if not isinstance(each, _StepCallback)]
     if not script.is_observed or any(isinstance(each, callbacks.Gossip) for each in present):
         return original(trainer, resume_from_checkpoint, *arguments, **options)
-    steps = _Steps(script, trainer)
+    steps = _StepCallback(script, trainer)
     present.insert(1, steps)  # after the one that says what is due, and before all others
     if not is_main():
         trainer.args.save_strategy = type(trainer.args.save_strategy)("no")
@@ -71,15 +71,15 @@ def _local_checkpoint(checkpoint: Any, folder: str) -> Any:
 
 
 def _save_model(script: Script, original: Callable[..., Any], *given: Any, **options: Any) -> Any:
-    """Let the script of each worker find the files that the main process writes."""
+    """Call `Trainer.save_model`, then wait until the main process has written the files."""
     result = original(*given, **options)
     if script.is_observed and True not in options.values():  # a flag marks a checkpoint
         script.wait_for_main("save_model")
     return result
 
 
-class _Steps(callbacks.Evaluations):
-    """The callback for a `trainer`, which also leaves out the batches of other workers."""
+class _StepCallback(callbacks.Evaluations):
+    """A Trainer callback that tracks the training, and skips other workers' batches."""
 
     def __init__(self, script: Script, trainer: Any) -> None:
         self._script = script

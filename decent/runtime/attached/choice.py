@@ -17,7 +17,7 @@ FEWER_STEPS = "train for fewer steps: each one now has {workers} times the sampl
 
 
 class Way(Enum):
-    """The ways in which workers can divide a step."""
+    """What the workers split in a training step: accumulated batches, one batch, or nothing."""
 
     ACCUMULATION = "the batches that each step accumulates"
     BATCH = "the samples of each batch"
@@ -25,7 +25,7 @@ class Way(Enum):
 
 
 class Choice(NamedTuple):
-    """How the workers divide each step: in which `way`, and into how many `items`.
+    """The decision on how workers split each training step, and into how many samples or batches.
 
     A worker takes at least `least` items. If nothing is divided, `because` is the reason, and
     `remedy` the advice for the user.
@@ -67,7 +67,7 @@ def choose(
     those of a single loader, and only if batches are too small. `compared` is the result of
     `losses.compared_counts`.
     """
-    by_batch = _choose_for_batch(sources, compared, has_batch_norm)
+    by_batch = _choose_batch_split(sources, compared, has_batch_norm)
     has_groups = any(each.has_groups for each in sources)
     if accumulated < 2 or has_groups or (prefers_batch and len(sources) != 1):
         return by_batch
@@ -78,7 +78,7 @@ def choose(
     return by_batch
 
 
-def _choose_for_batch(
+def _choose_batch_split(
     sources: Sequence[Source], compared: Collection[int], has_batch_norm: bool
 ) -> Choice:
     if not sources:

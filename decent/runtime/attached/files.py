@@ -48,7 +48,7 @@ def _exists(path: str) -> bool:
     return True
 
 
-def _is_below(path: str, folders: Any) -> bool:
+def _is_in_folders(path: str, folders: Any) -> bool:
     return any(path == each or path.startswith(each + os.sep) for each in folders)
 
 
@@ -80,7 +80,7 @@ class OwnFiles:
         self._is_on = not is_main
 
     def hide_writes(self, is_replaying: bool) -> None:
-        """Redirect the main process's writes while it repeats steps whose files exist already."""
+        """Redirect the main process's file writes while it replays steps before a checkpoint."""
         if self._root and self._is_main:
             self._is_on = is_replaying
 
@@ -107,18 +107,18 @@ class OwnFiles:
 
     # where a path leads
 
-    def _absolute(self, path: Any) -> str | None:
-        """Return the absolute form of a path that is redirected; None for any other."""
+    def _absolute_if_redirected(self, path: Any) -> str | None:
+        """Return `path` as an absolute path, or None if it is exempt from redirection."""
         if not self._is_on or not isinstance(path, str | os.PathLike):
             return None
         real = os.path.abspath(os.fsdecode(path))
         left_alone = self._left_alone
-        if _is_below(real, [self._work]):  # which may be inside the run's folder
-            left_alone = [each for each in left_alone if _is_below(each, [self._work])]
+        if _is_in_folders(real, [self._work]):  # which may be inside the run's folder
+            left_alone = [each for each in left_alone if _is_in_folders(each, [self._work])]
             name = real[len(self._work) :]
         else:
             name = real.removeprefix(os.path.expanduser("~"))
-        if _is_below(real, left_alone) or _is_below(real, self._temporary):
+        if _is_in_folders(real, left_alone) or _is_in_folders(real, self._temporary):
             return None
         is_setting = name != real and name.startswith(f"{os.sep}.")  # such as ~/.config
         return None if is_setting or SHARED.search(name) else real
@@ -128,22 +128,22 @@ class OwnFiles:
 
     def for_reading(self, path: Any) -> Any:
         """Return the path to read: the redirected copy of `path` if there is one, else `path`."""
-        real = self._absolute(path)
+        real = self._absolute_if_redirected(path)
         if real is None:
             return path
         hidden = self._hidden_path(real)
-        if _is_below(real, self._removed):
+        if _is_in_folders(real, self._removed):
             return hidden
         if _exists(hidden):
             is_shared_folder = os.path.isdir(hidden) and _exists(real)
             return path if is_shared_folder else hidden
-        if not _exists(real) and (_is_below(real, [self._work]) or not os.path.isabs(path)):
+        if not _exists(real) and (_is_in_folders(real, [self._work]) or not os.path.isabs(path)):
             self._wait()
         return path
 
     def for_writing(self, path: Any, is_temporary: bool = False, keeps: bool = False) -> Any:
         """Return the path that a write to `path` goes to. `keeps` copies the old content there."""
-        real = self._absolute(path)
+        real = self._absolute_if_redirected(path)
         if real is None:
             return path
         folder, name = os.path.split(real)
@@ -154,7 +154,7 @@ class OwnFiles:
         self._wait()
         hidden = self._hidden_path(real)
         os.makedirs(os.path.dirname(hidden), exist_ok=True)
-        if keeps and not _exists(hidden) and not _is_below(real, self._removed):
+        if keeps and not _exists(hidden) and not _is_in_folders(real, self._removed):
             with self._without_redirection(), suppress(OSError):
                 (shutil.copytree if os.path.isdir(real) else shutil.copy)(real, hidden)
         return hidden
@@ -170,35 +170,35 @@ class OwnFiles:
     # the replaced functions
 
     def _replace_functions(self) -> None:
-        self._replace(builtins, "open", self._open, "file")
+        self._patch_file_function(builtins, "open", self._open, "file")
         io.open = builtins.open
-        self._replace(os, "open", self._open_descriptor)
+        self._patch_file_function(os, "open", self._open_descriptor)
         for name in ("stat", "lstat", "access", "readlink", "chdir", "listxattr", "getxattr"):
-            self._replace(os, name, self._read)
+            self._patch_file_function(os, name, self._redirect_read)
         for name in ("chmod", "utime", "setxattr"):
-            self._replace(os, name, self._change_metadata)
+            self._patch_file_function(os, name, self._change_metadata)
         for name in ("remove", "unlink", "rmdir"):
-            self._replace(os, name, self._remove)
+            self._patch_file_function(os, name, self._remove)
         for name in ("rename", "replace"):
-            self._replace(os, name, self._rename, "src")
+            self._patch_file_function(os, name, self._rename, "src")
         for name in ("link", "symlink"):
-            self._replace(os, name, self._redirect_destination, "src")
-        self._replace(os, "mkdir", self._make_folder)
-        self._replace(os, "listdir", self._list)
-        self._replace(os, "scandir", self._scan)
-        self._replace(shutil, "rmtree", self._remove)
-        self._replace(torch, "save", self._redirect_destination, "obj")
-        self._replace(torch.jit, "save", self._redirect_destination, "m")
-        self._replace(
+            self._patch_file_function(os, name, self._redirect_destination, "src")
+        self._patch_file_function(os, "mkdir", self._make_folder)
+        self._patch_file_function(os, "listdir", self._list_folder)
+        self._patch_file_function(os, "scandir", self._scan_folder)
+        self._patch_file_function(shutil, "rmtree", self._remove)
+        self._patch_file_function(torch, "save", self._redirect_destination, "obj")
+        self._patch_file_function(torch.jit, "save", self._redirect_destination, "m")
+        self._patch_file_function(
             safetensors.torch, "serialize_file", self._redirect_destination, "tensor_dict"
         )
-        self._replace(safetensors.torch, "safe_open", self._read, "filename")
-        self._replace(safetensors, "safe_open", self._read, "filename")
+        self._patch_file_function(safetensors.torch, "safe_open", self._redirect_read, "filename")
+        self._patch_file_function(safetensors, "safe_open", self._redirect_read, "filename")
 
-    def _replace(
+    def _patch_file_function(
         self, owner: Any, name: str, replacement: Callable[..., Any], first: str = "path"
     ) -> None:
-        """Replace a function whose first argument has the name `first`."""
+        """Patch the file function `owner.name`, whose path parameter is called `first`."""
         original = getattr(owner, name, None)
         if original is None:  # on this system
             return
@@ -235,7 +235,7 @@ class OwnFiles:
             path = self.for_reading(path)
         return original(path, flags, mode, **options)
 
-    def _read(self, original: Any, path: Any, *more: Any, **options: Any) -> Any:
+    def _redirect_read(self, original: Any, path: Any, *more: Any, **options: Any) -> Any:
         return original(self.for_reading(path), *more, **options)
 
     def _redirect_destination(self, original: Any, first: Any, *more: Any, **options: Any) -> Any:
@@ -246,7 +246,7 @@ class OwnFiles:
         return original(first, *more, **options)
 
     def _change_metadata(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
-        real = self._absolute(path)
+        real = self._absolute_if_redirected(path)
         if real is None:
             original(path, *more, **options)
         elif _exists(self._hidden_path(real)):
@@ -261,7 +261,7 @@ class OwnFiles:
                 original(path, mode, **options)
 
     def _remove(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
-        real = self._absolute(path)
+        real = self._absolute_if_redirected(path)
         if real is None:
             self._temporary.discard(os.fspath(path))
             original(path, *more, **options)
@@ -271,7 +271,7 @@ class OwnFiles:
         self._removed.add(real)
 
     def _rename(self, original: Any, src: Any, dst: Any, **options: Any) -> None:
-        real = self._absolute(src)
+        real = self._absolute_if_redirected(src)
         source = src if real is None else self.for_writing(src, keeps=True)
         target = self.for_writing(dst)
         if source is src and target is dst:
@@ -282,14 +282,14 @@ class OwnFiles:
         if real is not None:
             self._removed.add(real)
 
-    def _list(self, original: Any, path: Any) -> list[Any]:
-        if self._absolute(path) is None:
+    def _list_folder(self, original: Any, path: Any) -> list[Any]:
+        if self._absolute_if_redirected(path) is None:
             return [*original(path)]
         with os.scandir(path) as entries:
             return [each.name for each in entries]
 
-    def _scan(self, original: Any, path: Any) -> Any:
-        real = self._absolute(path)
+    def _scan_folder(self, original: Any, path: Any) -> Any:
+        real = self._absolute_if_redirected(path)
         if real is None or not (self._removed or _exists(self._hidden_path(real))):
             return original(path if real is None else self.for_reading(path))
         found = {}

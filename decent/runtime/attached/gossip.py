@@ -49,7 +49,7 @@ class AttachedGossip(Gossip):
         self.continue_at(self.world.first_step)
 
     def _end_script(self) -> None:
-        """Do nothing: a `Training` ends early by itself."""
+        """Do not exit the script when the run is over: `Training._end_early` handles that."""
 
     @property
     def has_ended(self) -> bool:
@@ -68,7 +68,7 @@ class AttachedGossip(Gossip):
 
     @property
     def scales_rates(self) -> bool:
-        """True if the optimizers are Adam or like it, and decent may raise their rates."""
+        """True if all optimizers are Adam-like, and decent may scale up their learning rates."""
         is_allowed = (
             getattr(self._state.settings.method.schedule, "scale_lr", True) and self._session.joined
         )
@@ -93,8 +93,7 @@ class AttachedGossip(Gossip):
     # between two steps
 
     def count(self, step: int, loss: Any, lr_factor: float) -> None:
-        """Count the script's step with this number. The next one's rate is multiplied by
-        `lr_factor`."""
+        """Record that the script has finished `step`, and scale the next learning rate."""
         self._state.progress.begin(step - 1, self._state.progress.own_steps)
         self.step(loss=loss)
         self._state.rates.set_factor(lr_factor * self._state.group.lr_factor)
@@ -116,7 +115,7 @@ class AttachedGossip(Gossip):
 
     @property
     def is_stopped(self) -> bool:
-        """True at the deadline, and if a user has asked to finish."""
+        """True once the run's deadline has passed, or a user has asked the run to finish."""
         return self._state.progress.is_over
 
     @property
@@ -132,7 +131,7 @@ class AttachedGossip(Gossip):
     # the peers
 
     def set_data(self, fingerprint: int) -> None:
-        """Note which data this worker trains on."""
+        """Set the data set's fingerprint, by which peers tell whether they have the same data."""
         self._state.progress.data = fingerprint
 
     def tell(self, part: Part, batch_size: int) -> None:

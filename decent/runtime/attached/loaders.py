@@ -29,7 +29,7 @@ DELAY = 8
 
 
 class Steps(Protocol):
-    """The part of `training.Training` that the loaders use."""
+    """The interface through which data loaders read the training step and their batch slice."""
 
     step: int
 
@@ -47,7 +47,7 @@ class Steps(Protocol):
 
 @dataclass(eq=False)
 class Source:
-    """What is known about one loader, or about equal loaders that are recreated in each epoch."""
+    """The observed batch size and usage of a DataLoader, kept even if each epoch recreates it."""
 
     dataset: Any
     size: int = 0
@@ -70,7 +70,9 @@ class Source:
 
 
 class Loaders:
-    """Watches all passes over loaders. `iterate` is torch's `DataLoader.__iter__`.
+    """Tracks the script's iterations over DataLoaders, to find those that feed training.
+
+    `iterate` is torch's `DataLoader.__iter__`.
 
     `on_pass_end(may_wait)` is called when the script has used all of a pass that trains, or has
     left it.
@@ -123,7 +125,7 @@ class Loaders:
         return next((each.trains for each in self._passes[::-1] if each.loader is loader), False)
 
     def forget(self) -> None:
-        """Prepare for another training."""
+        """Forget which loaders feed training, before the script starts another training."""
         self._sources.clear()
         self.training = []
         for each in self._passes:
@@ -131,7 +133,7 @@ class Loaders:
             each.began_at = 0
 
     def on_step(self) -> bool:
-        """Note that an optimizer has stepped. Return whether that has completed a pass."""
+        """Attribute an optimizer step to its loaders. Return whether it completed an epoch."""
         used = [each for each in self._passes if each.unused and (each.is_open or each.trains)]
         for each in self._doubtful:  # such as an endless pass for tests, next to that for training
             if each.is_open and each not in used:
@@ -156,12 +158,15 @@ class Loaders:
 
     @property
     def has_skipped_parts(self) -> bool:
-        """True if the script has skipped smaller batches, and then stepped on a whole one."""
+        """True if the script skips batches that were split, and only trains on full-size ones."""
         return any(each.was_refused and each.trains for each in self._passes)
 
 
 class Pass:
-    """One iteration over a `loader`, which began while `number` others were open."""
+    """One iteration over a DataLoader, which yields this worker's slice of each training batch.
+
+    `number` counts the other iterations that were open when it began.
+    """
 
     def __init__(
         self,
@@ -206,7 +211,7 @@ class Pass:
         self.inner = self._begin_loading()
 
     def _begin_loading(self) -> Any:
-        """Return torch's iterator, which asks this pass for the samples of each batch."""
+        """Create torch's DataLoader iterator, patched to load only this worker's samples."""
         loader = self.loader
         self._proxy.indices = self._indices
         self._proxy.sampler = self._sampler
@@ -229,7 +234,7 @@ class Pass:
         return nullcontext() if self._numbers is None else self._numbers.drawn_from()
 
     def confirm(self) -> None:
-        """Note that a step has followed a batch of this pass."""
+        """Mark this iteration as feeding training, because an optimizer step has used its batch."""
         source = self.source
         steps = self._loaders.steps
         if self.steps and self.is_open:
@@ -254,7 +259,7 @@ class Pass:
         try:
             if not self.is_open or (self.trains and self._given and steps and steps.is_over):
                 raise StopIteration
-            batch = self._next_of_stream() if self._is_stream else self._next_of_samples()
+            batch = self._next_stream_batch() if self._is_stream else self._next_sampled_batch()
         except StopIteration:
             self.close(is_complete=True)
             raise
@@ -266,7 +271,7 @@ class Pass:
             steps.on_batch()
         return batch
 
-    def _bounds(self, number: int) -> Bounds:
+    def _batch_slice(self, number: int) -> Bounds:
         """Return this worker's part of the batch with this number."""
         steps = self._loaders.steps
         if steps is None or not self.trains:
@@ -274,8 +279,8 @@ class Pass:
         per_step = self.source.per_step or self.source.first_step
         return steps.bounds_of_batch(max(steps.step, self.began_at + number // per_step))
 
-    def _next_of_samples(self) -> Any:
-        if self._loads_again and self._bounds(self._given).share < 1:
+    def _next_sampled_batch(self) -> Any:
+        if self._loads_again and self._batch_slice(self._given).share < 1:
             self.inner = None  # which ends its processes
             self.inner = self._begin_loading()
         self._loads_again = False
@@ -284,19 +289,19 @@ class Pass:
         return batch
 
     def _indices(self) -> Iterator[Any]:
-        """Yield this worker's samples for each batch that the script has not got yet."""
+        """Yield this worker's sample indices for each remaining batch."""
         for number, batch in enumerate(
             chain([*self._loading], self._sample_batches()), self._given
         ):
             steps = self._loaders.steps
-            if steps is not None and _size_of(batch) > 1:
-                own = self._bounds(number).of(len(batch), steps.least)
+            if steps is not None and _count_indices(batch) > 1:
+                own = self._batch_slice(number).of(len(batch), steps.least)
                 yield batch if own == slice(0, len(batch)) else batch[own]
             else:
                 yield batch
 
     def _sample_batches(self) -> Iterator[Any]:
-        """Yield the sampler's further batches, which are the same at all workers."""
+        """Yield the sampler's remaining index batches, drawn with the workers' shared seed."""
         end = object()
         while True:
             with self._common_random_state():
@@ -310,8 +315,8 @@ class Pass:
             if batch is end:
                 return
             if not self.source.size:
-                self.source.has_groups = _size_of(batch) > 1 and _repeats_every_sample(batch)
-            self.source.size = max(self.source.size, _size_of(batch))
+                self.source.has_groups = _count_indices(batch) > 1 and _repeats_every_sample(batch)
+            self.source.size = max(self.source.size, _count_indices(batch))
             self._latest = batch
             self._loading.append(batch)
             yield batch
@@ -324,12 +329,12 @@ class Pass:
         self._is_reordered = True
         return steps.place
 
-    def _next_of_stream(self) -> Any:
+    def _next_stream_batch(self) -> Any:
         steps = self._loaders.steps
         if (place := self._rank_for_reordering()) is not None:
             self.inner = _rotate_batches(self.inner, DELAY * place[0])
         self.source.size = self.loader.batch_size or 1
-        self._proxy.set_part(self._bounds(self._given), steps.least if steps else 1)
+        self._proxy.set_part(self._batch_slice(self._given), steps.least if steps else 1)
         with self._common_random_state():
             return next(self.inner)
 
@@ -371,7 +376,9 @@ class _LoaderIterator:
 
 
 class _SamplerProxy:
-    """Stands in for the sampler of one loader. Processes that load may outlive a pass, and keep it.
+    """Replaces a DataLoader's sampler, so that only this worker's slice of a batch is loaded.
+
+    Persistent loader processes keep the same proxy across epochs.
 
     A stream has no sampler. There the part is cut out before the samples are collated.
     """
@@ -396,16 +403,16 @@ class _SamplerProxy:
         self.set_part(WHOLE, 1)
         if loader.batch_sampler is None:
             return loader.collate_fn  # type: ignore[no-any-return]
-        return _CollatePart(loader.collate_fn, self._part)
+        return _CollateBatchSlice(loader.collate_fn, self._part)
 
     def set_part(self, bounds: Bounds, least: int) -> None:
-        """Let the batches that are collated from now on have this part of their samples."""
+        """Set the slice of each batch that is collated from now on, and its minimum size."""
         assert self._part is not None
         self._part.numpy()[:] = *bounds, least
 
 
 @dataclass
-class _CollatePart:
+class _CollateBatchSlice:
     collate: Callable[[Any], Any]
     part: torch.Tensor
 
@@ -414,8 +421,8 @@ class _CollatePart:
         return self.collate(samples[Bounds(low, high, rounding).of(len(samples), int(least))])
 
 
-def _size_of(batch: Any) -> int:
-    """Return the samples in what a sampler has yielded; 1 if they cannot be told apart."""
+def _count_indices(batch: Any) -> int:
+    """Return the number of indices in a sampler's `batch`; 1 if it is not a list of indices."""
     is_array = getattr(batch, "ndim", 0) == 1
     return len(batch) if isinstance(batch, list | range) or is_array else 1
 

@@ -52,7 +52,7 @@ def compared_counts(loss: Tensor) -> set[int]:
 
 
 def _is_weight(node: Any) -> bool:
-    """Return whether a value is a constant, or follows from one parameter alone."""
+    """Return whether an autograd `node` is a constant, or depends on a single parameter only."""
     while node is not None and len(node.next_functions) == 1:
         node = node.next_functions[0][0]
     return node is None or not node.next_functions

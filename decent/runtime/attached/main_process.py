@@ -31,8 +31,7 @@ UPLOADS = ("create_commit", "upload_folder", "upload_large_folder", "create_tag"
 
 
 def first_here() -> int:
-    """Return the number of the first worker of this machine. One that is trained alone for a
-    comparison counts as the first."""
+    """Return the lowest worker id on this machine; a `--compare` baseline gets its own id."""
     world = here()
     return world.me if world.is_baseline else min(world.here, default=0)
 
@@ -50,18 +49,18 @@ class Turns:
         self._is_prepared = False
         self._calls = Counter[str]()
 
-    def _say(self, moment: str) -> None:
+    def _announce_once(self, moment: str) -> None:
         if moment not in self._said:
             self._said.add(moment)
             preparing.say(moment)
 
     def say_prepared(self) -> None:
         """Tell the other workers of this machine that the script's data are prepared."""
-        self._say(PREPARED)
+        self._announce_once(PREPARED)
 
     def say_ended(self) -> None:
         """Tell the others that the script has ended."""
-        self._say(preparing.END)
+        self._announce_once(preparing.END)
 
     def wait_until_prepared(self) -> None:
         """Wait until the main process has its data."""
@@ -74,7 +73,7 @@ class Turns:
         world = here()
         if ARRIVED not in self._said:
             self.say_prepared()
-            self._say(ARRIVED)
+            self._announce_once(ARRIVED)
             for worker in (
                 () if world.rejoins or world.config.apart else world.here or range(world.n)
             ):

@@ -67,7 +67,7 @@ class Meetings:
         return self._rest is not None
 
     def _sample_parameters(self) -> list[Tensor]:
-        """Return some values of the model. They stay on its device, so nothing waits for a GPU."""
+        """Copy a few parameter values to detect later changes, without synchronising the GPU."""
         watched = self._learnable[:: max(1, len(self._learnable) // WATCHED)]
         flat = [each.detach().reshape(-1) for each in watched]
         return [each[:: len(each) // 16 | 1].clone() for each in flat]
@@ -98,14 +98,14 @@ class Meetings:
         self._values = self._sample_parameters()
 
     @property
-    def _flush_s(self) -> float:
+    def _flush_timeout_s(self) -> float:
         return end_s(time.perf_counter() - self._began_s)
 
     def flush(self) -> None:
         """Start sending this worker's unsent changes to the peers, without waiting."""
         if not self._is_flushed and self._is_model_unchanged():
             self._is_flushed = True
-            self._session.flush(self._flush_s)
+            self._session.flush(self._flush_timeout_s)
             self._values = self._sample_parameters()
 
     def meet(self, saves: bool, is_likely: bool) -> None:
@@ -122,20 +122,20 @@ class Meetings:
         if self.has_common_model or not (has_credit or is_rare) or not self._is_model_unchanged():
             return
         self.flush()
-        for_peers_s = self._wait()
+        for_peers_s = self._wait_for_peer_updates()
         with unfrozen(self._learnable):
             self._rest = self._session.take_common_model()
         self._anchors = pin_anchors(self._optimizers)
         self._spent_s += time.perf_counter() - start_s - for_peers_s
 
-    def _wait(self) -> float:
+    def _wait_for_peer_updates(self) -> float:
         """Wait for the peers' changes. Return for how long some had not reached this step."""
         start_s = reached_s = time.perf_counter()
         while not self._has_waited and self._session.met_step != self._step:
             now_s = time.perf_counter()
             if self._meanwhile():
                 reached_s = now_s
-            if now_s > reached_s + self._flush_s + ANSWER_S:
+            if now_s > reached_s + self._flush_timeout_s + ANSWER_S:
                 break
             time.sleep(POLL_S)
         self._has_waited = True
@@ -146,12 +146,12 @@ class Meetings:
         if not self.has_common_model:
             self.flush()
         if self._is_flushed:
-            self._wait()
+            self._wait_for_peer_updates()
         self._session.end_without_model(drops_rest=self._is_flushed)
 
 
 def pin_anchors(optimizers: Sequence[Optimizer]) -> list[tuple[dict[str, Any], Tensor]]:
-    """Keep schedule-free optimizers from changing the model for a test. Return their former states.
+    """Stop `eval()` of schedule-free optimizers from moving the weights. Return their old `z`.
 
     They move each parameter away from a second sequence `z`, which differs between workers.
     """

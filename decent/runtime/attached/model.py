@@ -27,7 +27,10 @@ def parameters_of(optimizers: Iterable[Optimizer]) -> list[Tensor]:
 
 
 class Model:
-    """The script's modules that own the `learnable` tensors; `known` ones are searched first."""
+    """The script's model: the modules that own the `learnable` tensors.
+
+    The `known` modules are searched first.
+    """
 
     def __init__(self, learnable: Sequence[Tensor], known: Sequence[nn.Module] = ()) -> None:
         self.learnable = [*learnable]
@@ -40,21 +43,21 @@ class Model:
             id(each)
             for module in self.modules
             for each in module.modules()
-            if 2 * len(self._learnable_in(each)) >= len(self._learnable_in(module))
+            if 2 * len(self._learnable_ids_in(each)) >= len(self._learnable_ids_in(module))
         }
         copies: dict[int, Any] = {}
-        outlines = [self._outline_of(each, copies) for each in self.modules]
+        outlines = [self._copy_sharing_tensors(each, copies) for each in self.modules]
         if loose:
-            outlines.append(_module_with(loose))
+            outlines.append(_module_from_tensors(loose))
         self.outline = outlines[0] if len(outlines) == 1 else nn.ModuleList(outlines)
         if not isinstance(self.outline, jit.ScriptModule):
             _outlines.add(self.outline)
 
-    def _learnable_in(self, module: nn.Module) -> set[int]:
+    def _learnable_ids_in(self, module: nn.Module) -> set[int]:
         return self._ids & {id(each) for each in module.parameters()}
 
     def is_main_part(self, module: nn.Module) -> bool:
-        """Return whether `module` is one of the script's models, or most of one."""
+        """Return whether `module` is a trained model, or a submodule that makes up most of one."""
         return id(module) in self._main
 
     @property
@@ -68,8 +71,8 @@ class Model:
         layers = (each for module in self.modules for each in module.modules())
         return any(each.training and "BatchNorm" in type(each).__name__ for each in layers)
 
-    def _outline_of(self, module: nn.Module, copies: dict[int, Any]) -> nn.Module:
-        """Return a copy of `module` that shares its tensors. `copies` has those made so far."""
+    def _copy_sharing_tensors(self, module: nn.Module, copies: dict[int, Any]) -> nn.Module:
+        """Return a copy of `module` that shares its tensors. `copies` is the memo, by `id`."""
         if isinstance(module, jit.ScriptModule):
             return module
         if id(module) not in copies:
@@ -81,7 +84,7 @@ class Model:
                 for name, each in module._parameters.items()
             }
             vars(copy)["_modules"] = {
-                name: None if each is None else self._outline_of(each, copies)
+                name: None if each is None else self._copy_sharing_tensors(each, copies)
                 for name, each in module._modules.items()
             }
         outline: nn.Module = copies[id(module)]
@@ -98,7 +101,7 @@ class Model:
 def _find_owning_modules(
     tensors: Sequence[Tensor], modules: Iterable[nn.Module]
 ) -> tuple[list[nn.Module], list[Tensor]]:
-    """Return modules that have these tensors, in their order, and the tensors that none has."""
+    """Return the largest `modules` that own `tensors`, and the tensors that no module owns."""
     contents = [(each, {*map(id, each.parameters())}) for each in map(_unwrapped, modules)]
     contents.sort(key=lambda each: (-len(each[1]), type(each[0]).__name__))
     chosen = []
@@ -136,7 +139,7 @@ def _outermost_modules(ids: Collection[int]) -> Iterator[nn.Module]:
             yield each
 
 
-def _module_with(tensors: Sequence[Tensor]) -> nn.Module:
+def _module_from_tensors(tensors: Sequence[Tensor]) -> nn.Module:
     module = nn.Module()
     vars(module)["_parameters"] = {f"tensor{k}": each for k, each in enumerate(tensors)}
     return module

@@ -27,7 +27,10 @@ CATCH_UP_S = 10.0
 
 
 class Bounds(NamedTuple):
-    """A worker's slice of a batch, as fractions from 0 to 1. All workers use one `rounding`."""
+    """A worker's slice of a batch, as fractions from 0 to 1.
+
+    All workers use the same `rounding` to convert the fractions to indices.
+    """
 
     low: float = 0.0
     high: float = 1.0
@@ -125,7 +128,7 @@ class Parts:
 
     @property
     def latest_start(self) -> int:
-        """The highest step among the peers' first announcements of a batch share."""
+        """The step at which the last peer to join first announced its share of the batch."""
         claims = [each.part.claims for each in self.peers.values()]
         return max((each[0].step for each in claims if each), default=0)
 

@@ -75,7 +75,7 @@ class Script:
     # optimizers
 
     def on_new_optimizer(self, optimizer: Optimizer) -> None:
-        """Note what an optimizer trains. The script may freeze some of that for a step."""
+        """Record a new optimizer's trainable parameters, before the script can freeze any."""
         learnable = {id(each) for each in parameters_of([optimizer]) if each.requires_grad}
         self._learnable[optimizer] = learnable
 
@@ -96,12 +96,15 @@ class Script:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(self, optimizer: Optimizer) -> bool:
-        """Return whether this step belongs to the training; begin one if it is time."""
+        """Prepare an optimizer step, and return whether it is part of the distributed training.
+
+        Starts that training if this is its first step.
+        """
         if not self._observes_process or self._stepping or optimizer not in self._learnable:
             return False
         with self._in_decent_code():
             if self._begins_training(optimizer):
-                self._begin(optimizer)
+                self._begin_training(optimizer)
             training = self.training
             if training is None or optimizer not in training.optimizers:
                 return False
@@ -124,8 +127,8 @@ class Script:
         self._further[optimizer] = self._further.get(optimizer, 0) + 1
         return self.loaders.has_begun_pass or self._further[optimizer] > PERSISTENT
 
-    def _begin(self, stepping: Optimizer) -> None:
-        """Begin a training with all optimizers that the script uses now."""
+    def _begin_training(self, stepping: Optimizer) -> None:
+        """Start distributed training with all optimizers that the script currently uses."""
         world = here()
         is_first = self.training is None
         is_in_pass = self.running is not None and not self.loaders.has_begun_pass
@@ -172,8 +175,10 @@ class Script:
         util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
 
     def _common_seed(self) -> int:
-        """Return a seed that all workers have. A script may add its rank to its own. With
-        differential privacy, the seed is this worker's secret."""
+        """Return the seed that all workers share, even if the script seeds itself by rank.
+
+        With differential privacy, the seed is this worker's secret.
+        """
         if here().asked_for_rank and not self.has_privacy:
             return here().config.seed
         return int(torch.randint(2**32, (), device="cpu", generator=_copy_of_generator()))
@@ -206,7 +211,7 @@ class Script:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def on_backward(self, loss: Tensor) -> float:
-        """Return the factor for the gradients of this loss."""
+        """Record `loss` before its backward pass, and return the factor to scale gradients by."""
         training = self.running
         if not self.is_observed or loss.numel() != 1:
             return 1.0
@@ -288,7 +293,7 @@ class Script:
 
     @property
     def running(self) -> Training | None:
-        """The training, from its first step until the script has ended it."""
+        """The training in progress; None before its first step and after the script ends it."""
         training = self.training
         is_past = training is None or (training.is_merged and not training.is_over)
         return None if is_past or not self.is_observed else training
@@ -312,7 +317,7 @@ class Script:
 
     @contextmanager
     def unobserved(self) -> Iterator[None]:
-        """Let the script make steps that are no training, such as to find a learning rate."""
+        """Ignore optimizer steps during the block, such as those of a learning-rate finder."""
         before = self.is_observed
         self.is_observed = False
         try:
@@ -334,7 +339,7 @@ class Script:
 
     @property
     def may_fail_for_parts(self) -> bool:
-        """True during the first steps with smaller batches than the script has asked for."""
+        """True in the first steps with split batches, when a crash may be due to the batch size."""
         training = self.training
         if training is None or training.is_merged or len(here().phases) > 1:
             return False

@@ -44,7 +44,7 @@ class Timing:
         return now_s - self._began_s
 
     def on_step(self, share: float, took_s: float, now_s: float) -> bool:
-        """Note a step with this share of the samples. Return whether `speed` was measured anew."""
+        """Record the time of a step on `share` of the batch. Return True if `speed` is updated."""
         self._recent.append(took_s)
         self.step_s = median(self._recent)
         self._steps += 1
@@ -65,11 +65,11 @@ class Timing:
         return True
 
     def is_settled(self, now_s: float) -> bool:
-        """Return whether the speeds are measured over long periods by now."""
+        """Return whether the warm-up is over, so that speed is measured over longer windows."""
         return self.elapsed_s(now_s) > 2 * SETTLED_S
 
     def on_wait(self, waited_s: float) -> None:
-        """Note time that this worker would not have spent alone."""
+        """Record time spent waiting for peers, for the estimate of the speed-up."""
         self._spent_s += waited_s
 
     # against one worker alone
@@ -95,8 +95,10 @@ class Timing:
         return min(self._whole_s, 1 / self.speed) if self.speed else self._whole_s
 
     def sooner(self, now_s: float) -> Sooner | None:
-        """Return how long the training has taken, and would have alone; None if that is unknown,
-        or if no other worker has taken a part yet."""
+        """Return the elapsed training time, and the estimated time that a single worker needs.
+
+        Return None until the speed is measured and a batch has been split.
+        """
         if not (self.speed and self._has_divided):
             return None
         took_s = self.elapsed_s(now_s)

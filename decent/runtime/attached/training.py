@@ -52,7 +52,7 @@ ENDED_IN_REPLAY = (
 
 @dataclass
 class Framework:
-    """What a framework knows about the training that begins next."""
+    """The models and step counts that a framework, such as Lightning, reports before training."""
 
     name: str = "the script's optimizer"
     models: list[nn.Module] = field(default_factory=list)
@@ -159,7 +159,9 @@ class Training:
         self._meetings = None
         session = gossip.peer_session
         if session is not None and session.can_meet:
-            self._meetings = Meetings(session, self.model, self.optimizers, self._while_meeting)
+            self._meetings = Meetings(
+                session, self.model, self.optimizers, self._poll_lagging_peers
+            )
         self._stepped_s = time.perf_counter() - first_s
         self._timing = Timing(first_s, self._stepped_s)
         self._numbers.use_own(self.step)
@@ -173,15 +175,15 @@ class Training:
 
     @property
     def hurries(self) -> bool:
-        """True if this worker does not train in the present step."""
-        return not self._bounds(self.step).share
+        """True if this worker skips the current step, because it has no share of the batch."""
+        return not self._batch_slice(self.step).share
 
     @property
     def way(self) -> Way | None:
         """How workers divide a step: by samples, by batches or not at all; None if undecided."""
         return None if self.choice is None else self.choice.way
 
-    def _bounds(self, step: int) -> Bounds:
+    def _batch_slice(self, step: int) -> Bounds:
         if step < self._skips_to or self.is_over:
             return NOTHING
         bounds = self._parts.bounds(step)
@@ -191,7 +193,7 @@ class Training:
     @property
     def share(self) -> float:
         """This worker's share of the samples of the present batch."""
-        return self._bounds(self.step).share if self.way is Way.BATCH else 1.0
+        return self._batch_slice(self.step).share if self.way is Way.BATCH else 1.0
 
     def own_batches(self, count: int) -> range:
         """Return which of the `count` batches that the present step accumulates are this worker's.
@@ -202,7 +204,7 @@ class Training:
         if self.hurries:
             own = own[-1:] if not self.framework.can_skip else own[:0]
         elif self.way is Way.ACCUMULATION:
-            own = own[self._bounds(self.step).of(count)]
+            own = own[self._batch_slice(self.step).of(count)]
         self.gradient_factor = count / max(1, len(own))
         return own
 
@@ -223,7 +225,7 @@ class Training:
         return (self._world.me, self._world.n) if takes_other_samples else (0, 1)
 
     def bounds_of_batch(self, step: int) -> Bounds:
-        return self._bounds(step) if self.way is Way.BATCH else WHOLE
+        return self._batch_slice(step) if self.way is Way.BATCH else WHOLE
 
     def on_batch(self) -> None:
         self._numbers.use_own(self.step)
@@ -248,7 +250,7 @@ class Training:
             self._loaders.on_step()
             return
         now_s = time.perf_counter()
-        share = self._bounds(self.step).share
+        share = self._batch_slice(self.step).share
         self._time_step(share, now_s - self._stepped_s)
         self.step += 1
         self._parts.step = self.step
@@ -263,12 +265,12 @@ class Training:
             self._stored.rates = [float(group["lr"]) for group in _param_groups(self.optimizers)]
             self.gossip.count(self.step, loss, self._lr_factor(share))
         else:
-            self.gossip.idle(max(self.step, self._resumes_at, self._lead_step()))
+            self.gossip.idle(max(self.step, self._resumes_at, self._leading_peer_step()))
         self._stepped_s = time.perf_counter()
         self._follow_peers()  # a checkpoint during this wait adds the peers' changes to the model
         if self._meetings is not None:
             self._meetings.after_step(self.step)
-        if self.gossip.is_stopped or self._is_too_late():
+        if self.gossip.is_stopped or self._is_too_late_to_finish():
             self._end_early()
         elif has_pass_ended:
             self.on_pass_end(may_wait=True)
@@ -317,16 +319,18 @@ class Training:
                 self.gossip.set_data(private_fingerprint(self._world.me))
             elif sources and isinstance(sources[0].dataset, Sized):
                 self.gossip.set_data(fingerprint(sources[0].dataset))
-            self._set_choice(self._first_choice())
+            self._set_step_split(self._initial_step_split())
         elif self.way is Way.BATCH and self._loaders.has_skipped_parts:
-            self._set_choice(choice.whole("the script skips smaller batches"))
+            self._set_step_split(choice.whole("the script skips smaller batches"))
         elif self.way in (Way.BATCH, Way.ACCUMULATION):
             if any(each.part.is_whole for each in self._parts.peers.values()):
-                self._set_choice(choice.whole("another worker cannot divide them"))
+                self._set_step_split(choice.whole("another worker cannot divide them"))
             elif not self._parts.peers and self.gossip.others_with_other_data():
-                self._set_choice(choice.whole("the workers have different data", choice.SMALLER))
+                self._set_step_split(
+                    choice.whole("the workers have different data", choice.SMALLER)
+                )
 
-    def _first_choice(self) -> Choice:
+    def _initial_step_split(self) -> Choice:
         world = self._world
         if self._stored.whole_because:
             return choice.whole(self._stored.whole_because)
@@ -345,7 +349,7 @@ class Training:
             self.framework.prefers_batch,
         )
 
-    def _set_choice(self, chosen: Choice) -> None:
+    def _set_step_split(self, chosen: Choice) -> None:
         world = self._world
         text = chosen.describe(world.n) if world.n > 1 else "it is the only worker"
         if self.choice is None:
@@ -363,12 +367,12 @@ class Training:
 
     # the other workers
 
-    def _lead_step(self) -> int:
+    def _leading_peer_step(self) -> int:
         lead = self._parts.lead
         return lead.step if lead is not None and self.gossip.knows_all else 0
 
     def _lr_factor(self, share: float) -> float:
-        """Return the factor for the next learning rate, after a step with this share."""
+        """Return the next learning-rate multiplier, after a step on `share` of the batch."""
         if self._step_size is None:
             return self._lr_ratio()
         if self.way is Way.NOTHING:  # as under torchrun, the batch is that of all workers
@@ -380,7 +384,12 @@ class Training:
         """Return the factor that lowers a lagging worker's learning rate to the leading peer's."""
         lead = self._parts.lead
         own = self._stored.rates[0]
-        if self.way is Way.NOTHING and lead is not None and self._lead_step() and self._parts.lag:
+        if (
+            self.way is Way.NOTHING
+            and lead is not None
+            and self._leading_peer_step()
+            and self._parts.lag
+        ):
             return min(1.0, lead.part.rate / own) if own else 1.0
         return 1.0
 
@@ -394,7 +403,7 @@ class Training:
         if self.gossip.knows_all:
             parts.peers = dict(self.gossip.peers(None if at_once else 0.01 * parts.step_s))
             if not self.is_replaying and self.choice is not None:
-                self._update_claim()
+                self._update_batch_share()
         share = parts.bounds(self.step).share if self.step >= self._skips_to else 0.0
         rate = next(iter(self._stored.rates), 0.0)
         is_whole = self.way is Way.NOTHING
@@ -402,14 +411,14 @@ class Training:
         own = Part(share, parts.claims, self._timing.speed, max(0.0, rate), is_whole)
         self.gossip.tell(own, samples if is_whole else math.ceil(share * samples))
 
-    def _update_claim(self) -> None:
+    def _update_batch_share(self) -> None:
         parts = self._parts
         if self.way is not Way.NOTHING:
             parts.withdraw_or_return(self._timing.speed)
         elif not parts.claims[-1].weight:  # with whole batches, hurrying is no faster
             parts.claim(1.0, self.step)
             if self.framework.can_skip:
-                self._skips_to = max(self._skips_to, self._lead_step())
+                self._skips_to = max(self._skips_to, self._leading_peer_step())
 
     def _follow_peers(self) -> None:
         """Exchange progress with the peers, and wait or skip ahead to stay at their step."""
@@ -421,15 +430,18 @@ class Training:
             return
         saved_s = self._timing.alone_s - self._timing.step_s
         until_s = time.perf_counter() + WAIT_SHARE * saved_s
-        with self._waiting():
+        with self._timing_peer_wait():
             while not self.gossip.is_stopped and self._has_to_wait(time.perf_counter() < until_s):
                 time.sleep(min(POLL_S, max(0.001, self._timing.step_s / 4)))
                 self.gossip.attend()
                 self._exchange_progress()
 
     def _has_to_wait(self, has_time: bool) -> bool:
-        """Return whether this worker is too far ahead. It always waits for the first worker of its
-        machine if that is not slower: that one also does the work of the main process."""
+        """Return whether this worker is so far ahead of its peers that it has to wait.
+
+        It always waits for the first worker of its machine if that is not slower: that one also
+        does the work of the main process.
+        """
         parts = self._parts
         laggards = parts.laggards()
         first = min(self._world.here, default=0)
@@ -437,22 +449,21 @@ class Training:
         return parts.is_early or waits_for_main or (has_time and bool(laggards))
 
     def may_wait_for(self, worker: int) -> bool:
-        """Return whether another worker can still reach this point of the script. A loop that waits
-        for it calls this repeatedly."""
+        """Poll the peers, and return whether `worker` can still reach this point of the script."""
         self.gossip.attend()
         self._exchange_progress()
         return not (self.gossip.knows_all and self.gossip.is_past(worker, self.step))
 
     @contextmanager
-    def _waiting(self) -> Iterator[None]:
-        """Count the block as time that the script would not have spent alone."""
+    def _timing_peer_wait(self) -> Iterator[None]:
+        """Count the duration of the block as waiting for peers, and not as step time."""
         start_s = time.perf_counter()
         yield
         waited_s = time.perf_counter() - start_s
         self._timing.on_wait(waited_s)
         self._stepped_s += waited_s
 
-    def _while_meeting(self) -> bool:
+    def _poll_lagging_peers(self) -> bool:
         self._exchange_progress()
         self.gossip.attend()
         return bool(self._parts.laggards(0)) and not self.gossip.is_stopped
@@ -460,14 +471,14 @@ class Training:
     # meetings, and the end
 
     @property
-    def _may_meet(self) -> bool:
-        is_behind = self.hurries and self.step < max(self._skips_to, self._lead_step())
+    def _may_sync_model(self) -> bool:
+        is_behind = self.hurries and self.step < max(self._skips_to, self._leading_peer_step())
         return not (self.gossip.has_ended or is_behind or self._world.stop.asked)
 
     def flush(self) -> None:
         """Send the peers this worker's unsent changes, so that all can load the same model."""
-        if self._meetings is not None and self._may_meet:
-            with self._waiting():
+        if self._meetings is not None and self._may_sync_model:
+            with self._timing_peer_wait():
                 self._exchange_progress(at_once=not self._has_just_reported)
                 self._meetings.flush()
 
@@ -477,22 +488,24 @@ class Training:
         return time.perf_counter() < self._told_s + POLL_S and not self.hurries
 
     def look(self, saves: bool, is_likely: bool = True) -> None:
-        """Give the model the common parameters, because the script may test it, or `saves` it."""
+        """Load the workers' averaged parameters before the script evaluates or saves the model."""
         self._is_saved |= saves
-        if self._meetings is not None and self._may_meet:
-            with self._waiting():
+        if self._meetings is not None and self._may_sync_model:
+            with self._timing_peer_wait():
                 self._exchange_progress(at_once=not self._has_just_reported)
                 self._meetings.meet(saves, is_likely)
 
-    def _is_too_late(self) -> bool:
+    def _is_too_late_to_finish(self) -> bool:
         return self.gossip.knows_all and self._parts.is_too_late
 
     def _end_early(self) -> None:
-        """Merge although the script has not made its last step. Raises SystemExit, for exit code 0,
-        if its loop cannot be shortened."""
+        """Do the final model merge before the script's last step, because the run is over.
+
+        Raises SystemExit, for exit code 0, if the script's loop cannot be shortened.
+        """
         self.is_over = True
         print(f"worker {self._world.me}: the run ends at step {self.gossip.steps}", flush=True)
-        self.gossip.idle(max(self.step, self._lead_step()))
+        self.gossip.idle(max(self.step, self._leading_peer_step()))
         self.merge()
         if not (self._loaders.training or self.framework.can_skip):
             print(f"worker {self._world.me}: the rest of the script is skipped", flush=True)
@@ -544,8 +557,10 @@ def _param_groups(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
 
 @contextmanager
 def _keeping_hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[None]:
-    """Keep the settings of the optimizers, such as their rates, while a checkpoint is restored. The
-    script's schedulers begin at its first step."""
+    """Preserve the optimizers' `lr`, `momentum` and `betas` while a checkpoint is restored.
+
+    The script's schedulers start again at its first step.
+    """
     before = [dict(group) for group in _param_groups(optimizers)]
     yield
     for group, settings in zip(_param_groups(optimizers), before, strict=True):

@@ -73,7 +73,7 @@ class DriftTask:
         self._worker.slots.drift(chunk, self._worker.context.time)
 
     def _publish_residual(self) -> None:
-        """Publish the residual that training adds to gradients.
+        """Write the coefficients of the gradient correction to shared memory, for training.
 
         All slots are refreshed at the same time, so that no local step uses a new residual with old
         slots.
@@ -85,7 +85,7 @@ class DriftTask:
 
 
 class KeepAlive:
-    """Handles heartbeats while a communicator does long work; to be called between its slices.
+    """A callback that long computations call regularly, so that heartbeats are still handled.
 
     `now` returns the time, `receive` yields the packets that have arrived, and `send` sends what
     the worker has to say. Packets other than heartbeats are kept in `late` until the work is done.

@@ -112,7 +112,7 @@ class Communicator:
         self._publish_at_s = -math.inf
         self._drift = DriftTask(self.worker, shared)
         self._demand = Demand(self.worker, shared)
-        self._keep_alive = KeepAlive(self.worker, self.now, self._arrived, self._flush)
+        self._keep_alive = KeepAlive(self.worker, self.now, self._received_packets, self._flush)
         self.worker.context.keep_alive = self._keep_alive
 
     # input and output, which `recording` writes down and `replay` replaces
@@ -141,10 +141,10 @@ class Communicator:
         while self.channel.poll(0):
             yield self.channel.recv_bytes()
 
-    def _arrived(self) -> Iterator[Packet]:
+    def _received_packets(self) -> Iterator[Packet]:
         return self.network.arrived()
 
-    def _findings(self) -> list[Finding]:
+    def _connection_events(self) -> list[Finding]:
         return self.network.reconnect()
 
     def _send_packets(self) -> None:
@@ -158,7 +158,7 @@ class Communicator:
         while not self._may_end():
             self.serve(1.0)
         self.worker.close(self.now())
-        self._tell(stats=self.worker.context.stats.as_dict())
+        self._send_to_training(stats=self.worker.context.stats.as_dict())
 
     def serve(self, at_most_s: float) -> None:
         """Do what is due, wait until something happens, and handle what has arrived."""
@@ -172,7 +172,7 @@ class Communicator:
         self._note_new_steps()
         while self._keep_alive.late:
             self.worker.receive(self._keep_alive.late.popleft(), self.now())
-        for packet in self._arrived():
+        for packet in self._received_packets():
             self.worker.receive(packet, self.now())
             self._send_packets()
         self.network.refusals()
@@ -188,7 +188,7 @@ class Communicator:
 
     @property
     def merged(self) -> bool:
-        """Whether all means that this worker took part in are complete at all workers."""
+        """Whether every averaging round that this worker joined has finished at all workers."""
         return all(reduction.closed for reduction in self.worker.reductions.values())
 
     def _do_due_work(self) -> None:
@@ -223,13 +223,13 @@ class Communicator:
     def _handle_messages(self) -> None:
         for message in map(decode, self._messages()):
             if message["do"] == "merge":
-                self._begin_mean(message)
+                self._begin_all_reduce(message)
             elif message["do"] == "taken":
                 self._showing = False
             elif message["do"] == "cut":
                 self._checkpoint()
             elif message["do"] == "progress":
-                self._take_progress(message)
+                self._store_training_progress(message)
             elif message["do"] == "peers":
                 self._send_peer_progress()
             elif message["do"] == "finish":
@@ -238,9 +238,9 @@ class Communicator:
                 self.worker.deferred.run("common", self._send_common_model, self.now())
             elif message["do"] == "flush":
                 self._note_new_steps()
-                self._continuous.sender.flush(message["within_s"])
+                self._continuous_averaging.sender.flush(message["within_s"])
             elif message["do"] == "drop":
-                self._continuous.drop_rest()
+                self._continuous_averaging.drop_rest()
             elif message["do"] == "leave":
                 self._note_new_steps()
                 self._leaving = True
@@ -248,8 +248,8 @@ class Communicator:
             elif message["do"] == "close":
                 self._close_at_s = self.now() + LINGER_S
 
-    def _begin_mean(self, message: dict[str, Any]) -> None:
-        """Begin to take a mean over all workers: of a vector in the message, or of the model."""
+    def _begin_all_reduce(self, message: dict[str, Any]) -> None:
+        """Start an all-reduce that averages the vector in `message`, or else the model."""
         if message["vector"] is None:
             vector = self.shared.state[0]
         else:
@@ -261,7 +261,7 @@ class Communicator:
         self._merges[number] = self.worker.reduce(number, vector, message["weight"], now_s)
         self._send_packets()
 
-    def _take_progress(self, message: dict[str, Any]) -> None:
+    def _store_training_progress(self, message: dict[str, Any]) -> None:
         self.worker.run_progress.training = msgspec.convert(message["training"], Training)
         if message["at_once"]:
             self.worker.membership.send_progress()
@@ -272,48 +272,48 @@ class Communicator:
             me: (peer.state == "dead", peer.epoch, progress.reports.get(me))
             for me, peer in self.worker.peers.items()
         }
-        self._tell(peers=peers, own=progress.report())
+        self._send_to_training(peers=peers, own=progress.report())
 
     @property
-    def _continuous(self) -> ContinuousMeans:
+    def _continuous_averaging(self) -> ContinuousMeans:
         assert isinstance(self.worker.means, ContinuousMeans)
         return self.worker.means
 
     def _send_common_model(self) -> None:
-        self._tell(common=self._continuous.common_model().data)
+        self._send_to_training(common=self._continuous_averaging.common_model().data)
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""
         self._note_new_steps()
         if self.worker.reductions.started:  # since training has asked
-            self._tell(cut=None)
+            self._send_to_training(cut=None)
             return
         self.worker.exchanges.mixing.check(self.shared.state[0])
         if self.worker.context.fatal is not None:  # a restart needs the last finite checkpoint
             raise self.worker.context.fatal
         tree = self.worker.checkpoint(self.now())
         self.shared.cut_step = self.worker.checkpoint_step
-        self._tell(cut=[tree["since"], tree["cut"]])
+        self._send_to_training(cut=[tree["since"], tree["cut"]])
         self.records.keep(tree)
 
     def _report_to_training(self, now_s: float) -> None:
-        """Send the training process what it waits for, and publish the counters."""
+        """Send the training process any pending results, and publish the statistics."""
         if self.worker.context.fatal is not None:
             raise self.worker.context.fatal
         if not self._ready and self.worker.ready:
             self._ready = True
             self.worker.on_ready()
             step = self.worker.run_progress.step_to_join_at()
-            self._tell(ready=True, steps=self.worker.context.clock.steps, step=step)
+            self._send_to_training(ready=True, steps=self.worker.context.clock.steps, step=step)
         if self._has_to_show and self.worker.reductions[0].started:
             self._has_to_show = False
             self._showing = True
-            self._tell(fixed=True)
+            self._send_to_training(fixed=True)
         if isinstance(self.worker.means, ContinuousMeans):
             self.shared.met_step = self.worker.means.met
         if self._leaving and self.worker.departure.done:
             self._leaving = False
-            self._tell(left=self.worker.departure.reached)
+            self._send_to_training(left=self.worker.departure.reached)
         if not self._showing:
             for round, reduction in list(self._merges.items()):
                 if reduction.result is not None and not reduction.void:
@@ -327,7 +327,7 @@ class Communicator:
             self.shared.publish(self.worker.context.stats.as_dict())
             self.shared.publish_progress(self.worker.run_progress)
             self.records.flush()
-            for finding in self._findings():
+            for finding in self._connection_events():
                 finding.tell(self.worker)
             self._log_excluded_workers()
             self._log_drift_correction()
@@ -353,16 +353,19 @@ class Communicator:
             )
 
     def _deliver_mean(self, round: int, result: np.ndarray[Any, Any], reduction: Reduction) -> None:
-        """Hand over a mean: the merged model in the shared state, any other in the message."""
+        """Pass the result of an all-reduce to the training process.
+
+        The merged model goes through shared memory, any other vector in the message.
+        """
         vector = None
         if round == 0:
             with self._lock:
                 copy_in_slices(result, self._keep_alive, out=self.shared.state[0])
         else:
             vector = result.tobytes()
-        self._tell(
+        self._send_to_training(
             merged=round, among=list(reduction.among), weight=reduction.weight, vector=vector
         )
 
-    def _tell(self, **message: Any) -> None:
+    def _send_to_training(self, **message: Any) -> None:
         self.channel.send_bytes(encode(message))

@@ -91,8 +91,10 @@ class Connections:
             tunnels.close()
 
     def check(self, worker: Worker, now_s: float) -> list[Finding]:
-        """Look for silent peers at their next address. Give up peers that never connected if their
-        supervisor says that they will not come."""
+        """Redial silent peers at their next address, and return the connection events.
+
+        Peers that never connected are given up if their supervisor says that they will not come.
+        """
         passed_s = now_s - self._checked_s
         if passed_s < CHECK_S:
             return []
@@ -135,7 +137,7 @@ class Connections:
                 return self._switch_to_relay(worker, peer, now_s)
             return search.start_again(now_s) and self.dial(worker, peer.id, now_s)
         excuse = Finding(peer.id, "excused", silence_s=min(passed_s, 2 * CHECK_S))
-        if self._is_busy(peer):
+        if self._is_busy_local_peer(peer):
             self._busy_s[peer.id] += excuse.silence_s
             self._findings.append(excuse)
         elif self._lacks_relay(peer.id):
@@ -143,9 +145,8 @@ class Connections:
             self._searches[peer.id].heard(now_s)  # keep the route: it works when the relay is back
         return self.dial(worker, peer.id, now_s)
 
-    def _is_busy(self, peer: Peer) -> bool:
-        """Return whether a silent peer is only kept waiting by this machine: its process runs here,
-        and no network is between the two."""
+    def _is_busy_local_peer(self, peer: Peer) -> bool:
+        """Return whether a silent peer is a live process on this machine, and so probably busy."""
         is_here = not self._spec.here or peer.id in self._spec.here
         if not is_here or peer.state != "alive" or self._busy_s[peer.id] > BUSY_S:
             return False
@@ -204,7 +205,7 @@ class Connections:
             return direct if peer < spec.me else []
         if endpoint.outside:
             direct.append(Route(endpoint.outside, key))
-        places = sorted(self._tunnels, key=lambda place: self._rank_of_relay(place, peer))
+        places = sorted(self._tunnels, key=lambda place: self._relay_sort_key(place, peer))
         relayed = [
             Route(self._tunnels[place].address_of(peer), key, relayed=True) for place in places
         ]
@@ -215,8 +216,10 @@ class Connections:
     # relays
 
     def _use_relays(self) -> None:
-        """Connect to all relays of the run. Publish the address from which they see this worker:
-        its port may be open there."""
+        """Connect to the run's relay servers, and publish this worker's address as they see it.
+
+        Peers may be able to reach its port directly at that address.
+        """
         if not self._spec.here:
             return
         relays = self._endpoints.find_relays()
@@ -235,9 +238,11 @@ class Connections:
             self._own = msgspec.structs.replace(self._own, outside=outside)
             self._endpoints.publish(self._spec.me, self._own)
 
-    def _rank_of_relay(self, place: tuple[str, int], peer: int) -> tuple[bool, ...]:
-        """Return a key that sorts the most promising relay first. A peer always waits at its own,
-        but it may not reach ours."""
+    def _relay_sort_key(self, place: tuple[str, int], peer: int) -> tuple[bool, ...]:
+        """Return a sort key that puts first the relay most likely to reach `peer`.
+
+        A peer always listens at its own relay, but it may not reach ours.
+        """
         is_gone = bool(self._tunnels[place].gone_s)
         return is_gone, peer not in self._owners[place], self._is_own_relay(place)
 
@@ -246,8 +251,7 @@ class Connections:
         return self._spec.me in self._owners[place]
 
     def _public_address(self, announced: str) -> str:
-        """Return the address that belongs to HOST or HOST:PORT. Return "" if it is our own, or if
-        there is none."""
+        """Convert HOST or HOST:PORT to a tcp:// address; "" if invalid or this worker's own."""
         found = re.fullmatch(r"(\[[^]]+]|[^:]+)(?::(\d{1,5}))?", announced)
         if found is None:
             return ""
@@ -255,8 +259,10 @@ class Connections:
         return "" if split_address(address) == (self._host, self._port) else address
 
     def _lacks_relay(self, peer: int) -> bool:
-        """Return whether a peer may be silent only because the relays are gone for a while. Those
-        of the two machines themselves do not count: if the peer's is gone, so is the peer."""
+        """Return whether a recent outage of the relay servers may explain a peer's silence.
+
+        Relays on the two machines themselves do not count: if the peer's is gone, so is the peer.
+        """
         ends = {self._spec.me, peer}
         gone_s = [
             each.gone_s

@@ -32,7 +32,7 @@ PAUSE = 2.0
 
 
 class Demand(Handover):
-    """Asks training, through the `shared` state, for the parameters that `worker` will use."""
+    """Asks the training process to copy parameters to shared memory when they are needed."""
 
     def __init__(self, worker: Worker, shared: SharedState) -> None:
         self._worker = worker
@@ -66,7 +66,7 @@ class Demand(Handover):
         return bool(((self._shared.copied[part] < under_way) & (under_way <= step)).any())
 
     def plan(self) -> None:
-        """Ask for the whole model at the end of the last step before its next planned use."""
+        """Tell the training process after which step to next copy the model to shared memory."""
         worker = self._worker
         system = worker.slots.system
         time = worker.context.time
@@ -81,8 +81,10 @@ class Demand(Handover):
         self._shared.earlier.before_change(chunk, MIXED if mixed else DRIFTED)
 
     def _before_use(self, chunk: int, wait: bool) -> None:
-        """Ask for the latest parameters of `chunk` if they are old. With `wait`, raise Busy until
-        training has copied them, or could have."""
+        """Request a fresh copy of a parameter chunk from the training process, if it is stale.
+
+        With `wait`, raise Busy until the copy has arrived or is overdue.
+        """
         shared = self._shared
         steps = shared.steps
         age = steps - int(shared.copied[chunk])
@@ -94,7 +96,7 @@ class Demand(Handover):
                 shared.wanted[:] = steps + 1
             if steps < shared.wanted[chunk] + delay and not self._is_step_overdue():
                 raise Busy
-        self._count_use(steps)
+        self._count_chunk_use(steps)
         ahead = slice(chunk + 1, chunk + 1 + (1 + delay) * (self._used + self._used_before))
         will_be_old = shared.copied[ahead] <= steps - MAX_AGE
         shared.wanted[ahead][will_be_old] = steps + 1
@@ -104,7 +106,7 @@ class Demand(Handover):
         context = self._worker.context
         return context.now_s > self._shared.stepped_s + PAUSE * context.clock.step_s
 
-    def _count_use(self, steps: int) -> None:
+    def _count_chunk_use(self, steps: int) -> None:
         if steps != self._step:
             self._used_before = self._used if steps == self._step + 1 else 0
             self._used = 0

@@ -31,8 +31,10 @@ BATCH = 8
 
 
 class Network:
-    """Sends and receives the messages of the worker that `spec` describes, whose parameters are
-    `state`. Set `worker` before anything is sent."""
+    """Sends and receives one worker's messages, over sockets and shared memory.
+
+    `state` holds the worker's parameters. Set `worker` before anything is sent.
+    """
 
     worker: Worker
 
@@ -108,8 +110,7 @@ class Network:
                 self.worker.membership.on_refusal(refusal.by, refusal.why, final)
 
     def reconnect(self) -> list[Finding]:
-        """Keep this worker connected to its peers, and return what it has to learn about them.
-        Call it often."""
+        """Redial silent peers, and return the new connection events. Call it often."""
         return self._connections.check(self.worker, self._now())
 
     def close(self) -> None:
@@ -164,8 +165,10 @@ class Network:
         return packet
 
     def _refuse_message(self, arrival: Arrival, error: PeerRefused) -> None:
-        """Handle a message of another run or version, or with a wrong key. If we connected to its
-        sender, our own configuration is wrong; otherwise we tell the sender."""
+        """Reject a message from another run or protocol version, or with a wrong key.
+
+        If we connected to its sender, our own configuration is wrong; otherwise we tell the sender.
+        """
         if arrival.dialled is not None:
             self.worker.membership.on_refusal(arrival.dialled, str(error))
             return
@@ -177,7 +180,7 @@ class Network:
         self._sockets.answer(arrival.route, frames.encode(Packet(refusal), self._spec.settings.run))
 
     def _refuse_key(self, why: str) -> None:
-        """Count a refused key; the first ones are also written to the trace."""
+        """Count a failed authentication, and write the first few to the trace."""
         stats = self.worker.context.stats
         stats.refused_keys += 1
         if stats.refused_keys <= MAX_TRACED_REFUSALS:

@@ -35,7 +35,7 @@ class Route(NamedTuple):
 
 @dataclass
 class Search:
-    """The search for the address of one peer."""
+    """Tries the possible addresses of one peer in turn, until the peer answers."""
 
     route: Route | None = None
     """the latest one that was tried"""
@@ -50,8 +50,7 @@ class Search:
         self._rounds = 0
 
     def next_relayed(self, now_s: float, routes: Sequence[Route]) -> Route | None:
-        """Return the next route through a relay, because the present one does not carry payloads.
-        Return None if there is none."""
+        """Switch to the next route through a relay server and return it; None if there is none."""
         position = routes.index(self.route) + 1 if self.route in routes else 0
         for route in (*routes[position:], *routes[:position]):
             if route.relayed:
@@ -62,8 +61,7 @@ class Search:
         return None
 
     def start_again(self, now_s: float) -> bool:
-        """Return whether to look for a direct route, although the relay works. If so, `next` begins
-        with the first one."""
+        """Restart the search for a direct route to a relayed peer if due; return True if so."""
         if now_s < self._again_at_s:
             return False
         self._again_at_s = math.inf

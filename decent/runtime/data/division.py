@@ -110,7 +110,7 @@ class Division:
         self.reset()
 
     def reset(self) -> None:
-        """Prepare for a new training."""
+        """Reset the epoch counters and the sample assignment for a new training."""
         self._source = SampleSource.OWN_LANE
         if self._pass is PassState.TRAINING:
             self._pass = PassState.OPEN
@@ -162,8 +162,10 @@ class Division:
         return Pace.UNEVEN if self._is_uneven else Pace.EVEN
 
     def epochs_in(self, planned: int) -> int:
-        """Return how many epochs the `planned` steps are; 0 if that is no whole number. Call this
-        at the first step."""
+        """Convert `planned` steps to epochs; return 0 if they are not a whole number of epochs.
+
+        Call this at the first step.
+        """
         exact = self.data.batches / self.unused
         for steps in (math.ceil(exact), math.floor(exact), exact):
             if steps and planned == int(round(planned / steps) * steps):
@@ -183,7 +185,7 @@ class Division:
         return epoch * (self._run.planned or 0) // self.epochs
 
     def _samples_left(self, epoch: int) -> int:
-        """Return the samples that this worker has until the end of `epoch`."""
+        """Count this worker's unused samples up to and including `epoch`."""
         return self.leases.left(epoch, self.leases.me)
 
     # one pass
@@ -225,7 +227,7 @@ class Division:
                     count += 1
                     self.unused += 1
                     yield batch
-                    if self._is_left_behind():
+                    if self._is_epoch_overtaken():
                         return
                 if not (self.is_leased and self._has_more_samples()):
                     return
@@ -272,9 +274,11 @@ class Division:
             self._run.skip_to(self._first_step_of(epoch))
         self.epoch = epoch
 
-    def _is_left_behind(self) -> bool:
-        """Return whether the run has left this epoch: at a deadline, or because workers with other
-        data are faster."""
+    def _is_epoch_overtaken(self) -> bool:
+        """Return whether to cut this epoch short, because the run has ended or moved past it.
+
+        That happens at a deadline, or if workers with other data are faster.
+        """
         if self.pace is Pace.FREE or self.unused:
             return False
         has_skipped = self._run.skip()
@@ -285,7 +289,7 @@ class Division:
         return self._run.is_over or self._run.step > end or (has_skipped and self._run.step == end)
 
     def _has_more_samples(self) -> bool:
-        """Return whether this pass has further samples, after the loader has ended."""
+        """Return whether this worker has gained more samples since its loader ran out."""
         if self._pass is PassState.OPEN and self.unused > max(1, self._batches_in_step):
             return False  # it is no pass of training
         self._pass = PassState.TRAINING
@@ -332,8 +336,10 @@ class Division:
     # between two steps
 
     def on_step(self, step: float) -> float:
-        """Note that the latest batches have led to a step. Return by how much the run's `step`
-        advances: so that it reaches the end of the epoch with this worker's last samples."""
+        """Mark a step's samples as used, and return how far the run's global step advances.
+
+        The global step reaches the end of the epoch with this worker's last samples.
+        """
         batches = self.unused
         self.unused = 0
         if self._pass is PassState.OPEN:
@@ -346,7 +352,10 @@ class Division:
         return max(0.0, self._first_step_of(self.epoch + 1) - step) / own_steps
 
     def reading(self) -> m.Reading:
-        """Return the report on sample ownership for peers, cut to the earliest epochs if long."""
+        """Return the message that tells peers which worker owns which samples.
+
+        A long list is truncated to the earliest epochs.
+        """
         leases = sorted(self.leases.table, key=lambda each: self.leases.locate(each.start))
         told = tuple(leases[: m.MAX_LEASES])
         return m.Reading(

@@ -65,7 +65,7 @@ class Leases:
         self._taken: deque[range] = deque()  # by the loader, and not used yet
 
     def merge(self, leases: Iterable[Lease]) -> None:
-        """Take the entries of another table that are newer."""
+        """Merge a peer's sample ownership entries into ours; the newer version wins."""
         known = {*self.table}
         for lease in leases:
             if lease not in known:
@@ -100,7 +100,7 @@ class Leases:
 
         Reserved samples are not given away. The range is empty if none is left up to `epoch`.
         """
-        free = min(self._unreserved_ranges(epoch), key=self._age_order, default=range(0))
+        free = min(self._unreserved_ranges(epoch), key=self._oldest_first_key, default=range(0))
         places = free[:most]
         if places:
             self._taken.append(places)
@@ -158,7 +158,9 @@ class Leases:
 
     def _give_away(self, epoch: int, count: int, owner: Owner) -> None:
         """Hand `count` of this worker's samples to `owner`, the latest first."""
-        for free in sorted(self._unreserved_ranges(epoch), key=self._age_order, reverse=True):
+        for free in sorted(
+            self._unreserved_ranges(epoch), key=self._oldest_first_key, reverse=True
+        ):
             if count > 0:
                 self._change_owner(free[-count:], owner)
                 count -= len(free)
@@ -193,12 +195,12 @@ class Leases:
             if start < lease.stop:
                 yield range(start, lease.stop)
 
-    def _age_order(self, places: range) -> tuple[int, bool]:
+    def _oldest_first_key(self, places: range) -> tuple[int, bool]:
         epoch, lane, _ = self.locate(places.start)
         return epoch, lane != self.me.worker
 
     def _merge_lease(self, new: Lease) -> None:
-        """Enter a lease wherever it is newer than the table."""
+        """Apply the ownership entry `new` to all sample ranges that have an older entry."""
         table: list[Lease] = []
         for old in self.table:
             start, stop = max(old.start, new.start), min(old.stop, new.stop)

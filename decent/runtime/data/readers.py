@@ -59,7 +59,7 @@ class Share:
 
     @property
     def position(self) -> Position | None:
-        """Where training is in these data; None if they are not known to be used for it."""
+        """The epoch and batch that training has reached in this shard; None if unknown."""
         return None if self.reader is None else self.reader.position
 
     def read(self) -> int:
@@ -139,7 +139,7 @@ class Readers:
                 reader.continues = False
 
     def training_share(self) -> Share | None:
-        """Return the data on which the script trains; the largest if no loader shows which."""
+        """Return the data shard that the script trains on; in doubt, that of the largest set."""
         return max(self.shares, key=lambda each: (bool(each.position), each.samples), default=None)
 
     def positions(self) -> list[Any]:
@@ -190,11 +190,11 @@ class Reader:
         """how many passes were complete when this process began; None: not known yet"""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy in another process has no reader, because it is not read for training."""
+        """Pickle as None, because copies in other processes do not track the training position."""
         return type(None), ()
 
     def restore(self, position: Position | None) -> None:
-        """Continue at this position with the next pass for training."""
+        """Make the next training iteration resume at the saved `position`."""
         self.continues = position is not None
         if position is not None:
             self.position = position
@@ -208,7 +208,7 @@ class Reader:
         return number + self._shift
 
     def before_pass(self, division: Division) -> None:
-        """Note that the loader with this `division` is about to be read for training."""
+        """Notify the run's progress tracker that a loader is about to start a training epoch."""
         self._readers.before_pass(division)
 
     def _is_epoch_complete(self) -> bool:

@@ -42,7 +42,7 @@ FRAMEWORKS = {
 
 
 def names_of_decent(world: World) -> set[str]:
-    """Return the names that the user's code uses, if it imports decent; otherwise none."""
+    """Return all global names and attributes in the user's code; empty unless it imports decent."""
     files = {*find_modules(world.config).values()}
     if world.config.script.file is not None:
         files.add(Path(world.config.script.file))
@@ -66,7 +66,7 @@ def names_in(file: Path) -> set[str]:
 def attach(world: World) -> Script | None:
     """Observe the script from now on, unless it has a Gossip of its own."""
     if world.is_baseline:
-        _protect_results(world)
+        _isolate_script_output(world)
     names = names_of_decent(world)
     if "Gossip" in names:
         return None
@@ -88,8 +88,8 @@ def attach(world: World) -> Script | None:
     return script
 
 
-def _protect_results(world: World) -> None:
-    """Let the script write into this worker's folder, and upload nothing."""
+def _isolate_script_output(world: World) -> None:
+    """Redirect the script's file writes to this worker's folder, and disable uploads."""
     assert world.folder is not None
     hidden = RunFolder(world.folder).worker(world.me).hidden
     OwnFiles(wait=lambda: None).begin(world.folder, hidden, is_main=False)
@@ -112,8 +112,10 @@ def _refuse_several_processes(world: World, *_: Any) -> None:
 
 @contextmanager
 def trying_parts(world: World, script: Script | None) -> Iterator[None]:
-    """Let the launcher start this worker again with whole batches, if the script fails at its first
-    smaller ones. Nothing is saved then, and the peers take this worker for killed."""
+    """Ask for a restart with full-size batches if the script crashes on its first split batches.
+
+    Nothing is saved then, and the peers treat this worker as killed.
+    """
     try:
         yield
     except Exception as error:

@@ -60,8 +60,10 @@ NO_PROCESS_GROUP = "MASTER_ADDR expected", "process group has not been initializ
 
 
 def run(here: World) -> int:
-    """Do a worker's part of a run, and return the exit code. If it fails, report the type and text
-    of the error; the type is empty if the error is not one of decent's."""
+    """Run this worker's script or task, report any error, and return the exit code.
+
+    The reported type is empty if the error is not one of decent's.
+    """
     torch.set_num_threads(here.config.runtime.threads)
     set_blas_threads(here.config.runtime.threads)
     world.set_current(here)
@@ -200,7 +202,7 @@ def _hide_secrets_in_output(arguments: Sequence[str]) -> None:
 
 @contextlib.contextmanager
 def _explaining_missing_group(here: World) -> Iterator[None]:
-    """Say what to do if the script misses a process group, which it expects because of RANK."""
+    """Turn torch's error about a missing process group into a ConfigError with a remedy."""
     try:
         yield
     except ValueError as error:

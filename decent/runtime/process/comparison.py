@@ -44,8 +44,9 @@ class ModelComparison:
         self._own = to_vector(self._trainer.model)
 
     def compare(self, gossip: Gossip) -> dict[str, float]:
-        """Record the losses of all models on the held-out data of all workers. All merged workers
-        have to call it.
+        """Evaluate the initial, per-worker and merged models on every worker's held-out data.
+
+        All merged workers have to call it.
 
         Return the loss of the merged model as a metric; nothing if there are no held-out data.
         """
@@ -79,8 +80,11 @@ class ModelComparison:
         return {"loss": merged_loss(held_out)}
 
     def _parameters_of_all(self, gossip: Gossip) -> Iterator[Vector | None]:
-        """Yield the parameters of all models in the order of `held_out.model_names`, the merged one
-        last; None for that of a worker that has failed since the merge."""
+        """Yield the parameters of the initial model, each worker's model and the merged model.
+
+        The order is that of `held_out.model_names`. A worker that has failed since the merge gives
+        None.
+        """
         merged = to_vector(self._trainer.model)
         yield self._initial
         for worker in gossip.merged_among:

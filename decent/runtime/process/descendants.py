@@ -39,11 +39,11 @@ def share_world(here: World, assignment: Assignment, pipe: Connection) -> World:
             return prepare(name)
         return {
             **prepare(name),
-            "decent": _CallOnUnpickle(_begin_spawned, assignment, connection(), shared),
+            "decent": _CallOnUnpickle(_init_spawned_child, assignment, connection(), shared),
         }
 
     spawn.get_preparation_data = prepare_with_world
-    children.after_fork(partial(_begin_forked, pipe))
+    children.after_fork(partial(_init_forked_child, pipe))
     here.stop.pass_on = partial(_pass_signal_on, shared)
     return replace(here, before_gossip=partial(_become_trainer, shared))
 
@@ -58,20 +58,23 @@ class _CallOnUnpickle:
         return self._call
 
 
-def _begin_spawned(assignment: Assignment, connection: socket.socket, shared: Any) -> None:
+def _init_spawned_child(assignment: Assignment, connection: socket.socket, shared: Any) -> None:
     here = World(**assignment, before_gossip=partial(_become_trainer, shared))
     world.set_current(reports.connected(here, Channel(connection)))
     attaching.attach(world.here())
 
 
-def _begin_forked(pipe: Connection) -> None:
+def _init_forked_child(pipe: Connection) -> None:
     here = world.here()
     if not here.is_training:
         world.set_current(reports.connected(replace(here, lock=None, stop=Stop()), pipe))
 
 
 def _become_trainer(shared: Any, here: World) -> None:
-    """Make this process the one that trains, and let it know the trainings of the others."""
+    """Register this process as the one that trains, among the script's processes.
+
+    It continues their count of trainings.
+    """
     while len(here.phases) < shared[TRAININGS]:
         here.phases.append(Phase(len(here.phases) + 1, ended=True))
     shared[TRAININGS] = len(here.phases) + 1

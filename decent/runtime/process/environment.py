@@ -44,7 +44,7 @@ def set_environment(world: World, is_attached: bool = False) -> None:
         _expose_ranks_on_demand(variables, world.asked_for_rank)
     elif world.config.runtime.ranks:
         os.environ.update(variables)
-        sys.meta_path.insert(0, _OnImport(partial(_hide_ranks, variables)))
+        sys.meta_path.insert(0, _ImportCallback(partial(_hide_ranks, variables)))
 
 
 def _expose_ranks_on_demand(variables: Mapping[str, str], asked: list[str]) -> None:
@@ -91,8 +91,8 @@ def _torchrun_variables(rank: int, size: int, here: Sequence[int]) -> dict[str, 
     return dict(zip(RANK_VARIABLES, map(str, values), strict=True))
 
 
-class _OnImport(MetaPathFinder):
-    """Calls a function with the name of the first of the `LIBRARIES` that is imported."""
+class _ImportCallback(MetaPathFinder):
+    """An import hook that runs a callback when one of the `LIBRARIES` is first imported."""
 
     def __init__(self, call: Callable[[str], None]) -> None:
         self._call = call

@@ -36,9 +36,9 @@ def replace_launchers() -> None:
     after_import(LAUNCHER_MODULES, _replace_launcher)
     system: Any = os
     module: Any = subprocess
-    module.run = partial(_run, subprocess.run)
-    module.call = partial(_call, subprocess.call)
-    system.execvpe = partial(_execute, os.execvpe)
+    module.run = partial(_patched_subprocess_run, subprocess.run)
+    module.call = partial(_patched_subprocess_call, subprocess.call)
+    system.execvpe = partial(_patched_exec, os.execvpe)
 
 
 def _replace_launcher(module: ModuleType) -> None:
@@ -80,7 +80,7 @@ def _run_launched(options: Any, variables: Mapping[str, str]) -> None:
     _run_in_process(script, variables)
 
 
-def _run(run: Callable[..., Any], *given: Any, **options: Any) -> Any:
+def _patched_subprocess_run(run: Callable[..., Any], *given: Any, **options: Any) -> Any:
     code = _try_in_process(given, options)
     if code is None:
         return run(*given, **options)
@@ -90,12 +90,14 @@ def _run(run: Callable[..., Any], *given: Any, **options: Any) -> Any:
     return done
 
 
-def _call(call: Callable[..., int], *given: Any, **options: Any) -> int:
+def _patched_subprocess_call(call: Callable[..., int], *given: Any, **options: Any) -> int:
     code = _try_in_process(given, options)
     return call(*given, **options) if code is None else code
 
 
-def _execute(execute: Callable[..., Any], file: str, words: Sequence[str], variables: Any) -> None:
+def _patched_exec(
+    execute: Callable[..., Any], file: str, words: Sequence[str], variables: Any
+) -> None:
     code = _try_in_process([words], {"env": variables})
     if code is None:
         execute(file, words, variables)
@@ -103,8 +105,10 @@ def _execute(execute: Callable[..., Any], file: str, words: Sequence[str], varia
 
 
 def _try_in_process(given: Sequence[Any], options: Mapping[str, Any]) -> int | None:
-    """Run the program of a call of `subprocess` here if it is the training, and return its exit
-    code. Otherwise return None."""
+    """Run a `subprocess` command in this process, if it starts the training script.
+
+    Return its exit code, or None for any other command.
+    """
     is_plain = PLAIN_OPTIONS.issuperset(name for name, value in options.items() if value)
     in_main_thread = threading.current_thread() is threading.main_thread()
     if not (is_plain and in_main_thread and len(given) == 1 and isinstance(given[0], list | tuple)):

@@ -17,8 +17,10 @@ MOST = 10_000
 
 
 def observe(notes: Path) -> None:
-    """Add a line to `notes`, if that file exists, for each file that Python reads from
-    now on. Of a library, one module is enough."""
+    """Log the files that Python reads from now on to the file `notes`, if that exists.
+
+    Only one module of each library is logged.
+    """
     if not notes.exists():
         return
     descriptor = os.open(notes, os.O_WRONLY | os.O_APPEND)

@@ -61,7 +61,7 @@ def be_main_process() -> None:
 
 
 def show_error(error: BaseException) -> None:
-    """Print the traceback of an error, or do with it what the script has chosen."""
+    """Report an uncaught exception through `sys.excepthook`, which the script may have set."""
     sys.excepthook(type(error), error, error.__traceback__)
 
 

@@ -26,7 +26,9 @@ POLL_S = 1.0
 
 @contextmanager
 def other_ranks(world: World, main: Main) -> Iterator[None]:
-    """Run `main(rank - 1, assignment)` in a process for each other rank while rank 0 is inside.
+    """Run this worker's other ranks in child processes during the block; the caller is rank 0.
+
+    Each runs `main(rank - 1, assignment)`.
 
     If the block ends without an error, it waits for the other ranks; otherwise it ends them.
     """

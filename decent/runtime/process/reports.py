@@ -40,8 +40,10 @@ def connected(here: World, pipe: Connection) -> World:
 
 
 def send_status(pipe: Connection, status: Status) -> None:
-    """Send a status to the supervisor. If it does not read now, because it is suspended or starts
-    further workers, wait for it with an important status, and drop any other."""
+    """Send a status to the supervisor. If the pipe is full, drop it unless it is important.
+
+    The supervisor does not read while it is suspended or starts further workers.
+    """
     important = IMPORTANT & status.keys() or status.get("state") == AWAITED
     if important or has_room(pipe):
         pipe.send(status)

@@ -8,8 +8,7 @@ from decent.worker import Packet
 
 
 class ReplayEnded(Exception):
-    """The replay ends here for this worker: the moment to stop at was reached, or another worker
-    has failed."""
+    """Raised to stop a worker's replay, at the requested point or after another worker failed."""
 
 
 class Mailbox:
@@ -43,8 +42,10 @@ class Mailbox:
         self.error = self.error or error
 
     def take(self, me: int, mark: int) -> Packet | None:
-        """Wait for the packet with this mark, and return it. Return None if all workers wait, so
-        that none can send it. Raises ReplayEnded."""
+        """Wait for the packet with the fingerprint `mark`, and return it; None on a deadlock.
+
+        Raises ReplayEnded if the replay has ended.
+        """
         self._awaited[me] = mark
         while self.ended or mark not in self._sent:
             if self.ended:

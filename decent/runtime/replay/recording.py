@@ -89,7 +89,7 @@ def sent(packet: Packet) -> Line:
 
 
 def same_message(line: Line, recorded: Line) -> bool:
-    """Return whether two lines describe the same message, apart from its values."""
+    """Return whether two recorded events describe the same message, ignoring its fingerprint."""
     return line[:2] == recorded[:2] and line[3:] == recorded[3:]
 
 
@@ -119,13 +119,13 @@ class RecordedCommunicator(Communicator):
             self.records.tape(["word", message])
             yield message
 
-    def _arrived(self) -> Iterator[Packet]:
-        for packet in super()._arrived():
+    def _received_packets(self) -> Iterator[Packet]:
+        for packet in super()._received_packets():
             self.records.tape(["in", packet.message.src, frames.fingerprint(packet)])
             yield packet
 
-    def _findings(self) -> list[Finding]:
-        findings = super()._findings()
+    def _connection_events(self) -> list[Finding]:
+        findings = super()._connection_events()
         for finding in findings:
             self.records.tape(["found", *finding])
         return findings
@@ -165,7 +165,7 @@ class Tape:
             self.advance()
 
     def as_recorded(self, spec: Spec) -> Spec:
-        """Return `spec` for a worker that follows the protocol of this recording."""
+        """Return the worker settings `spec`, adapted to the recording's protocol version."""
         dynamics = spec.dynamics
         limits = replace(spec.settings.limits, **self._limits)
         if self._protocol is not None:
@@ -174,7 +174,7 @@ class Tape:
         return replace(spec, settings=replace(spec.settings, limits=limits), dynamics=dynamics)
 
     def line_of(self, packet: Packet) -> Line:
-        """Return the line that this recording has for `packet`, if that was sent next."""
+        """Return the entry for sending `packet`, as the recording's protocol version writes it."""
         line = sent(packet)
         if self._protocol is None:
             return line
@@ -192,7 +192,7 @@ class Tape:
 
 
 class RecordedLock(ChunkLock):
-    """Records each time that the shared state is locked, or cannot be."""
+    """A lock on the shared memory that records each attempt to acquire it, for a replay."""
 
     def __init__(self, shared: SharedState, tape: Journal) -> None:
         super().__init__(shared.fd)

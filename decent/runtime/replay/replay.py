@@ -91,7 +91,7 @@ def replay(run: Path, config: Config, until: Until | None = None) -> list[Replay
 def _replay_workers(
     run: Path, config: Config, until: Until | None, exact: bool, disturbed: bool = False
 ) -> list[Replayed]:
-    """Return the workers of the run, at its end or at the moment `until`."""
+    """Replay each worker in a thread, to the end or to `until`, and return the workers."""
     n = config.make_topology().n
     mailbox = Mailbox(n)
     workers = []
@@ -116,7 +116,7 @@ def _replay_workers(
 
 
 def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
-    """Raise RuntimeFault for a model that is further from the run's than rounding explains.
+    """Raise RuntimeFault if a replayed model differs from the original by more than rounding.
 
     Another last bit can make a lossy codec round a value the other way, so its error is tolerated.
     In long runs tiny differences grow. So if a model is further away, the run is repeated with
@@ -133,13 +133,13 @@ def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
             if not off <= max(tolerance, MARGIN * each.rounding):  # also if it is NaN
                 raise RuntimeFault(
                     f"the first difference is at worker {each.spec.me}, at its end: its model "
-                    f"differs from {path} by {off:.1e} of its size, and other rounding alone "
-                    f"causes {each.rounding:.1e}"
+                    f"differs from {path} by {off:.1e} (relative), but rounding errors "
+                    f"explain only {each.rounding:.1e}"
                 )
 
 
 def recorded_on(run: Path) -> list[dict[str, str]]:
-    """Return the distinct kinds of machines that the workers of `run` name, if any."""
+    """Return the distinct hardware and software environments in which `run` was recorded."""
     found: list[dict[str, str]] = []
     for worker in RunFolder(run).existing_workers():
         if not worker.result.exists():
@@ -217,12 +217,12 @@ class Replayed(Communicator):
         """Return the next line of the recording, which has to be of one of these kinds."""
         line = self.tape.next
         if line[0] not in kinds:
-            raise self._difference_to([kinds[0]])
+            raise self._unexpected_event_error([kinds[0]])
         self.tape.advance()
         return line
 
-    def _difference_to(self, line: Line) -> Exception:
-        """Return the error for doing what `line` says, while the recording has another line."""
+    def _unexpected_event_error(self, line: Line) -> Exception:
+        """Return the exception for a replayed event, `line`, that diverges from the recording."""
         if self.tape.next[0] == "stop":
             return EOFError()
         if self.tape.next[0] == "cut":
@@ -242,8 +242,8 @@ class Replayed(Communicator):
         where = f"worker {self.spec.me}, step {self.worker.context.clock.steps}, {self.now_s:.3f} s"
         return RuntimeFault(f"the first difference is at {where}: {what}")
 
-    def _end_here(self) -> None:
-        """End the replay at the moment that was asked for, with the model that peers see."""
+    def _stop_replay(self) -> None:
+        """Stop the replay at all workers, and load the shared parameter vector into the model."""
         self.training.model_sync.copy_to_model()
         self._mailbox.end()
         raise ReplayEnded
@@ -263,7 +263,7 @@ class Replayed(Communicator):
         self.now_s = float(self.take("s")[1])
         if self.now_s >= self._until.at_s:
             self.train(self.worker.context.clock.steps * self.training.locks_per_step)
-            self._end_here()
+            self._stop_replay()
         return self.now_s
 
     def _steps_done(self) -> tuple[int, float]:
@@ -274,7 +274,7 @@ class Replayed(Communicator):
         while self.tape.next[0] == "word":
             yield b64decode(self.take("word")[1])
 
-    def _arrived(self) -> Iterator[Packet]:
+    def _received_packets(self) -> Iterator[Packet]:
         while self.tape.next[0] == "in":
             _, peer, mark = self.tape.next
             packet = self._mailbox.take(self.spec.me, mark)
@@ -285,7 +285,7 @@ class Replayed(Communicator):
             self.tape.advance()
             yield packet
 
-    def _findings(self) -> list[Finding]:
+    def _connection_events(self) -> list[Finding]:
         self.now()  # the real network reads the clock, and the recording has that
         findings = []
         while self.tape.next[0] == "found":
@@ -296,7 +296,7 @@ class Replayed(Communicator):
         """Replay training until it has locked the shared state `locks` times in total."""
         for steps in self.training.proceed(locks):
             if steps >= self._until.steps:
-                self._end_here()
+                self._stop_replay()
 
     # output, which is compared with the recording
 
@@ -307,7 +307,7 @@ class Replayed(Communicator):
             recorded = self.tape.next
             if line != recorded:
                 if self._exact or packet.payload is None or not same_message(line, recorded):
-                    raise self._difference_to(line)
+                    raise self._unexpected_event_error(line)
                 self.rounded += 1
             self.tape.advance()
             encoded = [bytes(frame) for frame in frames.encode(packet, "")]
@@ -317,7 +317,7 @@ class Replayed(Communicator):
             )
         self.worker.outbox.clear()
 
-    def _tell(self, **message: Any) -> None:
+    def _send_to_training(self, **message: Any) -> None:
         """Compare this worker's final model, and the merged one, with the recorded run's files."""
         if "fixed" in message:
             self._compare_model(RunFolder(self._run).worker(self.spec.me).model)
@@ -340,7 +340,7 @@ class Replayed(Communicator):
 
     @property
     def distance(self) -> float:
-        """The largest distance of its models from the run's; infinite if one is not finite."""
+        """The largest relative distance between a replayed model and its original; NaN gives ∞."""
         known = [off if math.isfinite(off) else math.inf for off in self.distances.values()]
         return max(known, default=0.0)
 
@@ -353,13 +353,13 @@ class Replayed(Communicator):
 
 
 class ReplayedLock(ChunkLock):
-    """Locks the shared state when the communicator has locked it in the run."""
+    """A lock whose attempts succeed or fail exactly as they did in the recorded run."""
 
     def __init__(self, worker: Replayed) -> None:
         super().__init__(worker.shared.fd)
         self._worker = worker
 
-    def _taken(self) -> bool:
+    def _try_acquire(self) -> bool:
         kind, *locks = self._worker.take("turn", "busy")
         if kind == "busy":
             raise Busy

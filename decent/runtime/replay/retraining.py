@@ -37,8 +37,10 @@ class Training:
         self._disturbance = torch.Generator().manual_seed(me) if disturbed else None
 
     def begin(self, shared: SharedState, residual: bool) -> None:
-        """Move the parameters to the shared state. `residual`: the dynamics adds a residual to the
-        gradients, and training locks the state for that once more in each step."""
+        """Connect the model's parameters to the communicator's shared memory.
+
+        With `residual`, each step takes the lock once more, to add a correction to the gradients.
+        """
         self._shared = shared
         self._locked = 0  # how often training has locked the state
         self.locks_per_step = 2 if residual else 1
@@ -48,8 +50,7 @@ class Training:
             self.trainer.optimizer.register_step_pre_hook(self._add_residual_to_gradients)
 
     def proceed(self, count: int) -> Iterator[int]:
-        """Train until training has locked the state `count` times; yield the steps done after each
-        exchange of changes with the shared state."""
+        """Replay training up to lock acquisition `count`, yielding the step count at each sync."""
         while self._locked < count:
             self._locked += 1
             trains = self.trainer.steps < self._steps
@@ -71,7 +72,7 @@ class Training:
         add_residual(self.model_sync.parameters.values(), self.layout.parts(state), residual)
 
     def _perturb_last_bits(self, generator: torch.Generator) -> None:
-        """Change each parameter to the next larger or smaller number, as other rounding might."""
+        """Move each parameter to a random adjacent float, to simulate different rounding."""
         for parameter in self.trainer.model.parameters():
             up = torch.rand(parameter.shape, generator=generator) < 0.5
             towards = torch.where(up, math.inf, -math.inf).to(parameter.dtype)

@@ -63,12 +63,12 @@ class Checkpoints:
 
     @property
     def published(self) -> Path:
-        """The list of checkpoints for machines that cannot read this folder."""
+        """The path of the file that lists this worker's checkpoints for other machines."""
         return RunFolder(self.run).worker(self.me).checkpoint_list
 
     @property
     def parts(self) -> list[Part]:
-        """The parts of a complete checkpoint."""
+        """The kinds of files that make up a checkpoint: "training", and "gossip" with peers."""
         if self.workers > 1:
             return ["gossip", "training"]
         return ["training"]
@@ -78,7 +78,10 @@ class Checkpoints:
         return self.home / f"{span.since:08d}-{span.cut:08d}.{SUFFIX[part]}"
 
     def find(self, span: Span, part: Part) -> Path | None:
-        """Return the file of a part, whichever version wrote it; None if it is not complete."""
+        """Return the path of one file of checkpoint `span`; None if missing or incomplete.
+
+        Files in older formats are found too.
+        """
         path = self.path(span, part)
         if path.exists() and digests.digest_path(path).exists():
             return path
@@ -97,7 +100,7 @@ class Checkpoints:
             if not self.published.exists():
                 return []
             return [Span(*each) for each in read_stored(self.published, "checkpoints")["spans"]]
-        found = {_span_in(path.name) for path in self.home.glob("*-*.*")} - {None}
+        found = {_checkpoint_of_file(path.name) for path in self.home.glob("*-*.*")} - {None}
         return sorted(
             span for span in found if span and all(self.find(span, part) for part in self.parts)
         )
@@ -146,7 +149,7 @@ class Checkpoints:
     def discard(self, after: int) -> None:
         """Remove the checkpoints with a higher number than `after`, and temporary files."""
         for path in [*self.home.glob("*-*.*"), *self.home.glob(".*")]:
-            span = _span_in(path.name)
+            span = _checkpoint_of_file(path.name)
             if span is None or span.cut > after:
                 path.unlink(missing_ok=True)
 
@@ -171,7 +174,7 @@ class Checkpoints:
         self.tell(self.spans())
 
 
-def _span_in(name: str) -> Span | None:
+def _checkpoint_of_file(name: str) -> Span | None:
     """Return the checkpoint that a file name belongs to, or None."""
     found = re.match(r"(\d+)-(\d+)\.", name)
     return Span(int(found[1]), int(found[2])) if found else None

@@ -50,7 +50,7 @@ MAIN = "decent.runtime.process.communicator_main:main"
 
 @dataclass(frozen=True)
 class Spec:
-    """Everything that a communicator has to know about its worker."""
+    """The configuration of a communicator process: worker id, topology, schedule and settings."""
 
     me: int
     topology: Topology
@@ -83,8 +83,7 @@ class Spec:
         return kept_chunks(self.ledger, self.settings.seed, self.values, self.settings.limits.chunk)
 
     def shared_state(self, fd: int | None = None) -> SharedState:
-        """Return the memory that training and communicator share: new memory, or that behind the
-        descriptor `fd`."""
+        """Allocate the memory that training and communicator share, or map it from `fd`."""
         slots = len(system_on(self.dynamics, self.topology).slots)
         neighbours = sorted(self.topology.neighbours(self.me))
         measured_chunks = len(self.kept or ())
@@ -233,8 +232,10 @@ class CommunicatorProcess:
 def start(
     spec: Spec, state_fd: int, lock: FamilyLock | None = None
 ) -> tuple[helper.Process, Connection]:
-    """Start the communicator of a worker, whose shared state is behind the descriptor `state_fd`.
-    Return the process and the channel to it. It holds the `lock` too, until it ends."""
+    """Start a worker's communicator process, and return it with the connection to it.
+
+    `state_fd` is the descriptor of the shared memory. The process also holds `lock` until it ends.
+    """
     process, connection = helper.start(MAIN, state_fd, lock)
     for name, module in list(sys.modules.items()):
         if name.startswith("decent_plugin_"):  # was loaded from a file, so it cannot be imported
@@ -246,8 +247,7 @@ def start(
 
 
 def receive_spec(connection: Connection) -> Spec:
-    """Return the spec that `start` has sent, with the environment variables and the module path of
-    the training process."""
+    """Receive the communicator's configuration; adopt the sender's environment and `sys.path`."""
     environment, sys.path[:] = cloudpickle.loads(connection.recv_bytes())
     os.environ.clear()
     os.environ.update(environment)

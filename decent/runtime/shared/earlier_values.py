@@ -83,7 +83,7 @@ class EarlierValues:
             self._base[span] = self._vector[span]
         elif self._lengths[chunk]:
             positions, before = (
-                each[: self._lengths[chunk]].copy() for each in self._list_memory(chunk)
+                each[: self._lengths[chunk]].copy() for each in self._sparse_buffers(chunk)
             )
             self._base[span] = self._vector[span]
             self._base[span][positions[::-1]] = before[::-1]  # the first entry of a position counts
@@ -91,8 +91,8 @@ class EarlierValues:
         self._changed[chunk] = max(self._changed[chunk], kind)
 
     def before_sparse_change(self, chunk: int, positions: Array) -> None:
-        """Keep the values at these `positions` of the vector, which are all in one chunk."""
-        listed_positions, before = self._list_memory(chunk)
+        """Save the old values at `positions` of one chunk, before a sparse update changes them."""
+        listed_positions, before = self._sparse_buffers(chunk)
         length = int(self._lengths[chunk]) if self._changed[chunk] else 0
         is_whole = self._changed[chunk] and not length
         end = length + len(positions)
@@ -141,7 +141,7 @@ class EarlierValues:
         for chunk in range(part.start // self._chunk, -(-part.stop // self._chunk)):
             span = self._chunk_span(chunk)
             positions, before = (
-                each[: self._lengths[chunk]][::-1] for each in self._list_memory(chunk)
+                each[: self._lengths[chunk]][::-1] for each in self._sparse_buffers(chunk)
             )
             positions = positions + np.int64(span.start - part.start)
             inside: Array | slice = slice(None)
@@ -152,8 +152,8 @@ class EarlierValues:
     def _chunk_span(self, chunk: int) -> slice:
         return slice(chunk * self._chunk, min((chunk + 1) * self._chunk, len(self._base)))
 
-    def _list_memory(self, chunk: int) -> tuple[Array, Array]:
-        """Return the memory for the positions and for the values of a chunk's list."""
+    def _sparse_buffers(self, chunk: int) -> tuple[Array, Array]:
+        """Return the buffers for the indices and the old values of a chunk's sparse changes."""
         memory = self._base[self._chunk_span(chunk)]
         most = len(memory) // LIST_SHARE
         return memory[:most].view(np.int32)[:most], memory[most : 2 * most]

@@ -58,8 +58,10 @@ class Relays(msgspec.Struct, frozen=True):
 
 
 class Endpoints:
-    """The endpoints of the workers in the run folder `run`. Addresses and keys in `topology` take
-    precedence. Workers in another `phase` have neither."""
+    """Publishes and looks up workers' addresses and public keys, through the run folder.
+
+    Addresses and keys in `topology` take precedence. Workers in another `phase` have neither.
+    """
 
     def __init__(self, run: Path, topology: Topology | None = None, phase: int = 1) -> None:
         self._phase = phase

@@ -12,10 +12,10 @@ from typing import Any
 
 def after_import(names: Collection[str], change: Callable[[ModuleType], None]) -> None:
     """Call `change` with each of the modules `names`, once it has been imported."""
-    sys.meta_path.insert(0, _Finder(names, change))
+    sys.meta_path.insert(0, _PatchingFinder(names, change))
 
 
-class _Finder(MetaPathFinder):
+class _PatchingFinder(MetaPathFinder):
     """Finds some modules like Python itself, and changes them after they were loaded."""
 
     def __init__(self, names: Collection[str], change: Callable[[ModuleType], None]) -> None:

@@ -33,7 +33,7 @@ MAX_WAITS = 100_000
 
 
 class TrainingLock:
-    """The lock as the training process takes it, in any of its threads.
+    """The training process's side of the lock on the shared memory; any thread may take it.
 
     `inside` is entered each time after the lock was taken, and left before it is released.
 
@@ -55,7 +55,7 @@ class TrainingLock:
         self.held = False
 
     def __enter__(self) -> None:
-        self._take()
+        self._acquire()
         self._inside.__enter__()
 
     def __exit__(self, *_: object) -> None:
@@ -65,13 +65,13 @@ class TrainingLock:
     @contextmanager
     def without_inside(self) -> Iterator[None]:
         """Hold the lock without entering its additional context manager, `inside`."""
-        self._take()
+        self._acquire()
         try:
             yield
         finally:
             self._release()
 
-    def _take(self) -> None:
+    def _acquire(self) -> None:
         start_s = time.perf_counter()
         thread = threading.get_ident()
         if self._owner != thread:
@@ -123,7 +123,7 @@ class TurnCounter:
 
 
 class ChunkLock:
-    """The lock as the communicator takes it, around the work on one chunk.
+    """The communicator's side of the lock on the shared memory, held for one parameter chunk.
 
     Entering raises Busy if training does not release the state within PATIENCE_S, because the
     communicator has other work to do meanwhile. The lock may be entered again while it is held. A
@@ -138,13 +138,13 @@ class ChunkLock:
     def __enter__(self) -> None:
         if self._depth == 0:
             end_s = time.perf_counter() + PATIENCE_S
-            while not self._taken():
+            while not self._try_acquire():
                 if time.perf_counter() > end_s:
                     raise Busy
                 time.sleep(RETRY_S)
         self._depth += 1
 
-    def _taken(self) -> bool:
+    def _try_acquire(self) -> bool:
         """Try to acquire the lock, unless training waits for it. Return whether that succeeded."""
         if not try_lock_byte(self._fd, TURNSTILE):
             return False

@@ -64,8 +64,9 @@ class Stop:
         signals.unblock()
 
     def heed(self, keep: Callable[[], None], meanwhile: Callable[[], None]) -> None:
-        """If this process was asked to stop, call `keep` to save its state, and then call
-        `meanwhile` again and again until the next signal.
+        """After a stop signal, save the state with `keep`, and wait for the signal to exit.
+
+        `meanwhile` is called repeatedly until the second signal arrives.
 
         That signal raises KeyboardInterrupt in the main thread. If another thread trains, it is
         ended by SystemExit, here or when it calls this the next time.
@@ -86,7 +87,7 @@ class Stop:
             raise SystemExit
 
     def expect_after(self, error: BaseException | None) -> None:
-        """Wait a moment for a signal, if `error` says that a process of a data loader has ended.
+        """Wait briefly for a stop signal, if `error` says that a DataLoader process has died.
 
         A scheduler signals the processes of a job one after another, and that one may be the first.
         """
@@ -96,7 +97,7 @@ class Stop:
                 time.sleep(PAUSE_S)
 
     def wait_for_trainer(self) -> None:
-        """Wait until the thread that trains has left, if it is another than this one."""
+        """Wait for the training thread to exit, unless it is the calling thread."""
         if self._trainer is not threading.current_thread():
             self._trainer.join(LEAVE_S)
 

@@ -35,8 +35,10 @@ class Imports(NamedTuple):
 
 
 def library_of(path: str) -> str | None:
-    """Return the top-level module of the installed library that has this absolute path. It is empty
-    for Python and decent, and None for the user's own files."""
+    """Return the name of the installed package that contains the file at the absolute `path`.
+
+    Return "" for the standard library and decent, and None for the user's own files.
+    """
     parts = path.split(os.sep)
     for position in reversed(range(len(parts) - 1)):
         if parts[position] in SITE_FOLDERS:
@@ -50,8 +52,7 @@ def source_of(path: str) -> str:
 
 
 def find_references(config: Config) -> dict[str, str]:
-    """Return the user's own tasks, schedules and the like, by the key that names each, such as
-    {"task.name": "line.py:Line"}."""
+    """Return the settings that refer to user code, such as {"task.name": "line.py:Line"}."""
     tables = {name: getattr(config, name) for name in NAMED}
     return {
         f"{name}.name": table.name
@@ -71,8 +72,10 @@ def find_modules(config: Config) -> dict[str, Path]:
 def find_imports(
     config: Config, home_of: Callable[[str], Path | None] = lambda name: None, always: bool = False
 ) -> Imports:
-    """Return what the user's code imports. `home_of` returns the folder of a top-level module that
-    is the user's own, but is found elsewhere.
+    """Find the local modules and the libraries that the user's code imports.
+
+    `home_of` returns the folder of a top-level module that is the user's own, but is found
+    elsewhere.
 
     With `always`, imports in functions, conditions and `try` blocks do not count.
     """
@@ -135,8 +138,10 @@ def parse_source(source: bytes) -> ast.Module:
 
 
 def _imported_names(file: Path, module: str, always: bool) -> list[str]:
-    """Return the names that a source file imports: modules, or what is in them. `module` is its own
-    name, which relative imports depend on. For `always`, see `find_imports`."""
+    """Return the dotted names that the source `file` of `module` imports.
+
+    With `always`, only top-level import statements count.
+    """
     package = module if file.name == "__init__.py" else module.rpartition(".")[0]
     names: list[str] = []
     with suppress(OSError):

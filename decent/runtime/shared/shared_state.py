@@ -142,11 +142,11 @@ class SharedState:
         self.copied[self.copied < NEVER] = steps
 
     def span(self, first: int, end: int) -> slice:
-        """Return the part of the vector that the chunks from `first` to before `end` have."""
+        """Return the slice of the parameter vector that the chunks [`first`, `end`) cover."""
         return slice(first * self.chunk, min(end * self.chunk, len(self.base)))
 
     def chunks_of(self, start: int, stop: int) -> slice:
-        """Return the chunks that have any of the values from `start` to before `stop`."""
+        """Return the chunks that overlap the range [`start`, `stop`) of the parameter vector."""
         return slice(start // self.chunk, -(-stop // self.chunk))
 
     def take_written(self, chunks: range) -> bool:
@@ -195,7 +195,7 @@ class SharedState:
         return float(self._lead[0])
 
     def unfinished_s(self) -> dict[str, float | None]:
-        """Return the time that each neighbour which still trains needs; None if it is unknown."""
+        """Return the remaining training seconds of each unfinished neighbour; None if unknown."""
         left = zip(self._neighbours, self._unfinished_s.tolist(), strict=True)
         return {peer: round(s, 1) if s < math.inf else None for peer, s in left if s}
 

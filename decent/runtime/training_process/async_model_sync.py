@@ -134,7 +134,7 @@ class AsyncModelSync(ModelSync):
 
     @property
     def under_way(self) -> int:
-        """The number of buckets that were sent and are not synchronised yet."""
+        """The number of parameter buckets in flight between the GPU and shared memory."""
         return len(self._buckets) - len(self._waiting)
 
     @property
@@ -144,7 +144,7 @@ class AsyncModelSync(ModelSync):
     def _copy_to_model(self) -> None:
         for bucket in self._buckets:
             bucket.memory.copy_(torch.from_numpy(self._vector[bucket.span]))
-            self._access(bucket.numbers, SET, self._on_device(bucket))
+            self._access(bucket.numbers, SET, self._bucket_to_device(bucket))
             self._copies.wait()
         self._shared.changed[:] = 0
         self._reset_buckets()
@@ -187,13 +187,13 @@ class AsyncModelSync(ModelSync):
             rounded_off = None
             if bucket.is_corrected:
                 self._check_types(bucket)
-                values = self._access(bucket.numbers, ADD, self._on_device(bucket))
+                values = self._access(bucket.numbers, ADD, self._bucket_to_device(bucket))
                 if self._dtype(bucket) != self._wide:
                     rounded_off = values - values.to(self._dtype(bucket))
             self._added.append((bucket, rounded_off))
 
     def _step(self) -> None:
-        """Send the buckets that are due."""
+        """Start copying to host memory the parameter buckets that need synchronising."""
         self._raise_error()
         if is_capturing():
             return  # the script's graph would repeat what is queued now
@@ -209,14 +209,14 @@ class AsyncModelSync(ModelSync):
         """Dequeue and yield the buckets that are due, up to the limit of values in flight."""
         waiting = [*self._waiting]
         sent = self.layout.numel - sum(each.size for each in waiting)
-        for bucket in filter(self._is_due, waiting):
+        for bucket in filter(self._is_bucket_due, waiting):
             if sent >= self._max_sent:
                 break
             sent += bucket.size
             self._waiting.remove(bucket)
             yield bucket
 
-    def _is_due(self, bucket: Bucket) -> bool:
+    def _is_bucket_due(self, bucket: Bucket) -> bool:
         """Return whether the communicator will soon use the values of a bucket, or has changed
         them."""
         if self._every_step or bucket.has_news:
@@ -233,7 +233,7 @@ class AsyncModelSync(ModelSync):
         return bucket.copied_step < needed or not len(own) or bool(own.any())
 
     def _sync(self) -> None:
-        """Wait for all buckets, send each once more, and copy the result to the model."""
+        """Synchronise the whole model with the shared parameter vector, blocking until done."""
         self._throttled = False
         self._wait_for_buckets()  # these lack the latest local steps
         for _ in self._buckets:
@@ -260,13 +260,13 @@ class AsyncModelSync(ModelSync):
         if self._error is not None:
             raise self._error
 
-    def _on_device(self, bucket: Bucket) -> Tensor:
+    def _bucket_to_device(self, bucket: Bucket) -> Tensor:
         return self._copies.to_device(bucket.memory, self._ordered[bucket.numbers[0]].device)
 
     def _correct_and_send(self, bucket: Bucket, step: int) -> None:
         self._check_types(bucket)
         if bucket.is_corrected:
-            values = self._access(bucket.numbers, ADD, self._on_device(bucket))
+            values = self._access(bucket.numbers, ADD, self._bucket_to_device(bucket))
         else:
             values = self._access(bucket.numbers, READ, None).to(self._wide)
         self._send(bucket, values, step)
@@ -297,14 +297,14 @@ class AsyncModelSync(ModelSync):
         return self._dtypes[bucket.numbers[0]]
 
     def _set_correction(self, bucket: Bucket, new: Tensor, in_model: Tensor) -> None:
-        """Store what has to be added to the model, so that it becomes `new`."""
+        """Store `new` − `in_model` in the bucket, to be added to the model's parameters later."""
         torch.sub(new, in_model, out=bucket.memory)
         bucket.is_corrected = bool(bucket.memory.any())
 
     # in the thread, which must not call CUDA
 
     def synchronise_next(self) -> bool:
-        """Synchronise the next bucket with the vector; return False after `close`."""
+        """Merge the next parameter bucket with the shared vector; return False after `close`."""
         sent = self._sent.get()
         if sent is None:
             return False

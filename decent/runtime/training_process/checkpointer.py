@@ -182,7 +182,7 @@ class Checkpointer:
                 )
 
     def _digest_frozen(self) -> dict[str, str]:
-        """Return the digests of the large parameters that do not change."""
+        """Return a hash of each large frozen parameter, which checkpoints store in its place."""
         unchanged = self._frozen.unchanged()
         for name in unchanged.keys() - self._frozen_digests.keys():
             tensor = unchanged[name]
@@ -211,8 +211,10 @@ class Checkpointer:
             self._objects[name] = each
 
     def begin(self, session: Session, progress: Callable[[], dict[str, Any]] = dict) -> None:
-        """Restore the random generators, and take checkpoints from now on, with the state that
-        `progress` returns."""
+        """Enable checkpoints, and restore the random generators if this process resumes.
+
+        `progress` returns the state of the run's progress for each checkpoint.
+        """
         self._progress = progress
         if self.found:
             restore_random_states(self.found["random"])
@@ -253,7 +255,7 @@ class Checkpointer:
         return self._span != before
 
     def _take_checkpoint(self, steps: int) -> None:
-        """Copy everything while the communicator copies its part; then write it in a thread."""
+        """Snapshot the training state together with the communicator, and write it in a thread."""
         session = self._session
         if session is None or self._files is None:
             return
@@ -274,7 +276,7 @@ class Checkpointer:
             self._writer.put(partial(_write_checkpoint, self._files, agreed, state))
 
     def _copy_state(self, steps: int, joined: bool) -> TrainingState:
-        """Return a copy of the whole state.
+        """Return a snapshot of the model, optimizers and other training state for a checkpoint.
 
         If the worker is `joined` to others, the communicator's part has the learnable parameters.
         """

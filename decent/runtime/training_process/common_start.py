@@ -156,12 +156,16 @@ def _describe_fixed_tensors(model: nn.Module, world: World) -> dict[str, FixedTe
             flat = tensor.detach().cpu().contiguous().reshape(-1)
             values = b64encode(flat.view(torch.uint8).numpy().tobytes()).decode()
         digest = digest_tensors(tensor).hex()
-        found[name] = {"digest": digest, "values": values, "sample": _sample(tensor).tolist()}
+        found[name] = {
+            "digest": digest,
+            "values": values,
+            "sample": _sample_elements(tensor).tolist(),
+        }
     return found
 
 
-def _sample(tensor: Tensor) -> Tensor:
-    """Return some values, spread over the tensor, in float32 and finite."""
+def _sample_elements(tensor: Tensor) -> Tensor:
+    """Return evenly spaced elements of `tensor` as finite float32 values on the CPU."""
     flat = tensor.detach().flatten()
     return flat[:: max(1, len(flat) // SAMPLE)].cpu().real.float().nan_to_num()
 
@@ -171,7 +175,7 @@ def _is_rounded_copy(tensor: Tensor, first: FixedTensor) -> bool:
     if "sample" not in first:
         return False
     largest = torch.finfo(torch.float16).max  # masks hold the lowest value of their type
-    ours = _sample(tensor).clamp(-largest, largest)
+    ours = _sample_elements(tensor).clamp(-largest, largest)
     theirs = torch.tensor(first["sample"], device="cpu").clamp(-largest, largest)
     return torch.allclose(ours, theirs.to(ours.dtype), ROUNDING, LEAST)
 

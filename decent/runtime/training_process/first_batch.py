@@ -29,7 +29,7 @@ Batches: Any = dataloader._BaseDataLoaderIter
 
 
 class FirstBatch:
-    """Watches what `model` is trained on until `close` returns a digest of it."""
+    """Hashes the first training batch, to detect workers that all train on the same batch."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model

@@ -219,7 +219,7 @@ class Gossip:
 
     @property
     def merged_among(self) -> list[int]:
-        """The ids of the merged workers; empty before the merge."""
+        """The ids of the workers whose models went into the final average; empty before it."""
         return list(self._state.result.among)
 
     @property
@@ -371,8 +371,7 @@ class Gossip:
         self._state.restore_checkpoint()
 
     def _end_script(self) -> None:
-        """Merge now, because the run is over and the script's loop does not know. Raises
-        SystemExit, so that the script ends with exit code 0."""
+        """Do the final merge and raise SystemExit(0), if the script trains past the run's end."""
         if self.steps >= (self._state.progress.planned or math.inf) and not self._is_overdue:
             self._is_overdue = True  # the loop may end by itself now
             return

@@ -82,7 +82,7 @@ def choose_method(
     chosen = own_schedule or config.make_schedule()
     schedule_name = config.schedule.name
     if own_schedule is not None:
-        schedule_name = schedule if isinstance(schedule, str) else _name_of(own_schedule)
+        schedule_name = schedule if isinstance(schedule, str) else _schedule_name(own_schedule)
     names: MethodNames = {
         "averaging": _averaging_of(chosen),
         "graph": Path(config.topology.name).stem,
@@ -111,24 +111,24 @@ def _options_of_user(config: Config, table: str, given: Any) -> dict[str, Any]:
     return {key: value for key, value in options if f"{table}.{key}" not in config.defaulted}
 
 
-def _name_of(schedule: Schedule) -> str:
-    """Return the name that a schedule has in configurations, or else its own."""
+def _schedule_name(schedule: Schedule) -> str:
+    """Return a schedule's name in the configuration, or else its `name` or its class name."""
     kind = type(schedule)
     for name, reference in SCHEDULES.items():
         if reference == f"{kind.__module__}:{kind.__name__}":
             return name
     if isinstance(schedule, Modulated):
-        return _name_of(schedule_package.get(schedule.base))
+        return _schedule_name(schedule_package.get(schedule.base))
     return str(getattr(schedule, "name", kind.__name__))
 
 
 def _name_for_rules(schedule: Schedule) -> str:
-    """Return the name under which `config.averaging` classifies this schedule."""
+    """Return the schedule name by which `config.averaging` looks up its rules for `schedule`."""
     if takes_means(schedule):
         return "everyone"
     if isinstance(schedule, Continuous):
         return "continuous"
-    name = _name_of(schedule)
+    name = _schedule_name(schedule)
     return f"{name}()" if name in rules.SCHEDULES_OF_ALL else name  # a function with that name
 
 

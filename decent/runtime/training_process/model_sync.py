@@ -149,7 +149,7 @@ class ModelSync:
             shared.earlier.keep(LISTED)
 
     def watch_writes(self) -> None:
-        """From now on, tell the communicator what the script writes apart from optimizer steps."""
+        """Start reporting parameter writes outside of optimizer steps to the communicator."""
         self._writes = ScriptWrites(self._ordered)
 
     @property
@@ -159,7 +159,10 @@ class ModelSync:
 
     @property
     def lr_factor(self) -> float:
-        """The factor for the learning rates. With `every_step`, a replay finds the same one."""
+        """The learning-rate multiplier that the communicator has set.
+
+        With `every_step`, a replay finds the same value.
+        """
         return self._lr_factor if self._every_step else self._shared.lr_factor
 
     # around the steps of optimizers
@@ -170,8 +173,7 @@ class ModelSync:
             self._writes.check()
 
     def after_optimizer(self, is_last: bool) -> None:
-        """Note that an optimizer has changed the model. If it `is_last` in this local step, take
-        over the communicator's changes."""
+        """Record an optimizer step; after the last optimizer's, apply the peers' updates."""
         if is_last and not self._closed and os.getpid() == self._pid:
             self._apply_peer_changes()
         if self._writes is not None:
@@ -195,7 +197,9 @@ class ModelSync:
     # between two local steps
 
     def step(self, thorough: bool = False) -> None:
-        """Synchronise what is due after a local step. With `thorough`, also validate the model.
+        """Exchange pending changes between the model and the shared vector after a local step.
+
+        With `thorough`, also validate the model.
 
         Raises ModelError if the script has changed the model in a way that the vector cannot have.
         """
@@ -223,13 +227,16 @@ class ModelSync:
             self._sync()
 
     def follow(self) -> None:
-        """Note that the script will not change the model any more, after a `sync`. Then the
-        communicator need not keep earlier values, and `sync` copies the vector to the model."""
+        """Switch to one-way synchronisation, from the shared vector to the model.
+
+        Call it after a `sync`, once the script no longer changes the model. Then the communicator
+        need not keep earlier values.
+        """
         self._follows = True
         self._shared.earlier.keep(NOTHING)
 
     def copy_to_model(self) -> None:
-        """Copy the vector, which the communicator has replaced, to the model.
+        """Overwrite the model's parameters with the shared parameter vector.
 
         The communicator must not change the vector meanwhile.
         """
@@ -237,12 +244,12 @@ class ModelSync:
             self._copy_to_model()
 
     def replace(self, vector: Vector) -> None:
-        """Use another vector from now on, and copy it to the model."""
+        """Replace the shared parameter vector by `vector`, and load it into the model."""
         self._vector = vector
         self.copy_to_model()
 
     def close(self) -> None:
-        """Leave the model to the script: `step` and `sync` do nothing any more."""
+        """Stop synchronising the model: later calls of `step` and `sync` do nothing."""
         self._closed = True
 
     def _copy_to_model(self) -> None:
@@ -402,11 +409,11 @@ class ModelSync:
         for x_, b_, v_ in zip(*(torch.split(each, block) for each in (x, b, v)), strict=True):
             rounded = b_ if b_.dtype == v_.dtype else b_.to(v_.dtype)
             self.model_changed = self.model_changed or not torch.equal(rounded, v_)
-            new = torch.sub(x_, rounded, out=self._buffer_of(len(x_))).add_(v_)
+            new = torch.sub(x_, rounded, out=self._scratch_buffer(len(x_))).add_(v_)
             x_.copy_(new)
             v_.copy_(new)
 
-    def _buffer_of(self, size: int) -> Tensor:
+    def _scratch_buffer(self, size: int) -> Tensor:
         if len(self._buffer) < size:
             self._buffer = self._buffer.new_empty(size)
         return self._buffer[:size]

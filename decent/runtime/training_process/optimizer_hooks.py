@@ -144,7 +144,7 @@ class OptimizerHooks:
             self._after_change(self._stepped.issuperset(self._optimizers))
 
     def _add_residual(self, updated: set[int], scale: float) -> None:
-        """Add the residual, times `scale`, to the gradients of these parameters, given by `id`."""
+        """Add the method's gradient correction, times `scale`, for the parameter ids `updated`."""
         parameters = []
         slots = []
         parts = self._model_sync.layout.parts(self._shared.state)

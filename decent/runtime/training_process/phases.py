@@ -71,8 +71,10 @@ def _write_heartbeats(world: World, path: Path) -> None:
 
 
 def _move_own_files(folder: Path, me: int, before: int) -> None:
-    """Move the files of worker `me` to the folder of the phase `before`. Remove its checkpoints,
-    because only the first phase can be resumed."""
+    """Archive this worker's files in the folder of the finished training phase `before`.
+
+    Its checkpoints are removed, because only the first phase can be resumed.
+    """
     files = RunFolder(folder).worker(me)
     home = RunFolder(folder).phase(before).worker(me).path
     for path in files.of_training:
@@ -126,7 +128,7 @@ def _read_heartbeat(folder: Path, worker: int) -> str:
 
 
 def _save_nothing() -> None:
-    """There is nothing to save between two trainings."""
+    """Do nothing: a worker that is stopped between two training phases has no state to save."""
 
 
 def _move_merged_model(folder: Path, before: int) -> None:

@@ -89,14 +89,14 @@ def _first_worker_first(folder: Path, world: World) -> Iterator[None]:
         succeeded = True
     finally:
         if not world.rank:
-            _publish(folder, world.me, call, succeeded)
+            _publish_outcome(folder, world.me, call, succeeded)
 
 
 def say(moment: str) -> None:
     """Tell the other workers of this machine that the script has reached the point `moment`."""
     world = here()
     if world.folder is not None:
-        _publish(world.folder, world.me, moment, moment != END)
+        _publish_outcome(world.folder, world.me, moment, moment != END)
 
 
 def wait_for(worker: int, moment: str) -> None:
@@ -113,13 +113,13 @@ def has_ended(worker: int) -> bool:
     return _has_succeeded(world.folder, worker, END, len(world.phases) or 1) is not None
 
 
-def _publish(folder: Path, me: int, call: str, succeeded: bool) -> None:
+def _publish_outcome(folder: Path, me: int, call: str, succeeded: bool) -> None:
     _outcomes[call] = succeeded
     write_stored(RunFolder(folder).worker(me).prepared, {"calls": _outcomes})
 
 
 def _wait_for_any_worker(folder: Path, world: World, workers: Sequence[int], call: str) -> None:
-    """Wait until one of these workers has succeeded with this call, or all have failed."""
+    """Wait until one of `workers` has finished the preparation block `call`, or all have failed."""
     logged_s = time.perf_counter()
     while True:
         outcomes = [_has_succeeded(folder, worker, call, len(world.phases)) for worker in workers]
@@ -134,7 +134,7 @@ def _wait_for_any_worker(folder: Path, world: World, workers: Sequence[int], cal
 
 
 def _has_succeeded(folder: Path, worker: int, call: str, trainings: int) -> bool | None:
-    """Return whether `worker` has completed the block `call` without error; None if it still may.
+    """Return whether `worker` succeeded in the preparation block `call`; None while pending.
 
     `trainings` is the number of trainings that the script has begun before that block.
     """

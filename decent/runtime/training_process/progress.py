@@ -90,10 +90,10 @@ class RunProgress:
     @property
     def ends_by_itself(self) -> bool:
         """True if the script's loop notices when the run is over."""
-        return self.follows or self._is_paced
+        return self.follows or self._is_paced_by_loader
 
     @property
-    def _is_paced(self) -> bool:
+    def _is_paced_by_loader(self) -> bool:
         return self._division is not None and self._division.pace is not Pace.FREE
 
     @property
@@ -121,7 +121,7 @@ class RunProgress:
         return self.step / self.planned if self.planned else None
 
     def fields(self) -> dict[str, Any]:
-        """Return the counts of own steps for a status or a result."""
+        """Return how many steps this worker has made itself, and after which step it joined."""
         return {"own_steps": self.own_steps - self.joined_after, "joined_after": self.joined_after}
 
     def begin(self, step: float, own_steps: int) -> None:
@@ -152,7 +152,7 @@ class RunProgress:
             self._choose_division()
         before = self.step
         advance = 1.0 if self._division is None else self._division.on_step(self._exact)
-        self._exact += advance if self._is_paced else 1
+        self._exact += advance if self._is_paced_by_loader else 1
         self._move_schedulers(self.step - before - 1)
 
     def find_target(self) -> None:
@@ -192,7 +192,7 @@ class RunProgress:
         return self.step > before
 
     def skip_to(self, step: int) -> None:
-        """Continue at this step, unless the run is further."""
+        """Advance the global step and the LR schedulers to `step`, unless they are past it."""
         skipped = step - self.step
         if skipped > 0:
             self._exact = step
@@ -216,7 +216,7 @@ class RunProgress:
 
     def _move_schedulers(self, by: int) -> None:
         # After the planned steps, a worker may yet inherit samples. Some schedulers would refuse.
-        last = (self.planned or 0) - 1 if self._is_paced else None
+        last = (self.planned or 0) - 1 if self._is_paced_by_loader else None
         self._schedulers.follow(self.step, by, last)
 
     # the data
@@ -246,7 +246,7 @@ class RunProgress:
         return True
 
     def _wait_for_first_steps(self) -> None:
-        """Wait until an older worker has made a step, and so has said how it reads its data."""
+        """Wait until a worker that joined earlier has reported its position in the data."""
         end_s = time.perf_counter() + PATIENCE_S
         self._ask_communicator(wait_s=None)
         while time.perf_counter() < end_s and not self.is_over:
@@ -268,7 +268,7 @@ class RunProgress:
         ]
 
     def _choose_division(self) -> None:
-        """Divide the data by speed, if the first step has come from exactly one loader."""
+        """Start assigning samples by worker speed, if exactly one loader has fed the first step."""
         fed = [each for each in self._world.readers.divisions if each.unused]
         division = fed[0] if len(fed) == 1 else None
         if self._division is not None and self._division is not division:
@@ -293,8 +293,7 @@ class RunProgress:
         self._division = division
 
     def data_seen(self) -> dict[str, float]:
-        """Return the fields `data_seen` and `data_planned` of this worker's result, if they are
-        known."""
+        """Return how much data the run has trained on and had planned to; empty if unknown."""
         share = self._world.readers.training_share()
         if share is None or not self._knows_all:
             return {}
@@ -314,8 +313,7 @@ class RunProgress:
         }
 
     def data_identity(self) -> dict[str, list[int]]:
-        """Return the field `data` of this worker's result, unless the user has said whether the
-        workers have the same."""
+        """Return the data set's size and fingerprint for result.json, if `work.data` is "auto"."""
         share = self._world.readers.training_share()
         if share is None or self._world.config.work.data != "auto":
             return {}

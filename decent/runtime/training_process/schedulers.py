@@ -64,8 +64,10 @@ class Following:
 
 
 class Schedulers:
-    """The schedulers of worker `me`: those that it has given to `Gossip.keep`, and others of its
-    `optimizers`. `run` is the run folder."""
+    """Keeps a worker's learning-rate schedulers in step with the rest of the run.
+
+    It covers those given to `Gossip.keep`, and all others of `optimizers`. `run` is the run folder.
+    """
 
     def __init__(self, run: Path | None, me: int, optimizers: Sequence[Optimizer] = ()) -> None:
         self._optimizers = optimizers
@@ -77,7 +79,7 @@ class Schedulers:
         self._publish_at = 1  # steps
 
     def add(self, objects: Mapping[str, Any]) -> None:
-        """Remember those of the `objects` that are schedulers, or have one as `current`."""
+        """Register the LR schedulers among `objects`, including any wrapped as `.current`."""
         for name, each in objects.items():
             scheduler = getattr(each, "current", each)
             if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
@@ -94,7 +96,7 @@ class Schedulers:
         return expected
 
     def advance(self, expected: Mapping[str, int]) -> None:
-        """Advance each scheduler until it has done so as often as `expected`."""
+        """Step each LR scheduler until it reaches its step count in `expected`."""
         for name, count in expected.items():
             scheduler = self._schedulers[name]
             _step_scheduler(scheduler, count - _count_scheduler_steps(scheduler))
@@ -140,7 +142,7 @@ class Schedulers:
 def _find_schedulers(
     optimizers: Sequence[Optimizer], kept: Iterable[LRScheduler]
 ) -> list[LRScheduler]:
-    """Return the `kept` schedulers and those of these optimizers, except parts of other schedulers.
+    """Return the LR schedulers of `optimizers` and those in `kept`, without nested ones.
 
     An optimizer does not know its schedulers, so all objects are searched. It may be a wrapper of
     the one that they have, with the same groups of parameters.

@@ -31,12 +31,12 @@ class ScriptWrites:
         self.remember()
 
     def remember(self) -> None:
-        """Accept the present values: an optimizer, or decent itself, has written them."""
+        """Take the current parameter values as the baseline for detecting later writes."""
         self._versions = [each._version for each in self._parameters]
         addresses = [_memory_address(each) for each in self._parameters]
         if addresses != self._addresses:
             self._addresses = addresses
-            self._views = [_sample_of(each) for each in self._parameters]
+            self._views = [_strided_sample(each) for each in self._parameters]
         self._values = self._sample_values()
 
     def check(self) -> None:
@@ -68,8 +68,8 @@ def _memory_address(parameter: nn.Parameter) -> int:
     return parameter.data_ptr() if type(parameter) is nn.Parameter else 0
 
 
-def _sample_of(parameter: nn.Parameter) -> Tensor:
-    """Return a view of some values, or an empty tensor if they cannot be read at once."""
+def _strided_sample(parameter: nn.Parameter) -> Tensor:
+    """Return a strided view of a few of a parameter's values; empty unless a plain CPU tensor."""
     if not (parameter.is_cpu and _memory_address(parameter)):
         return torch.empty(0, device="cpu")
     stride = (parameter.numel() // SAMPLED) | 1  # odd, so that it does not stay in one column

@@ -8,9 +8,9 @@ and augments in its own way. When the `Gossip` is closed, the common numbers con
 workers split the data of a further training alike.
 
 A script may prevent both. If it sets different seeds before it builds the model, the model of
-worker 0 counts (see `common_start`). If its data loader returns the same batches at all workers, the
-user is warned at the end of the run; for that, each worker reports a digest of its first batch (see
-`first_batch`).
+worker 0 counts (see `common_start`). If its data loader returns the same batches at all workers,
+the user is warned at the end of the run; for that, each worker reports a digest of its first batch
+(see `first_batch`).
 """
 
 from __future__ import annotations

@@ -121,15 +121,17 @@ class Session:
         return True
 
     def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
-        """Return this worker's report, and what is known of its peers. If the answer takes longer
-        than `wait_s`, return None; then a later call has it."""
+        """Return this worker's progress report and its peers' status; None on a timeout.
+
+        After a timeout, a later call returns the answer.
+        """
         return None
 
     def step(self, thorough: bool) -> None:
         """Count a local step. With `thorough`, check model and communicator too."""
 
     def sync(self) -> None:
-        """Make the vector that peers see equal to the model."""
+        """Synchronise the model with the parameter vector that is exchanged with peers."""
 
     def end_training(self) -> dict[str, Any]:
         """Synchronise the model after the last step, and return warnings for result.json.
@@ -143,7 +145,7 @@ class Session:
         return last + every if every else math.inf
 
     def checkpoint(self, copy: Callable[[], T], last: Span) -> tuple[T, Span | None]:
-        """Call `copy` while the communicator copies its part of a checkpoint.
+        """Snapshot the training state with `copy`, while the communicator snapshots its own.
 
         Return what `copy` returns, and the name of the checkpoint. The name is None, and there is
         no checkpoint, if the merge has begun.
@@ -197,7 +199,7 @@ class Session:
             self._unmerged = None
 
     def check_complete_mean(self) -> None:
-        """Raise RuntimeFault if the last mean lacks a worker that has ended without taking part."""
+        """Raise RuntimeFault if a worker exited without taking part in the last `mean` call."""
 
     def mean(self, vector: Vector, weight: float) -> Vector:
         """Return the weighted mean of `vector` over all merged workers."""
@@ -216,7 +218,7 @@ class Session:
         yield
 
     def rough_mean(self, vector: Vector, weight: float) -> Vector:
-        """Return the mean in the precision of the model, which takes half as much traffic."""
+        """Average `vector` over the workers in model precision, at half the traffic of `mean`."""
         return self.mean(vector, weight)
 
     def status(self) -> Status:
@@ -570,7 +572,7 @@ class PeerSession(Session):
         return mean.reshape(vector.shape).astype(np.float64)
 
     def check_complete_mean(self) -> None:
-        """Raise RuntimeFault if the last mean lacks a worker that has ended without taking part.
+        """Raise RuntimeFault if a worker exited without taking part in the last `mean` call.
 
         A worker that has failed may be missing. Its supervisor publishes that, soon after peers
         have noticed.

@@ -73,7 +73,7 @@ def shard(data: Any) -> Any:
     _check_size(len(data), world)
     order = stream(world.config.seed, "shard").permutation(len(data))
     own = sorted(order[world.me :: world.n].tolist())
-    _note_share(data, world)
+    _register_shard(data, world)
     if _is_instance_by_name(data, "datasets", "Dataset"):
         return data.select(own)
     if _is_instance_by_name(data, "pandas", "DataFrame", "Series"):
@@ -81,8 +81,10 @@ def shard(data: Any) -> Any:
     return sets.Subset(data, own)
 
 
-def _note_share(data: Any, world: World, reader: Reader | None = None, batch_size: int = 1) -> int:
-    """Remember that these data are divided, and return their fingerprint."""
+def _register_shard(
+    data: Any, world: World, reader: Reader | None = None, batch_size: int = 1
+) -> int:
+    """Register this worker's shard of `data`, and return the data set's fingerprint."""
     workers = world.n // world.ranks
     own = len(range(world.me // world.ranks, len(data), workers))
     share = Share(len(data), own, fingerprint(data), reader, batch_size * world.ranks)
@@ -130,7 +132,7 @@ class Every(IterableDataset[Any]):
 
 
 def _set_epoch(set_epoch: Callable[[int], object], reader: Reader, number: int) -> None:
-    """Set the epoch of a stream, which after a restart is not the one that the script says."""
+    """Call a stream's `set_epoch`, with the script's epoch `number` corrected after a restart."""
     reader.number = number
     set_epoch(reader.epoch(number))
 
@@ -168,7 +170,7 @@ class Loader(DataLoader[Any]):
     division: Division | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy is not read for training."""
+        """Pickle the loader without its sample assignment, as copies do not feed training."""
         return vars(self) | {"division": None}
 
     def __iter__(self) -> Any:
@@ -231,8 +233,7 @@ def _permutation(samples: int, seed: int) -> Sequence[int]:
 
 
 class EveryIndex(sets.Sampler[int]):
-    """The indices `first`, `first` + `n`, … of `samples`: none is missing at all workers together,
-    and none is counted twice."""
+    """A sampler of every n-th index from `first` on, so that shards need no padding or dropping."""
 
     def __init__(self, samples: int, first: int, n: int) -> None:
         self._own = range(first, samples, n)
@@ -274,7 +275,7 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
         share.reader = stream.reader
         return share
     if world.n == 1 and not _can_replace_sampler(loader):
-        share = _with_own_sampler(loader, settings)
+        share = _loader_with_user_sampler(loader, settings)
     else:
         _check_sampler(loader)
         _check_size(len(data), world)
@@ -285,7 +286,7 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
             share.sampler.reader = share.reader
         if isinstance(share.sampler, Epochs | EveryIndex):
             size = share.batch_size
-            found = _note_share(data, world, share.reader, size or 1)
+            found = _register_shard(data, world, share.reader, size or 1)
             if size and world.ranks == 1:
                 order = share.sampler.order
                 share.division = Division(
@@ -315,8 +316,8 @@ def _can_replace_sampler(loader: DataLoader[Any]) -> bool:
     return type(sampler) is sets.SequentialSampler
 
 
-def _with_own_sampler(loader: DataLoader[Any], settings: dict[str, Any]) -> Loader:
-    """Return a loader of all data that keeps the sampler of the user's."""
+def _loader_with_user_sampler(loader: DataLoader[Any], settings: dict[str, Any]) -> Loader:
+    """Rebuild `loader` as a resumable `Loader` with the user's sampler, without sharding it."""
     if type(loader.batch_sampler) is sets.BatchSampler or loader.batch_sampler is None:
         return Loader(loader.dataset, sampler=loader.sampler, **settings)
     settings = {

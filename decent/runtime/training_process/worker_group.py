@@ -31,7 +31,7 @@ FACTOR_UNITS = 1 << 16
 
 
 class SingleProcess:
-    """A process that trains a worker alone: a group of one."""
+    """The process group of a worker that has only one rank, and so needs no collectives."""
 
     lr_factor = 1.0
     """for the learning rates; rank 0 sets it, and `let_continue` passes it on"""

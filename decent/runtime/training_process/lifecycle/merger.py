@@ -21,7 +21,7 @@ Vector = np.ndarray[Any, Any]
 
 
 class Merger:
-    """Does one worker's part of the final merge, and of the means that follow it."""
+    """Averages the workers' models at the end of training, and any further vectors after that."""
 
     def __init__(self, state: WorkerState, reporter: Reporter) -> None:
         self._state = state
