@@ -7,6 +7,7 @@ import re
 import runpy
 import shlex
 import tomllib
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -111,6 +112,16 @@ def _commands() -> list[tuple[str, str]]:
 )
 def test_commands_parse(place: str, command: str) -> None:
     _parse(main, shlex.split(command, comments=True)[1:], None)
+
+
+def test_commands_in_sentences_exist() -> None:
+    pages = [page for page in PAGES if page.parent.name == "docs"]
+    named = {each for page in pages for each in re.findall(r"`decent ([a-z][^`]*)`", prose(page))}
+    assert len(named) > 30
+    incomplete = click.BadParameter, click.BadOptionUsage, click.exceptions.Exit
+    for command in sorted(named):
+        with suppress(*incomplete):  # a sentence may leave out arguments, or have placeholders
+            _parse(main, [*shlex.split(command), "--help"], None)
 
 
 def _parse(command: click.Command, arguments: list[str], parent: click.Context | None) -> None:

@@ -61,7 +61,9 @@ def _read_record(root: Path) -> dict[str, str]:
 
 
 def _content(file: Path) -> bytes:
-    """Return the bytes of a file; of pyproject.toml only the versions that it allows."""
+    """Return the bytes of a file; of a page only its code, and of pyproject.toml the versions."""
+    if file.suffix == ".md":
+        return b"".join(file.read_bytes().split(b"```")[1::2])
     if file.name != "pyproject.toml":
         return file.read_bytes()
     project = tomllib.loads(file.read_text("utf-8"))["project"]

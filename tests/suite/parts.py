@@ -167,6 +167,7 @@ SEPARATE = (
         packages=(*NETWORKS, "openssh-server"),
         only_real=True,
     ),
+    Part("manual", tests=("test_manual.py",), sources=("README.md", "docs/*.md"), only_real=True),
     Part("scripts", tests=("attached/*",), sources=("decent/runtime/attached",), only_real=True),
     Part("launcher", tests=("launcher/*",), sources=("decent/launcher",), only_real=True),
     Part(

@@ -83,6 +83,11 @@ def test_a_change_selects_the_parts_that_use_the_file(
     assert changed(root) == expected
 
 
+def test_a_new_command_in_a_page_selects_the_manual(root: Path) -> None:
+    (root / "README.md").write_text("```console\ndecent launch\n```\n")
+    assert changed(root) == {"manual"}
+
+
 def test_a_new_bound_selects_the_lowest_versions(root: Path) -> None:
     (root / "pyproject.toml").write_text("[project]\ndependencies = ['numpy>=2']\n")
     assert "lowest" in changed(root)
