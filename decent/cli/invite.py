@@ -34,7 +34,7 @@ MOST_NAMES = 8
 """the most file names in one sentence"""
 
 
-@click.command(short_help="Show the line that joins a run; accept or remove a machine.")
+@click.command(short_help="Show a run's invitation; accept or remove a machine.")
 @click.argument("folder", type=options.FILE, required=False, metavar="[DIR]")
 @click.option(
     "--accept",

@@ -166,7 +166,8 @@ class ExchangeTable(Strict, frozen=True):
     """How the values of a model are encoded and sent."""
 
     codec: Literal["auto", "exact", "fp32", "bf16", "fp16", "int8", "topk"] = "auto"
-    """Compression: "exact" (none), "fp32", "bf16", "fp16", "int8" or "topk"."""
+    """Compression: "exact" (none), "fp32", "bf16", "fp16", "int8" or "topk". "auto" depends on
+    `averaging`."""
     share: Fraction = 0.1
     """Fraction of the values that "topk" sends."""
     bits: Annotated[int, Meta(ge=0, le=8)] = 0
@@ -595,7 +596,7 @@ def _with_task_prefix(
     for option in replaced:
         raise ConfigError(
             f"{option} can mean task.{option} or optimizer.{option}",
-            remedy=f"write optimizer.{option}, which has priority in this run",
+            remedy=f"write optimizer.{option}, because this run uses that one",
             key=option,
         )
     for table in {*tables} - known - own:

@@ -271,7 +271,7 @@ def _check_keys_fit(keys: Keys, defaulted: Collection[str]) -> None:
             )
     if "dynamics.every" in keys and "dynamics.name" in defaulted:
         raise ConfigError(
-            "dynamics.every has no effect, because an outer step follows each mean",
+            "dynamics.every has no effect, because each averaging round has one outer step",
             remedy="set schedule.every instead",
             key="dynamics.every",
             value=keys["dynamics.every"],

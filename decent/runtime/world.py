@@ -245,9 +245,9 @@ def check_group(world: World) -> None:
         return  # `worker_group` checks it
     if world.folder is not None and size > 1:
         raise ConfigError(
-            f"torch.distributed has a process group of {size} in a worker of a run: all workers "
+            f"the script has a torch.distributed process group of size {size}, so all workers "
             "would wait for each other and average their gradients",
-            remedy="do not create one. If a library does because it sees RANK, use "
+            remedy="do not create one. If a library creates it because RANK is set, use "
             "decent launch --set runtime.ranks=false",
         )
     if world.folder is None and world.n > size:

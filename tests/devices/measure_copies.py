@@ -1,4 +1,4 @@
-"""The figures of docs/systems.md: pytest -s tests/devices/measure_copies.py"""
+"""The figures of docs/measurements.md: pytest -s tests/devices/measure_copies.py"""
 
 from __future__ import annotations
 

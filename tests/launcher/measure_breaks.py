@@ -1,4 +1,4 @@
-"""Measures the loss that breaks cost, for docs/friends.md.
+"""Measures the loss that breaks cost, for docs/measurements.md.
 
     pytest -s tests/launcher/measure_breaks.py
 

@@ -1,4 +1,4 @@
-"""Measures the transfer of data over a link that breaks, for docs/friends.md.
+"""Measures the transfer of data over a link that breaks, for docs/measurements.md.
 
     pytest -s tests/launcher/measure_sending.py
 

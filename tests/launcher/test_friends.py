@@ -1,6 +1,6 @@
 """What people do who train together, with real commands on computers behind routers.
 
-With `pytest -s`, the tests print the figures of docs/friends.md.
+With `pytest -s`, the tests print how long people wait.
 """
 
 from __future__ import annotations

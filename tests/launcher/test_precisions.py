@@ -40,5 +40,5 @@ def test_the_same_base_is_accepted_and_stays(job: Job, dtype: str) -> None:
 
 
 def test_another_base_is_refused(job: Job) -> None:
-    with pytest.raises(ModelError, match=r"0\.weight does not learn, but differs"):
+    with pytest.raises(ModelError, match=r"0\.weight is frozen, but differs"):
         job.run(config(2), SCRIPT, ["float16", "1"])

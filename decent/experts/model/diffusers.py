@@ -248,7 +248,7 @@ def add_adapters(model: nn.Module, rank: int, names: Sequence[str] = ADAPTED) ->
     if not layers:
         raise ModelError(
             f"{type(model).__name__} has no attention layers for adapters",
-            remedy="leave out expert.lora, which trains all weights",
+            remedy="remove expert.lora to train all weights instead",
         )
     model.requires_grad_(False)
     peft.inject_adapter_in_model(

@@ -251,7 +251,7 @@ def _check_averaging_rounds(ledgers: Ledgers) -> Iterator[Finding]:
 
 
 def _check_updates(ledgers: Ledgers) -> Iterator[Finding]:
-    """Check that each broadcast update changed the shared model equally at all workers."""
+    """Check that each broadcast update changed the common model equally at all workers."""
     first_seen: dict[tuple[int, ...], tuple[int, Updates]] = {}
     for ledger in ledgers.values():
         for entry in ledger.updates:

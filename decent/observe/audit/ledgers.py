@@ -159,7 +159,7 @@ class WorkerLedger:
         if initiator == responder:
             raise ValueError("a worker cannot exchange with itself")
         if entry.epochs[not mine] != self.opened.epoch:
-            raise ValueError("the exchange belongs to another start (epoch) of this worker")
+            raise ValueError("the exchange and its ledger are from different restarts (epochs)")
         return ChunkKey(initiator, responder, entry.epochs, entry.seq, chunk)
 
     def _add_exchange(self, entry: schema.Exchange) -> None:

@@ -198,7 +198,7 @@ def _copy_fixed_tensors(
         values = None if name in rounded else first[name]["values"]
         if values is None:
             raise ModelError(
-                f"{name} does not learn, but differs between worker 0 and worker {world.me}",
+                f"{name} is frozen, but differs between worker 0 and worker {world.me}",
                 remedy="load the same file and revision at all workers, or build it from one seed",
             )
         theirs = torch.frombuffer(bytearray(b64decode(values)), dtype=tensor.dtype)

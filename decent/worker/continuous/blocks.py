@@ -35,7 +35,7 @@ REMNANT = 1e-3
 
 
 class Block(NamedTuple):
-    """A strided shard of the model slice `piece`: every k-th value, starting at `offset`."""
+    """A strided shard of the model piece `piece`: every k-th value, starting at `offset`."""
 
     piece: int
     offset: int
@@ -55,7 +55,7 @@ def blocks_per_piece(sizes: Sequence[int], workers: int) -> int:
 
 
 class Blocks:
-    """Splits the shared model into blocks, so that workers can divide the aggregation."""
+    """Splits the common model into blocks, so that workers can divide the aggregation."""
 
     def __init__(self, common: CommonModel, workers: int) -> None:
         sizes = [common.size(piece) for piece in range(len(common.spans))]

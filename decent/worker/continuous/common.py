@@ -26,7 +26,7 @@ MOST_CHUNKS = 16
 
 
 class CommonModel:
-    """A worker's fixed-point copy of the shared model. It is empty until `copy_from` or `clear`.
+    """A worker's fixed-point copy of the common model. It is empty until `copy_from` or `clear`.
 
     An update concerns one piece, which is a range of the slots' chunks.
     """
@@ -42,7 +42,7 @@ class CommonModel:
         self.pieces: list[Array] = []
 
     def size(self, piece: int) -> int:
-        """Return the number of parameters in the model slice `piece`."""
+        """Return the number of parameters in the model piece `piece`."""
         span = self.spans[piece]
         return int(span.stop - span.start)
 
@@ -72,12 +72,12 @@ class CommonModel:
         return list(self.pieces)
 
     def add(self, piece: int, update: Sparse) -> None:
-        """Add a sparse update to the model slice `piece`."""
+        """Add a sparse update to the model piece `piece`."""
         sums = self.pieces[piece][update.positions] + update.integers
         self._writable_piece(piece, sums)[update.positions] = sums
 
     def add_run(self, piece: int, start: int, integers: Array) -> None:
-        """Add fixed-point `integers` to the model slice `piece`, starting at offset `start`."""
+        """Add fixed-point `integers` to the model piece `piece`, starting at offset `start`."""
         run = slice(start, start + len(integers))
         sums = self.pieces[piece][run] + integers.astype(np.int64)
         self._writable_piece(piece, sums)[run] = sums
@@ -89,7 +89,7 @@ class CommonModel:
         return values
 
     def difference(self, piece: int) -> tuple[Array, float]:
-        """Return (local − shared parameters, norm of the shared ones) for a model slice."""
+        """Return (local − shared parameters, norm of the shared ones) for a model piece."""
         own = self._slots.array[0, self.spans[piece]]
         difference = np.empty_like(own)
         squared = 0.0

@@ -74,7 +74,7 @@ class Origin:
 
 
 class History:
-    """The log of sparse updates applied to the shared model since its version `mark`.
+    """The log of sparse updates applied to the common model since its version `mark`.
 
     `root` is 0 without a model. The latest updates are kept, in at most `room` bytes.
     """

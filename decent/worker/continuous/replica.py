@@ -42,7 +42,7 @@ class Other:
 
 
 class Replica:
-    """A worker's replica of the shared model, kept in step with its local parameters.
+    """A worker's replica of the common model, kept in step with its local parameters.
 
     Call the methods that change either only while holding the state's lock.
     """
@@ -96,7 +96,7 @@ class Replica:
         return [each for each in found if not same_root or each.root == self.history.root]
 
     def difference(self, piece: int) -> tuple[Array, float]:
-        """Return a model slice's unsent changes, and the norm of its shared parameters."""
+        """Return a model piece's unsent changes, and the norm of its shared parameters."""
         difference, norm = self.common.difference(piece)
         if piece in self.aside:
             difference += self.aside[piece].total
@@ -133,7 +133,7 @@ class Replica:
         return self.blocks.in_piece(block, self.blocks.decode(block, content.layers, payload))
 
     def set_aside(self, piece: int, aside: Aside | None, cut: Array | float = 0.0) -> None:
-        """Replace the error-feedback buffer of the model slice `piece` with `aside`.
+        """Replace the error-feedback buffer of the model piece `piece` with `aside`.
 
         The old buffer is added back to the parameters, and the new one is subtracted. The clipped
         changes `cut` are subtracted permanently.
@@ -193,7 +193,7 @@ class Replica:
         self.version += 1
 
     def apply(self, entry: Entry, update: Sparse, own_weight: float | None = None) -> None:
-        """Add a sparse update to the shared model and to this worker's own parameters.
+        """Add a sparse update to the common model and to this worker's own parameters.
 
         If this worker has made it just now, `own_weight` is the factor of its own difference in
         it. Then that difference is taken out of the parameters too. They do not follow an update

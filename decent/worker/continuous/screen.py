@@ -84,7 +84,7 @@ class Screen:
     def measure(
         self, piece: int, difference: Array, norm: float, step: int, written: bool, planned: int
     ) -> None:
-        """Measure a model slice's change since the last call, for outlier detection.
+        """Measure a model piece's change since the last call, for outlier detection.
 
         The result is stored in `report`. The difference has the local steps up to `step`, and
         `planned` were expected since the last look. `written` says whether the script has written

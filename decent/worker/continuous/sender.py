@@ -252,7 +252,7 @@ class Sender:
             self._difference = difference, replica.version
 
     def measure(self, piece: int) -> tuple[Array, float] | None:
-        """Record the size of a model slice's unsent changes, for outlier detection.
+        """Record the size of a model piece's unsent changes, for outlier detection.
 
         Return the changes and the common model's norm there. If training has diverged, stop this
         worker and return None.

@@ -439,7 +439,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """A version vector of the shared model: each worker's update count and last checksum.
+    """A version vector of the common model: each worker's update count and last checksum.
 
     `root` is the hash of the initial values. `generation` increases when scripts replace the model.
     """
@@ -520,7 +520,7 @@ class Missing(ContinuousMessage, frozen=True):
 
 
 class Read(ContinuousMessage, frozen=True):
-    """Requests a slice of the shared model from a peer, during a model download.
+    """Requests a slice of the common model from a peer, during a model download.
 
     `begins` is true until the first slice has arrived.
     """
