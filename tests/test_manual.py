@@ -24,7 +24,9 @@ SHORTER = {
     "experts learn": "--steps 3 --batch-size 2",
     "experts combine": "--examples 1",
     "--method ddim": "-n 2 --steps 2",
-    "launch finetune": "--set batch_size=1 --set answers=0",
+    "launch finetune": (
+        "--set batch_size=1 --set steps=1 --set context=16 --set answers=0 --set test_tokens=32"
+    ),
 }
 """options that are added to commands which would take minutes"""
 NOT_RUN_HERE = {
