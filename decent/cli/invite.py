@@ -294,6 +294,12 @@ def _list_names(names: Sequence[str]) -> str:
     return printable(", ".join(names))
 
 
+def outermost_paths(paths: Sequence[str]) -> list[str]:
+    """Return the paths that do not lie in a folder which is among them."""
+    folders = {Path(path) for path in paths}
+    return [path for path in paths if folders.isdisjoint(Path(path).parents)]
+
+
 def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None:
     """Print which source files and data the joining machines receive, and which they do not."""
     from decent.inputs import credentials
@@ -303,7 +309,7 @@ def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None
     if offer.files:
         lines.append(f"Others receive {_list_names([*offer.files])}.")
     for each in offer.data:
-        lines.append(f"Others receive the data {each}.")
+        lines.append(f"Others receive these data: {each}.")
     if data.left_out:
         lines.append(
             f"These are left out, as hidden files, links or code: {_list_names(data.left_out)}."
@@ -312,8 +318,9 @@ def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None
     paths = [*(each.path for each in needs.data), *filter(os.path.exists, needs.settings.values())]
     unsent = [path for path in dict.fromkeys(paths) if data.name_of(path) is None]
     if unsent:
-        words = [word for path in unsent[:MOST_NAMES] for word in ("--send", path)]
-        lines.append(f"Others do not receive {_list_names(unsent)}.")
+        needed = outermost_paths(unsent)
+        words = [word for path in needed[:MOST_NAMES] for word in ("--send", path)]
+        lines.append(f"Others do not receive {_list_names(needed)}.")
         lines.append(f"  To send what they need, add: {printable(shell.quote(*words))}")
     for path in paths:
         if path not in unsent:

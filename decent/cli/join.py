@@ -347,7 +347,7 @@ def _digest_of_received_code(found: FoundRun) -> str:
 
 
 def _show_downloads(workplace: Workplace, environment: Environment | None) -> None:
-    lines = [f"This machine receives the data {each}." for each in workplace.shipments]
+    lines = [f"This machine receives these data: {each}." for each in workplace.shipments]
     if workplace.working_folder is not None:
         lines.append(f"The script runs in {workplace.working_folder}, and writes its files there.")
     if environment is not None and not environment.exists:
