@@ -19,7 +19,7 @@ Rows = dict[str, int]
 """the row of each label or token"""
 HEAD = re.compile(r"(classifier|score|classification_head|logits_proj|\bhead|\bfc)\b(?!\.dense)")
 EMBEDDING = re.compile(
-    r"(word|token|tok|\b)_?embed(dings?|_read_vocabulary|_in|_out)\b|\bwte\b|lm_head|\bshared\b|"
+    r"(word|token|tok|\b)_?embed(dings?|_tokens|_in|_out)\b|\bwte\b|lm_head|\bshared\b|"
     r"predictions\.(decoder|bias)|vocab_projector|final_logits_bias|^output\."
 )
 NOT_TOKENS = re.compile(r"position|token_type|[nN]orm|dense|lora_A|lora_embedding_B")
