@@ -159,7 +159,7 @@ def run(
     if compare:
         check_comparable(plan.config)
 
-    result = carry_out(plan, engine, lambda folder: nullcontext(on_status or _ignore_statuses))
+    result = run_plan(plan, engine, lambda folder: nullcontext(on_status or _ignore_statuses))
     if result.summary["interrupted"]:
         raise KeyboardInterrupt(f"the run in {result.folder} was interrupted")
     if compare:
@@ -174,7 +174,7 @@ def run(
     return result
 
 
-def _prepare_resuming(plan: Plan, words: Iterable[str], real: bool) -> launcher.Run | bool:
+def _prepare_resuming(plan: Plan, words: Iterable[str], real: bool) -> launcher.RunRecord | bool:
     """Check that a run can resume; return its saved state, or True for a simulation.
 
     Warns of damaged checkpoints.
@@ -198,7 +198,7 @@ def _ignore_statuses(statuses: list[Status]) -> None:
 def _settings_as_strings(settings: Mapping[str, Any] | Iterable[str]) -> list[str]:
     """Return the `settings` of `run` as KEY=VALUE."""
     if isinstance(settings, Mapping):
-        return overrides.as_settings(settings)
+        return overrides.format_overrides(settings)
     return [settings] if isinstance(settings, str) else [*settings]
 
 
@@ -280,7 +280,7 @@ def _task_options(settings: Sequence[str], name: str) -> Collection[str]:
     Code of the user's own is only loaded if the user has typed its name in `settings`, because a
     configuration may come from somebody else.
     """
-    if trust.is_reference(name) and not any(name in setting for setting in settings):
+    if trust.is_import_path(name) and not any(name in setting for setting in settings):
         return ()
     from decent.learning.task import option_names  # late, because it needs torch
 
@@ -321,7 +321,7 @@ def check_comparable(config: Config) -> None:
 # from the folder to the summary
 
 
-def carry_out(plan: Plan, engine: Engine, monitor: Monitor) -> Result:
+def run_plan(plan: Plan, engine: Engine, monitor: Monitor) -> Result:
     """Execute a planned run with `engine`, the launcher or the simulator, and write its summary.
 
     Raises KeyboardInterrupt, and leaves no folder, if the run is interrupted before the first step.
@@ -377,7 +377,7 @@ def _write_summary(
 ) -> Result:
     """Write the summary, and return the result. A summary that cannot be written is a fault."""
     summary = observe.summarise(plan.config, plan.topology, outcome, comparison)
-    if harmful := harm.find(read_machines(folder)):
+    if harmful := harm.find_harmful_machine(read_machines(folder)):
         summary["notices"].insert(0, harmful.describe())
     path = RunFolder(folder).summary
     try:

@@ -42,7 +42,7 @@ from decent.worker import (
     UniformClock,
     Worker,
 )
-from decent.worker.deferred import Busy
+from decent.worker.deferred import ParametersLocked
 from decent.worker.ledger.entries import Entry
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Guard(AbstractContextManager[object]):
 
     def __enter__(self) -> None:
         if self.busy and not self._depth:
-            raise Busy
+            raise ParametersLocked
         self._depth += 1
 
     def __exit__(self, *_: object) -> None:

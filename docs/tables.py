@@ -15,7 +15,7 @@ import json
 import re
 from pathlib import Path
 
-from decent.cli.declarations import Setting, settings
+from decent.cli.declarations import DeclaredSetting, all_settings
 
 PAGES = [Path(__file__).parent / name for name in ("configuration.md", "experts.md")]
 PLACE = re.compile(r"(<!-- settings: (\w+) ?(\w*) -->\n).*?(<!-- end of settings -->)", re.S)
@@ -28,7 +28,7 @@ def written(page: str) -> str:
 
 def table(root: str, name: str) -> str:
     """Return the settings in one table of a configuration, as Markdown."""
-    every = settings(root)
+    every = all_settings(root)
     prefix = f"{name}." if name else ""
     lines = ["| key | default | |", "|---|---|---|"]
     for key, setting in every.items():
@@ -41,7 +41,7 @@ def table(root: str, name: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def default(setting: Setting) -> str:
+def default(setting: DeclaredSetting) -> str:
     """Return the default of a setting as it is written in TOML."""
     if setting.default is None:
         return "none"

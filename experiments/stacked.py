@@ -30,7 +30,7 @@ from decent.dev.reproduce import Progress
 from decent.experts.folder import manifest, store
 from decent.experts.folder.manifest import Manifest
 from decent.experts.folder.partition import open_partition
-from decent.experts.folder.store import ROUTER, Record
+from decent.experts.folder.store import ROUTER, NetworkRecord
 from decent.experts.model import flow
 from decent.experts.model import settings as reading
 from decent.experts.model.flow import Model
@@ -144,11 +144,11 @@ class Untrained(NamedTuple):
         alike = msgspec.structs.replace(self.table, lr=1.0)
         return repr((self.settings.data, alike, self.record(())))
 
-    def record(self, shape: tuple[int, ...]) -> Record:
+    def record(self, shape: tuple[int, ...]) -> NetworkRecord:
         """Return the description of the network, for samples of this shape."""
         classes = self.manifest.classes if self.settings.data.conditional else 0
         outputs = self.manifest.experts if self.name == ROUTER else None
-        return Record(self.table.network, shape, classes, outputs, self.table.options)
+        return NetworkRecord(self.table.network, shape, classes, outputs, self.table.options)
 
     def rows(self, held_out: bool = False) -> Tensor:
         """Return the rows of its training samples, or of those that are held out."""

@@ -14,14 +14,14 @@ import torch
 
 from decent import config as configs
 from decent.learning.fingerprint import declared_fingerprint
-from decent.learning.scaled_rates import ScaledRates, power_for
+from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
 from decent.simulation.cluster import Cluster, Pace
 from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Worker
 from decent.worker.continuous.blocks import LEAST_COLLECTORS
-from decent.worker.handover import Handover
+from decent.worker.handover import ModelCopyLag
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Training
 
@@ -48,7 +48,7 @@ class Outcome(NamedTuple):
     bytes_sent: int
 
 
-class OneStepLater(Handover):
+class OneStepLater(ModelCopyLag):
     """What arrives during a step reaches the model after that step."""
 
     @property
@@ -113,7 +113,7 @@ def _workers(
     settings = replace(
         configured.run_settings(config, values, 4, remote=True),
         seed=seed,
-        lr_power=power_for(config.make_schedule(), [learners[0].optimizer]),
+        lr_power=joint_lr_scaling_power(config.make_schedule(), [learners[0].optimizer]),
     )
     if config.schedule.name != "continuous":
         # Chunks are scaled down with the model, so that one takes a second at most.

@@ -32,7 +32,7 @@ def test_tensorboard_reads_the_metrics(tmp_path: Path) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     config = configs.from_dict({"runtime": {"tracker": "tensorboard"}})
-    writer = tracker.of(World(folder=tmp_path, config=config))
+    writer = tracker.open_tracker(World(folder=tmp_path, config=config))
     writer.log({"loss": 0.5}, 3)
     writer.close()
     events = EventAccumulator(str(RunFolder(tmp_path).worker(0).path / "tensorboard")).Reload()

@@ -20,7 +20,7 @@ from decent.cli import main
 from decent.config import Config, ScheduleTable, TopologyTable
 from decent.errors import ConfigError
 from decent.inputs.script import Script
-from decent.launcher.agreement import Terms
+from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import invitation
 from decent.launcher.resume import flatten_settings
 from decent.runtime.world import World
@@ -380,16 +380,18 @@ def test_a_rate_replaces_the_number_of_models_in_the_file() -> None:
 @pytest.mark.parametrize("words", ["", "schedule.every=5", "averaging=pairs", "topology=star"])
 def test_a_friend_gets_the_method_of_the_run(words: str, tmp_path: Path) -> None:
     config = execution.make_plan(None, ["workers=3", *words.split()], has_places=True).config
-    terms = msgspec.json.decode(msgspec.json.encode(Terms.of(config, [0])), type=Terms)
-    tables = invitation.received_tables(terms.settings, invitation.Offer.of(config), tmp_path)
+    terms = msgspec.json.decode(
+        msgspec.json.encode(LaunchSettings.of(config, [0])), type=LaunchSettings
+    )
+    tables = invitation.received_tables(terms.settings, invitation.OfferedRun.of(config), tmp_path)
     received = execution.make_plan(tables, ["runtime.threads=2"]).config
     assert (method_of(received), received.defaulted) == (method_of(config), config.defaulted)
-    Terms.of(received, [1]).check(terms, "the first machine")
+    LaunchSettings.of(received, [1]).check(terms, "the first machine")
 
 
 def test_machines_agree_whether_a_value_is_set_or_the_default() -> None:
-    def terms(*words: str) -> Terms:
-        return Terms.of(configs.load(None, words, Script(module="json")), [0])
+    def terms(*words: str) -> LaunchSettings:
+        return LaunchSettings.of(configs.load(None, words, Script(module="json")), [0])
 
     terms("averaging=all", "schedule=continuous").check(terms(), "the first machine")
     with pytest.raises(ConfigError, match="Add --set averaging=all"):

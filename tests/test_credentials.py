@@ -17,8 +17,8 @@ from decent.errors import ConfigError
 from decent.inputs import credentials
 from decent.inputs.credentials import HIDDEN
 from decent.launcher import secret_arguments
-from decent.launcher.friends.data import Outgoing
-from decent.launcher.friends.invitation import Offer
+from decent.launcher.friends.data import OutgoingFiles
+from decent.launcher.friends.invitation import OfferedRun
 
 LETTERS = string.ascii_letters
 BASE62 = LETTERS + string.digits
@@ -117,7 +117,7 @@ def test_a_secret_in_a_file_stops_the_invitation(file: str, text: str) -> None:
         content = text.format(name=name, value=value)
         Path(file).write_text(content, encoding if is_settings else "utf-8", newline="\r\n")
         with pytest.raises(ConfigError, match=f"{file}, line 2") as error:
-            Offer.of(config)
+            OfferedRun.of(config)
         assert value not in str(error.value)
 
 
@@ -125,7 +125,7 @@ def test_a_secret_in_a_file_stops_the_invitation(file: str, text: str) -> None:
 def test_ordinary_settings_pass(file: str, text: str) -> None:
     for name, value in ORDINARY:
         content = text.format(name=name, value=value)
-        assert [*credentials.find(content, file.endswith(".py"))] == [], content
+        assert [*credentials.find_secrets(content, file.endswith(".py"))] == [], content
 
 
 @pytest.mark.parametrize("place", ARGUMENTS)
@@ -143,20 +143,20 @@ def test_a_secret_argument_is_hidden_and_left_out(place: str) -> None:
 
 def test_a_line_can_be_declared_harmless() -> None:
     Path("helper.py").write_text(f"key = '{drawn(40, HEX)}'  # not a secret")
-    assert "helper.py" in Offer.of(config_with()).files
+    assert "helper.py" in OfferedRun.of(config_with()).files
 
 
 def test_a_secret_in_a_setting_or_in_the_data_stops_the_invitation() -> None:
     options = {"model": "gpt2", "data": FORMS["address"]}
     with pytest.raises(ConfigError, match="setting data"):
-        Offer.of(configs.load({"task": {"name": "finetune", "options": options}}))
+        OfferedRun.of(configs.load({"task": {"name": "finetune", "options": options}}))
     Path("data").mkdir()
     Path("data/labels.json").write_text(f'{{"token": "{drawn(32, HEX)}"}}')  # as in nuScenes
     Path("data/.env").write_text(f"HF_TOKEN={FORMS['Hugging Face']}")
-    assert Outgoing([Path("data")]).left_out == ["data/.env"]
+    assert OutgoingFiles([Path("data")]).left_out == ["data/.env"]
     Path("data/notes.txt").write_text(f"\n\nmine: {FORMS['GitHub']}")
     with pytest.raises(ConfigError, match=r"notes\.txt, line 3"):
-        Outgoing([Path("data")])
+        OutgoingFiles([Path("data")])
 
 
 def test_only_this_user_gets_the_secret_back(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,13 +19,13 @@ NOW = datetime(2027, 1, 30, 22, 0)
     [("8h", 480), ("90m", 90), ("1h30m", 90), ("1h 30min", 90), ("1.5H", 90), ("2d", 2880)],
 )
 def test_durations(text: str, minutes: int) -> None:
-    assert deadline.after(text, NOW) == NOW.astimezone() + timedelta(minutes=minutes)
+    assert deadline.deadline_after(text, NOW) == NOW.astimezone() + timedelta(minutes=minutes)
 
 
 @pytest.mark.parametrize("text", ["", "8", "0h", "-1h", "h", "8 hours!", "07:00", "9999999d"])
 def test_other_texts_are_no_durations(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a duration"):
-        deadline.after(text, NOW)
+        deadline.deadline_after(text, NOW)
 
 
 @pytest.mark.parametrize(
@@ -40,13 +40,13 @@ def test_other_texts_are_no_durations(text: str) -> None:
     ],
 )
 def test_times(text: str, expected: datetime) -> None:
-    assert deadline.at(text, NOW) == expected.astimezone()
+    assert deadline.deadline_at(text, NOW) == expected.astimezone()
 
 
 @pytest.mark.parametrize("text", ["", "7", "25:00", "7am", "tomorrow", "2027-13-01"])
 def test_other_texts_are_no_times(text: str) -> None:
     with pytest.raises(ConfigError, match="is not a time"):
-        deadline.at(text, NOW)
+        deadline.deadline_at(text, NOW)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ import pytest
 import tables
 
 from decent.cli import main
-from decent.cli.declarations import settings
+from decent.cli.declarations import all_settings
 from decent.config import Config, from_dict, load
 from decent.experts.model import settings as experts
 from decent.experts.model.settings import Settings
@@ -170,7 +170,7 @@ def test_the_tables_of_settings_are_written_from_the_code(page: Path) -> None:
 )
 def test_every_setting_is_in_a_table(page: str, root: str) -> None:
     listed = re.findall(rf"<!-- settings: {root} ?(\w*) -->", (ROOT / "docs" / page).read_text())
-    assert sorted(listed) == sorted({key.rpartition(".")[0] for key in settings(root)})
+    assert sorted(listed) == sorted({key.rpartition(".")[0] for key in all_settings(root)})
 
 
 @pytest.mark.parametrize("path", sorted((ROOT / "launch").glob("*.toml")), ids=lambda p: p.stem)

@@ -11,7 +11,7 @@ import torch
 
 from decent.files.writing import (
     remove_incomplete_files,
-    replacing,
+    replacing_atomically,
     replacing_durably,
     write_atomic,
     write_json,
@@ -25,7 +25,7 @@ def test_incomplete_files_are_removed(tmp_path: Path) -> None:
     for path in mine:
         path.parent.mkdir(exist_ok=True)
         path.touch()
-    with replacing(tmp_path / "workers/0/model") as temporary:
+    with replacing_atomically(tmp_path / "workers/0/model") as temporary:
         left = temporary.with_suffix(".0123abcd")
         left.touch()
     remove_incomplete_files(tmp_path)
@@ -54,7 +54,7 @@ def test_an_error_keeps_the_old_file(tmp_path: Path, name: str) -> None:
     write_atomic(path, b"old")
 
     def break_off() -> None:
-        with replacing(path) as temporary:
+        with replacing_atomically(path) as temporary:
             temporary.write_bytes(b"half")
             raise ZeroDivisionError
 

@@ -12,7 +12,7 @@ from decent import __version__
 from decent.cli.dev import dev
 from decent.cli.experts import experts
 from decent.cli.finish import finish
-from decent.cli.group import Decent
+from decent.cli.group import CommandGroup
 from decent.cli.invite import invite
 from decent.cli.join import join
 from decent.cli.keygen import keygen
@@ -31,7 +31,7 @@ from decent.cli.topology import topology
 from decent.cli.worker import worker
 
 
-@click.group(cls=Decent, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=CommandGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="decent")
 def main() -> None:
     """Train one model on machines that are not one cluster.

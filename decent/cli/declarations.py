@@ -29,7 +29,7 @@ FILES = {
 
 
 @dataclass(frozen=True)
-class Setting:
+class DeclaredSetting:
     """The type, default and description of a configuration setting, read from its source code."""
 
     type: str
@@ -39,7 +39,7 @@ class Setting:
 
 
 @cache
-def settings(root: str = "Config") -> dict[str, Setting]:
+def all_settings(root: str = "Config") -> dict[str, DeclaredSetting]:
     """Return all settings by their dotted keys, such as runtime.restarts.
 
     `root` is "Config" for a run, or "Settings" for an ensemble of experts.
@@ -51,9 +51,9 @@ def settings(root: str = "Config") -> dict[str, Setting]:
     return _declared_settings(classes, root)
 
 
-def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str, Setting]:
+def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str, DeclaredSetting]:
     """Return the settings that the configuration class `name` and its nested sections declare."""
-    found: dict[str, Setting] = {}
+    found: dict[str, DeclaredSetting] = {}
     for base in classes[name].bases:
         if isinstance(base, ast.Name) and base.id in classes:
             found |= _declared_settings(classes, base.id)
@@ -74,7 +74,7 @@ def _declared_settings(classes: dict[str, ast.ClassDef], name: str) -> dict[str,
         if field.value is not None:
             with suppress(ValueError):  # an expression, such as math.inf
                 default = ast.literal_eval(field.value)
-        found[key] = Setting(ast.unparse(field.annotation), default, description)
+        found[key] = DeclaredSetting(ast.unparse(field.annotation), default, description)
     if "name" in found:
         found.pop("options", None)  # options are written next to the name, as keys of their own
     return found

@@ -14,12 +14,12 @@ import click
 
 from decent.errors import DecentError, InputError, InputWarning, describe_exception, did_you_mean
 from decent.files import streams
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 
 INTERRUPTED = 130
 
 
-class Decent(click.Group):
+class CommandGroup(click.Group):
     """A click group that lists commands unsorted, and prints expected errors without tracebacks."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -86,5 +86,5 @@ def _show_warning(
 
 
 def _exit_with_error(ctx: click.Context, message: str, code: int) -> NoReturn:
-    click.echo(f"decent: error: {printable(' '.join(message.split()))}", err=True)
+    click.echo(f"decent: error: {make_printable(' '.join(message.split()))}", err=True)
     ctx.exit(code)

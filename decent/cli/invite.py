@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING
 import click
 
 from decent.cli import options
-from decent.cli.options import Options, Target
+from decent.cli.options import RunOptions, Target
 from decent.errors import ConfigError, ModelError
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 
 if TYPE_CHECKING:
     from decent.execution import Plan
     from decent.inputs.script import Script
-    from decent.launcher.friends.data import Outgoing
-    from decent.launcher.friends.entrance import Entrance
-    from decent.launcher.friends.invitation import Code, Offer
+    from decent.launcher.friends.data import OutgoingFiles
+    from decent.launcher.friends.entrance import ReachableRendezvous
+    from decent.launcher.friends.invitation import InvitationCode, OfferedRun
     from decent.launcher.friends.invited import Participant
-    from decent.launcher.friends.offering import Offering
+    from decent.launcher.friends.offering import OfferedRunBuilder
 
 RUN_FOLDERS = "runs/*/config.toml", "*/config.toml", "config.toml"
 """where `decent invite` looks for a run"""
@@ -62,7 +62,7 @@ def invite(folder: Path | None, accept: str | None, remove: str | None) -> None:
         if accept not in waiting:
             message = f"no machine that asks to join shows the number {accept!r}"
             raise ConfigError(message, remedy="compare it with the newcomer's screen")
-        nearby.accept(folder, accept)
+        nearby.accept_join_request(folder, accept)
         click.echo(f"{waiting[accept]} is let in", err=True)
     if remove is not None:
         click.echo(f"{removal.ask_to_remove(folder, remove).label} is removed", err=True)
@@ -98,7 +98,7 @@ def _active_folder(given: Path | None) -> Path:
 
 
 @dataclass(frozen=True)
-class Invite:
+class InviteOptions:
     """The options of `decent launch` that belong to --invite."""
 
     places: int
@@ -111,8 +111,8 @@ class Invite:
     data: Sequence[Path] = ()
 
 
-def launch_with_places(
-    invite: Invite, target: Target, own: Options, script: Script, command: Sequence[str]
+def launch_with_invitation(
+    invite: InviteOptions, target: Target, own: RunOptions, script: Script, command: Sequence[str]
 ) -> int:
     """Run this machine's workers, and let other machines join; return the exit code.
 
@@ -120,12 +120,12 @@ def launch_with_places(
     """
     from decent.cli import run
     from decent.launcher.friends import folders, successors
-    from decent.launcher.friends.data import Outgoing
-    from decent.launcher.friends.invitation import Offer
-    from decent.launcher.friends.offering import Offering
+    from decent.launcher.friends.data import OutgoingFiles
+    from decent.launcher.friends.invitation import OfferedRun
+    from decent.launcher.friends.offering import OfferedRunBuilder
 
     workers = run.with_default_workers(target, own, script).workers or 1
-    terms = Offer(
+    terms = OfferedRun(
         min_workers=own.min_workers or 1,
         workers=workers,
         has_relay=bool(invite.rendezvous),
@@ -133,16 +133,16 @@ def launch_with_places(
     )
     least = own.min_workers or workers
     own = replace(own, workers=workers + invite.places, min_workers=least, has_places=True)
-    new = run.plan_to_take_part(target, own, script, range(workers))
-    data = Outgoing(invite.data, new.config.script.arguments)
-    offering = Offering(new.config, data, terms)
+    new = run.plan_to_join(target, own, script, range(workers))
+    data = OutgoingFiles(invite.data, new.config.script.arguments)
+    offering = OfferedRunBuilder(new.config, data, terms)
     plan = _resume_if_unfinished(new)
     changed = offering.changed_files(plan.out) if plan.out and plan.resumes else []
     if changed:
         text = f"Changed since it stopped: {_list_names(changed)}. It continues if the model fits."
         click.echo(f"{text}\n", err=True)
     code = _choose_invitation_code(
-        invite.rendezvous, folders.read_code(plan.out) if plan.out else None
+        invite.rendezvous, folders.read_invitation_code(plan.out) if plan.out else None
     )
     try:
         return _run_as_inviter(invite, plan, own, code, offering, command)
@@ -155,16 +155,16 @@ def launch_with_places(
             f"undo the change and add -o {plan.out}\n",
             err=True,
         )
-    offering = Offering(new.config, data, terms)
+    offering = OfferedRunBuilder(new.config, data, terms)
     return _run_as_inviter(invite, new, own, successors.new_code(code), offering, command, plan.out)
 
 
 def _run_as_inviter(
-    invite: Invite,
+    invite: InviteOptions,
     plan: Plan,
-    own: Options,
-    code: Code,
-    offering: Offering,
+    own: RunOptions,
+    code: InvitationCode,
+    offering: OfferedRunBuilder,
     command: Sequence[str],
     before: Path | None = None,
 ) -> int:
@@ -173,18 +173,18 @@ def _run_as_inviter(
     from decent.cli import run
     from decent.launcher.friends.entrance import local_hosts
     from decent.launcher.friends.invited import Participant
-    from decent.runtime.shared.processes import as_interrupts
+    from decent.runtime.shared.processes import stop_signals_as_interrupts
     from decent.transport.local_network import LocalNetwork
 
     def resume_command(folder: Path) -> list[str]:
         return ["decent", "launch", *([] if own.out else ["-o", str(folder)]), *command]
 
-    def on_complete(offer: Offer) -> None:
+    def on_complete(offer: OfferedRun) -> None:
         _print_files(offer, offering.data, plan.config.script.arguments)
         _print_invitation(participant)
         entrance.map_port_unless_nearby(invite.places, _print_notice)
 
-    with as_interrupts(), ExitStack() as stack:
+    with stop_signals_as_interrupts(), ExitStack() as stack:
         entrance = _start_server(invite, plan, code, before or plan.out)
         stack.callback(entrance.close)
         if not (entrance.addresses or invite.rendezvous):
@@ -203,23 +203,25 @@ def _run_as_inviter(
             offering=offering,
         )
         offering.on_complete = on_complete
-        return run.execute(plan, participant.launch, own, resume_command)
+        return run.execute_plan(plan, participant.launch, own, resume_command)
 
 
-def _start_server(invite: Invite, plan: Plan, code: Code, earlier: Path | None) -> Entrance:
+def _start_server(
+    invite: InviteOptions, plan: Plan, code: InvitationCode, earlier: Path | None
+) -> ReachableRendezvous:
     """Start this machine's rendezvous server, with port forwarding if it is wanted.
 
     It is wanted if the user asks for it, or if the run in the `earlier` folder used it.
     """
     from decent.launcher.friends import folders
-    from decent.launcher.friends.entrance import Entrance
-    from decent.launcher.servers import places_in
+    from decent.launcher.friends.entrance import ReachableRendezvous
+    from decent.launcher.servers import parse_valid_addresses
 
-    port = next((port for _, port in reversed(places_in(code.addresses))), None)
+    port = next((port for _, port in reversed(parse_valid_addresses(code.addresses))), None)
     may_map = invite.maps_port is not False and not invite.rendezvous
     before = folders.own_machine(earlier) if earlier else None
     maps_now = may_map and bool(invite.maps_port or (before and before.forwards_port))
-    entrance = Entrance(code.token, port, plan.config.runtime.announce, maps_now)
+    entrance = ReachableRendezvous(code.token, port, plan.config.runtime.announce, maps_now)
     if may_map and not maps_now and not sys.stderr.isatty():  # nobody would read how to ask for it
         entrance.find_outer_address()
     return entrance
@@ -251,17 +253,19 @@ def _resume_if_unfinished(plan: Plan) -> Plan:
     return replace(plan, out=out, resumes=True)
 
 
-def _choose_invitation_code(rendezvous: str | None, before: Code | None) -> Code:
+def _choose_invitation_code(
+    rendezvous: str | None, before: InvitationCode | None
+) -> InvitationCode:
     """Return the run's invitation code, reusing the name and token of `before` if it is given.
 
     Without a relay, its addresses only say which port to use.
     """
-    from decent.launcher.friends.invitation import Code
+    from decent.launcher.friends.invitation import InvitationCode
     from decent.launcher.rendezvous import RendezvousAddress
     from decent.transport.relay import has_other_token
 
     if rendezvous is None:
-        return before or Code((), "run", secrets.token_urlsafe(12))
+        return before or InvitationCode((), "run", secrets.token_urlsafe(12))
     address = RendezvousAddress.parse(rendezvous)
     token = os.environ.get("DECENT_TOKEN") or (before.token if before else "")
     remedy = "set DECENT_TOKEN to the same text as on the relay's machine"
@@ -275,7 +279,9 @@ def _choose_invitation_code(rendezvous: str | None, before: Code | None) -> Code
     name = secrets.token_hex(4)  # a relay may still have an earlier run with the user's name
     if "/" in rendezvous:
         name = f"{address.name}.{name}"
-    return Code((f"{address.host}:{address.port}",), before.name if before else name, token)
+    return InvitationCode(
+        (f"{address.host}:{address.port}",), before.name if before else name, token
+    )
 
 
 def _print_notice(text: str) -> None:
@@ -291,7 +297,7 @@ def _list_names(names: Sequence[str]) -> str:
             *single,
             *(f"{name}/ ({count} files)" for name, count in counts.items() if count > 1),
         ]
-    return printable(", ".join(names))
+    return make_printable(", ".join(names))
 
 
 def outermost_paths(paths: Sequence[str]) -> list[str]:
@@ -300,7 +306,7 @@ def outermost_paths(paths: Sequence[str]) -> list[str]:
     return [path for path in paths if folders.isdisjoint(Path(path).parents)]
 
 
-def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None:
+def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str]) -> None:
     """Print which source files and data the joining machines receive, and which they do not."""
     from decent.inputs import credentials
     from decent.system import shell
@@ -316,15 +322,17 @@ def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None
         )
     needs = offer.requirements
     paths = [*(each.path for each in needs.data), *filter(os.path.exists, needs.settings.values())]
-    unsent = [path for path in dict.fromkeys(paths) if data.name_of(path) is None]
+    unsent = [path for path in dict.fromkeys(paths) if data.path_at_receiver(path) is None]
     if unsent:
         needed = outermost_paths(unsent)
         words = [word for path in needed[:MOST_NAMES] for word in ("--send", path)]
         lines.append(f"Others do not receive {_list_names(needed)}.")
-        lines.append(f"  To send what they need, add: {printable(shell.quote(*words))}")
+        lines.append(f"  To send what they need, add: {make_printable(shell.quote(*words))}")
     for path in paths:
         if path not in unsent:
-            lines.append(f"Others find {path} at {data.name_of(path)}. Pass it as an argument.")
+            lines.append(
+                f"Others find {path} at {data.path_at_receiver(path)}. Pass it as an argument."
+            )
     own = [each.module for each in needs.libraries if not each.pin and each.module != "torch"]
     if own:
         lines.append(
@@ -332,16 +340,16 @@ def _print_files(offer: Offer, data: Outgoing, arguments: Sequence[str]) -> None
         )
     secret = credentials.leave_out_hidden(arguments)[1]
     if secret:
-        lines.append(f"This secret argument is not sent: {printable(' '.join(secret))}")
+        lines.append(f"This secret argument is not sent: {make_printable(' '.join(secret))}")
     if lines:
         print("\n" + "\n".join(lines), file=sys.stderr)
 
 
 def _print_invitation(participant: Participant) -> None:
     """Print the `decent join` command for others, and from which networks it works."""
-    from decent.launcher.servers import accepts_connections, places_in
+    from decent.launcher.servers import accepts_connections, parse_valid_addresses
 
-    line = participant.line
+    line = participant.invitation_code
     entrance = participant.entrance
     lines = ["", "To train together, others run this line:", "", f"  decent join {line}", ""]
     lines.append("They need your version of decent, from its repository (not from PyPI).")
@@ -354,7 +362,7 @@ def _print_invitation(participant: Participant) -> None:
     problem = entrance.describe_problem()
     if participant.offer.has_relay:
         problem = ""
-        if not accepts_connections(places_in(line.addresses)[0]):
+        if not accepts_connections(parse_valid_addresses(line.addresses)[0]):
             problem = (
                 f"the relay at {line.addresses[0]} does not answer, so nobody can join until it "
                 "does. Check that `decent relay` runs there, and that its port is open"

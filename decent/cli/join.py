@@ -17,18 +17,18 @@ import click
 
 from decent import __version__
 from decent.cli import options
-from decent.cli.options import Options
+from decent.cli.options import RunOptions
 from decent.errors import ConfigError, InputError, RuntimeFault
 from decent.files import text_files
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 from decent.inputs.credentials import hide_in_arguments
 
 if TYPE_CHECKING:
     from decent.execution import Plan
-    from decent.launcher.friends.environment import Environment
-    from decent.launcher.friends.invitation import Code, Offer
+    from decent.launcher.friends.environment import VirtualEnvironment
+    from decent.launcher.friends.invitation import InvitationCode, OfferedRun
     from decent.launcher.friends.join import FoundRun
-    from decent.launcher.friends.workplace import Workplace
+    from decent.launcher.friends.workplace import GuestFolders
     from decent.transport.local_network import Announcement, LocalNetwork
 
 SHOWN_LINES = 12
@@ -61,12 +61,12 @@ class JoinCommand(click.Command):
 @click.option("--no-install", is_flag=True, help="Do not install the libraries that are missing.")
 @options.folder
 @options.settings
-@options.flag_for("batch_size", metavar="N")
+@options.option_for_setting("batch_size", metavar="N")
 @options.compare
 @options.machine_name
 @options.port_mapping
 @options.interface
-@options.flag_for("runtime.announce", metavar="HOST[:PORT]")
+@options.option_for_setting("runtime.announce", metavar="HOST[:PORT]")
 @click.pass_context
 def join(
     ctx: click.Context,
@@ -96,24 +96,24 @@ def join(
     from decent.cli import run
     from decent.files.outputs import new_name
     from decent.launcher.friends import folders
-    from decent.launcher.friends.entrance import Entrance, local_hosts
-    from decent.launcher.friends.invitation import Code
+    from decent.launcher.friends.entrance import ReachableRendezvous, local_hosts
+    from decent.launcher.friends.invitation import InvitationCode
     from decent.launcher.friends.invited import Participant
-    from decent.launcher.friends.workplace import Workplace
-    from decent.launcher.servers import places_in
-    from decent.runtime.shared.processes import as_interrupts
+    from decent.launcher.friends.workplace import GuestFolders
+    from decent.launcher.servers import parse_valid_addresses
+    from decent.runtime.shared.processes import stop_signals_as_interrupts
     from decent.transport.local_network import LocalNetwork
 
-    own = Options(**given, joins=True)
-    parsed = None if code is None else Code.parse(code)
-    with as_interrupts(), ExitStack() as stack:
+    own = RunOptions(**given, joins=True)
+    parsed = None if code is None else InvitationCode.parse(code)
+    with stop_signals_as_interrupts(), ExitStack() as stack:
         network = stack.enter_context(closing(LocalNetwork(local_hosts())))
         parsed = parsed or _ask_to_join_local_run(network, own, yes)
         again = ["decent", "join", *([] if code else [str(parsed)]), *ctx.meta[WORDS]]
         parsed, found, earlier = _find_latest_run(parsed, network, own.out)
         if arguments and not found.offer.has_script:
             raise click.UsageError("this run has no script that takes arguments")
-        workplace = Workplace(parsed, found, arguments)
+        workplace = GuestFolders(parsed, found, arguments)
         environment = _ask_for_consent(found, workplace, own, arguments, yes, not no_install)
         if environment is not None:
             stack.close()
@@ -121,11 +121,14 @@ def join(
         _receive_files(workplace)
         plan = _make_plan(found, workplace, own, earlier)
         before = folders.own_machine(earlier) if earlier else None
-        port = next((port for _, port in places_in(before.addresses[-1:] if before else [])), None)
+        port = next(
+            (port for _, port in parse_valid_addresses(before.addresses[-1:] if before else [])),
+            None,
+        )
         announced = plan.config.runtime.announce
         if maps_port is None:
             maps_port = found.offer.maps_port and not _is_inviter_in_local_network(found)
-        entrance = Entrance(parsed.token, port, announced, maps_port)
+        entrance = ReachableRendezvous(parsed.token, port, announced, maps_port)
         stack.callback(entrance.close)
         if entrance.mapping is not None:
             click.echo(entrance.describe_mapping(), err=True)
@@ -143,13 +146,13 @@ def join(
         if workplace.working_folder is not None:
             plan = replace(plan, out=(plan.out or new_name(plan.name)).absolute())
             stack.enter_context(chdir(workplace.working_folder))
-        ctx.exit(run.execute(plan, participant.launch, own, lambda folder: again))
+        ctx.exit(run.execute_plan(plan, participant.launch, own, lambda folder: again))
 
 
 # finding the run
 
 
-def _ask_to_join_local_run(network: LocalNetwork, own: Options, yes: bool) -> Code:
+def _ask_to_join_local_run(network: LocalNetwork, own: RunOptions, yes: bool) -> InvitationCode:
     """Ask to join a run in the local network, and return its invitation code once accepted.
 
     If no run is announced, return the code of this machine's latest unfinished run.
@@ -157,8 +160,8 @@ def _ask_to_join_local_run(network: LocalNetwork, own: Options, yes: bool) -> Co
     import socket
 
     from decent.launcher.friends import folders
-    from decent.launcher.friends.invitation import Code
-    from decent.transport.door import knock
+    from decent.launcher.friends.invitation import InvitationCode
+    from decent.transport.door import request_to_join
 
     if network.is_open:
         time.sleep(BROWSE_S)
@@ -167,7 +170,7 @@ def _ask_to_join_local_run(network: LocalNetwork, own: Options, yes: bool) -> Co
         return interrupted
     chosen = _choose_run(network)
     for folder in folders.folders_of_friend(chosen.run, own.out):  # it was let in before
-        code = folders.read_code(folder)
+        code = folders.read_invitation_code(folder)
         if code is not None:
             return code
     if not (yes or sys.stdin.isatty()):
@@ -179,10 +182,10 @@ def _ask_to_join_local_run(network: LocalNetwork, own: Options, yes: bool) -> Co
 
     for host in chosen.hosts:
         with suppress(OSError, OverflowError):
-            answer = knock(host, chosen.door, own.machine or socket.gethostname(), show)
+            answer = request_to_join(host, chosen.door, own.machine or socket.gethostname(), show)
             if not answer:
                 raise RuntimeFault(f"the person at {chosen.machine} has not let you in")
-            return Code.parse(answer)
+            return InvitationCode.parse(answer)
     raise RuntimeFault(
         f"{chosen.machine} has not answered. Try again, or ask for the line `decent join CODE`"
     )
@@ -215,7 +218,7 @@ def _choose_run(network: LocalNetwork) -> Announcement:
     return [*runs.values()][number - 1][0]
 
 
-def _earlier_folder(code: Code, out: Path | None) -> Path | None:
+def _earlier_folder(code: InvitationCode, out: Path | None) -> Path | None:
     """Return the folder in which this machine took part before, if any.
 
     Raises ConfigError if it has the merged model already, or still takes part and `out` is no other
@@ -240,12 +243,12 @@ def _earlier_folder(code: Code, out: Path | None) -> Path | None:
 
 
 def _find_latest_run(
-    code: Code, network: LocalNetwork, out: Path | None
-) -> tuple[Code, FoundRun, Path | None]:
+    code: InvitationCode, network: LocalNetwork, out: Path | None
+) -> tuple[InvitationCode, FoundRun, Path | None]:
     """Find the newest run of an invitation; return its code, the run, and our earlier folder."""
     from decent.launcher.friends import folders, join
 
-    code = folders.latest_of_line(code, out)
+    code = folders.latest_run_of_invitation(code, out)
     with _progress_display() as tell:
         try:
             earlier = _earlier_folder(code, out)
@@ -284,7 +287,7 @@ def _progress_display() -> AbstractContextManager[Callable[..., None]]:
 
 
 def _find_run(
-    code: Code, network: LocalNetwork, earlier: Path | None, tell: Callable[[str], None]
+    code: InvitationCode, network: LocalNetwork, earlier: Path | None, tell: Callable[[str], None]
 ) -> FoundRun:
     """Fetch the run's description from its machines; if none answers, read it from `earlier`."""
     from decent.files.machines import read_machines
@@ -309,24 +312,24 @@ def _find_run(
 
 def _ask_for_consent(
     found: FoundRun,
-    workplace: Workplace,
-    own: Options,
+    workplace: GuestFolders,
+    own: RunOptions,
     arguments: Sequence[str],
     yes: bool,
     installs: bool,
-) -> Environment | None:
+) -> VirtualEnvironment | None:
     """Show the code, libraries and data to be received, and ask for the user's consent. Return the
     virtual environment to switch to if libraries are missing, else None."""
     from msgspec import structs
 
-    from decent.launcher.friends.environment import Environment
+    from decent.launcher.friends.environment import VirtualEnvironment
 
     offer = found.offer
     needs = offer.requirements
     if os.environ.pop(AGREED, "") == _digest_of_received_code(found):
         needs.check(arguments, own.settings)
         return None
-    environment = Environment(needs) if installs and needs.missing_from_index() else None
+    environment = VirtualEnvironment(needs) if installs and needs.missing_from_index() else None
     if offer.has_code:
         _show_files(offer, [*found.terms.arguments, *arguments])
         click.echo(f"\nAll of it is in {workplace.sources}", err=True)
@@ -335,7 +338,7 @@ def _ask_for_consent(
         needs = structs.replace(needs, libraries=[each for each in needs.libraries if not each.pin])
     _warn_of_version(found)
     for warning in needs.check(arguments, own.settings):
-        click.echo(f"decent: warning: {printable(warning)}", err=True)
+        click.echo(f"decent: warning: {make_printable(warning)}", err=True)
     workplace.download.check_room()
     if not yes and (offer.has_code or offer.data or environment):
         _confirm_received_files(offer)
@@ -346,7 +349,7 @@ def _digest_of_received_code(found: FoundRun) -> str:
     return hashlib.sha256(repr((found.offer, found.terms.arguments)).encode()).hexdigest()
 
 
-def _show_downloads(workplace: Workplace, environment: Environment | None) -> None:
+def _show_downloads(workplace: GuestFolders, environment: VirtualEnvironment | None) -> None:
     lines = [f"This machine receives these data: {each}." for each in workplace.shipments]
     if workplace.working_folder is not None:
         lines.append(f"The script runs in {workplace.working_folder}, and writes its files there.")
@@ -354,14 +357,14 @@ def _show_downloads(workplace: Workplace, environment: Environment | None) -> No
         lines.append(f"pip installs {' '.join(environment.pins)}")
         lines.append(f"  into {environment.folder}. Your own packages do not change.")
     if workplace.secret_words:
-        words = printable(shlex.join(workplace.secret_words))
+        words = make_printable(shlex.join(workplace.secret_words))
         lines.append(f"Left out: {words}. If the script needs one, add your own after --")
     for line in lines:
         click.echo(line, err=True)
 
 
 def _restart_in_environment(
-    environment: Environment, command: Sequence[str], agreed: str
+    environment: VirtualEnvironment, command: Sequence[str], agreed: str
 ) -> NoReturn:
     """Install the libraries if necessary, and repeat this command with them."""
     from decent.system import shell
@@ -369,21 +372,23 @@ def _restart_in_environment(
     if not environment.exists:
         with _progress_display() as tell:
             for warning in environment.install(tell):
-                click.echo(f"decent: warning: {printable(warning)}", err=True)
-    shell.continue_as([str(environment.python), "-P", "-m", *command], {AGREED: agreed})
+                click.echo(f"decent: warning: {make_printable(warning)}", err=True)
+    shell.exec_command([str(environment.python), "-P", "-m", *command], {AGREED: agreed})
 
 
-def _receive_files(workplace: Workplace) -> None:
+def _receive_files(workplace: GuestFolders) -> None:
     from decent.launcher.friends.data import format_size
 
     with _progress_display() as tell:
-        workplace.fill(tell)
+        workplace.place_files(tell)
     if workplace.shipments:
         received = format_size(workplace.download.received)
         click.echo(f"The data are complete; {received} had to be received.", err=True)
 
 
-def _make_plan(found: FoundRun, workplace: Workplace, own: Options, earlier: Path | None) -> Plan:
+def _make_plan(
+    found: FoundRun, workplace: GuestFolders, own: RunOptions, earlier: Path | None
+) -> Plan:
     """Build the execution plan for joining a run, after the user has consented to its code."""
     from decent import execution
     from decent.config import NAMED
@@ -405,7 +410,7 @@ def _make_plan(found: FoundRun, workplace: Workplace, own: Options, earlier: Pat
 
 def _warn_of_version(found: FoundRun) -> None:
     if found.terms.decent != __version__:
-        theirs = printable(found.terms.decent)
+        theirs = make_printable(found.terms.decent)
         warning = f"this machine has version {__version__} of decent, and the run has {theirs}"
         click.echo(f"decent: warning: {warning}", err=True)
 
@@ -417,30 +422,31 @@ def _no_terminal_error() -> ConfigError:
     )
 
 
-def _show_files(offer: Offer, arguments: Sequence[str]) -> None:
+def _show_files(offer: OfferedRun, arguments: Sequence[str]) -> None:
     """Show the names and sizes of the files, and the beginning of the first that is not empty. A
     script comes first."""
     click.echo("This run trains with the code of another person:\n", err=True)
     for name, data in [*offer.files.items()][:SHOWN_FILES]:
-        click.echo(f"  {len(data):>7} bytes  {printable(name)}", err=True)
+        click.echo(f"  {len(data):>7} bytes  {make_printable(name)}", err=True)
     if len(offer.files) > SHOWN_FILES:
         click.echo(f"  … and {len(offer.files) - SHOWN_FILES} more files", err=True)
     for kind in ("module", "command"):
         if f"script.{kind}" in offer.names:
-            click.echo(f"\n  {kind}: {printable(offer.names[f'script.{kind}'])}", err=True)
+            click.echo(f"\n  {kind}: {make_printable(offer.names[f'script.{kind}'])}", err=True)
     if arguments:
         click.echo(
-            f"\n  arguments: {printable(shlex.join(hide_in_arguments(arguments)))}", err=True
+            f"\n  arguments: {make_printable(shlex.join(hide_in_arguments(arguments)))}",
+            err=True,
         )
     click.echo("", err=True)
     lines = text_files.decode(next(filter(None, offer.files.values()), b"")).splitlines()
     for line in lines[:SHOWN_LINES]:
-        click.echo(f"  │ {printable(line)}", err=True)
+        click.echo(f"  │ {make_printable(line)}", err=True)
     if len(lines) > SHOWN_LINES:
         click.echo(f"  … and {len(lines) - SHOWN_LINES} more lines", err=True)
 
 
-def _confirm_received_files(offer: Offer) -> None:
+def _confirm_received_files(offer: OfferedRun) -> None:
     """Ask the user whether to run the received files. Ends the command if not."""
     if not sys.stdin.isatty():
         raise _no_terminal_error()
@@ -461,10 +467,10 @@ def _confirm_received_files(offer: Offer) -> None:
         raise SystemExit(1)
 
 
-def _received_file_lines(offer: Offer) -> Iterator[str]:
+def _received_file_lines(offer: OfferedRun) -> Iterator[str]:
     """Yield the lines of all received files."""
     for name, data in offer.files.items():
-        yield f"──── {printable(name)}\n\n"
+        yield f"──── {make_printable(name)}\n\n"
         for line in text_files.decode(data).splitlines():
-            yield f"{printable(line)}\n"
+            yield f"{make_printable(line)}\n"
         yield "\n"

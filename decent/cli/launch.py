@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from decent.cli import options
-from decent.cli.invite import Invite, launch_with_places
-from decent.cli.options import Options
+from decent.cli.invite import InviteOptions, launch_with_invitation
+from decent.cli.options import RunOptions
 from decent.inputs import deadline
 
 if TYPE_CHECKING:
@@ -71,14 +71,14 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
     if word.endswith(".py"):
         return True
     from decent.inputs.finder import included_files
-    from decent.inputs.script import PYTHON, is_command
+    from decent.inputs.script import PYTHON, is_installed_command
 
     if word in included_files("launch") or PYTHON.fullmatch(word):
         return False
     if Path(word).is_file():
-        return word.endswith(".sh") or is_command(Path(word).name.removesuffix(".exe"))
+        return word.endswith(".sh") or is_installed_command(Path(word).name.removesuffix(".exe"))
     has_argument = bool(later) and not later[0].startswith("-") and not later[0].endswith(".py")
-    return is_command(word) or has_argument or bool(later and shutil.which(word))
+    return is_installed_command(word) or has_argument or bool(later and shutil.which(word))
 
 
 @click.command(cls=ScriptCommand, short_help="Train a model with several workers.")
@@ -124,7 +124,7 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
 )
 @options.port_mapping
 @options.machine_name
-@options.flag_for("runtime.announce", metavar="HOST[:PORT]")
+@options.option_for_setting("runtime.announce", metavar="HOST[:PORT]")
 @click.option(
     "--dry-run", is_flag=True, help="Show the topology and the commands, and start nothing."
 )
@@ -192,12 +192,12 @@ def launch(
         raise click.UsageError(
             f"--wait {wait_for} waits for more machines than --invite {places} lets join"
         )
-    own = Options(**given)
+    own = RunOptions(**given)
     if places:
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         ours, others = ctx.meta[COMMAND_LINE]
-        invite = Invite(places, rendezvous, wait_for or 0, maps_port, data)
-        ctx.exit(launch_with_places(invite, target, own, script, [*ours, *others]))
+        invite = InviteOptions(places, rendezvous, wait_for or 0, maps_port, data)
+        ctx.exit(launch_with_invitation(invite, target, own, script, [*ours, *others]))
     machines = remote.parse_hosts(hosts) if hosts else []
     if hosts:
         total = sum(each.workers for each in machines)
@@ -240,7 +240,7 @@ def launch(
         size = plan.topology.n, runtime.threads, runtime.gpus_per_worker, runtime.restarts
         ctx.exit(actors.launch(*size, words, click.echo))
     else:
-        ctx.exit(run.execute(plan, start, own))
+        ctx.exit(run.execute_plan(plan, start, own))
 
 
 def _print_dry_run(
@@ -269,7 +269,7 @@ def arguments_for_workers(ctx: click.Context) -> list[str]:
     words = iter(ours)
     kept: list[str] = []
     if ctx.params.get("until"):  # other machines may be in other time zones
-        kept += ["--until", deadline.at(ctx.params["until"], datetime.now()).isoformat()]
+        kept += ["--until", deadline.deadline_at(ctx.params["until"], datetime.now()).isoformat()]
     for word in words:
         if word in LAUNCHER_ONLY:
             next(words)
@@ -292,7 +292,7 @@ def config_and_script(
     elif words and _is_program(words[-1], arguments):
         script = Script(command=command_name(words.pop()), arguments=arguments)
     config_words = [each for each in words if each != file]
-    target = options.target_of(config_words)
+    target = options.config_in_arguments(config_words)
     if "--set" in arguments:
         message = f"--set after {script.program} is an argument of the script"
         click.echo(f"decent: warning: {message}, not an option of decent", err=True)

@@ -26,7 +26,13 @@ def leave(folder: Path, place: tuple[int, ...]) -> None:
       decent leave runs/digits-20260101-120000
       decent leave runs/digits-20260101-120000 --place 2
     """
-    from decent.launcher.departure import POLL_S, all_wait, ask_to_leave, have_left, withdraw
+    from decent.launcher.departure import (
+        POLL_S,
+        all_wait,
+        ask_to_leave,
+        cancel_leave_request,
+        have_left,
+    )
 
     if all_wait(folder):
         click.get_current_context().invoke(finish, folder=folder)
@@ -36,6 +42,6 @@ def leave(folder: Path, place: tuple[int, ...]) -> None:
         while not have_left(folder, leaving):
             time.sleep(POLL_S)
     finally:  # after Ctrl-C, for example
-        withdraw(folder, leaving)
+        cancel_leave_request(folder, leaving)
     names = ", ".join(map(str, leaving))
     click.echo(f"left the run: {names}", err=True)

@@ -1,6 +1,7 @@
 """Options that several commands share. Each is declared once, and means the same everywhere.
 
-Options that set a key of a configuration are made from the declaration of the key: see `flag_for`.
+Options that set a key of a configuration are made from the declaration of the key: see
+`option_for_setting`.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def flag_name(key: str) -> str:
     return key.removesuffix(".name").rpartition(".")[2]
 
 
-def flag_for(
+def option_for_setting(
     key: str, *names: str, settings: str = "Config", **changes: Any
 ) -> Callable[[Command], Command]:
     """Return a click option for the setting `key`, with that setting's type and description.
@@ -44,7 +45,7 @@ def flag_for(
     by default --NAME, `settings` is "Config" or "Settings" (of experts), and `changes` are further
     arguments of `click.option`.
     """
-    setting = declarations.settings(settings)[key]
+    setting = declarations.all_settings(settings)[key]
     kind = TYPES.get(setting.type.removesuffix(" | None"), str)
     help = f"{setting.description}  [{key}"
     if setting.default is not None and kind is not bool:
@@ -81,10 +82,10 @@ def _worker_numbers(
     return tuple(sorted(numbers))
 
 
-workers = flag_for("workers", "-n", "--workers", type=int, metavar="N")
-seed = flag_for("seed", metavar="N")
-averaging = flag_for("averaging", type=click.Choice(["all", "pairs"]))
-steps = flag_for("expert.steps", settings="Settings", metavar="N")
+workers = option_for_setting("workers", "-n", "--workers", type=int, metavar="N")
+seed = option_for_setting("seed", metavar="N")
+averaging = option_for_setting("averaging", type=click.Choice(["all", "pairs"]))
+steps = option_for_setting("expert.steps", settings="Settings", metavar="N")
 batch_size = click.option(
     "--batch-size",
     type=COUNT,
@@ -149,7 +150,7 @@ interface = click.option(
     metavar="ADDRESS | NAME",
     help="Network interface on which the other machines reach this one.  [found automatically]",
 )
-machine_name = flag_for("runtime.machine", "--name", "machine", metavar="NAME")
+machine_name = option_for_setting("runtime.machine", "--name", "machine", metavar="NAME")
 port_mapping = click.option(
     "--port-mapping/--no-port-mapping",
     "maps_port",
@@ -181,7 +182,7 @@ def place_option(**changes: Any) -> Callable[[Command], Command]:
     return click.option("--place", callback=_worker_numbers, **arguments | changes)
 
 
-def target_of(words: Sequence[str]) -> Target:
+def config_in_arguments(words: Sequence[str]) -> Target:
     """Return the configuration (a name, a file or both) given by the positional arguments."""
     from decent.inputs.finder import included_files
 
@@ -214,7 +215,7 @@ def option_group(*options: Any) -> Callable[[Command], Command]:
 
 
 @dataclass(frozen=True)
-class Options:
+class RunOptions:
     """The options of a run, as given on the command line."""
 
     out: Path | None = None
@@ -263,9 +264,9 @@ class Options:
         now = datetime.now()
         ends = []
         if self.duration is not None:
-            ends.append(deadline.after(self.duration, now))
+            ends.append(deadline.deadline_after(self.duration, now))
         if self.until is not None:
-            ends.append(deadline.at(self.until, now))
+            ends.append(deadline.deadline_at(self.until, now))
         return min(ends, default=None)
 
 
@@ -286,7 +287,7 @@ KEYS = (
     "runtime.min_workers",
     "runtime.gpus_per_worker",
 )
-"""the keys that have an option of their own, which is a field of `Options`"""
+"""the keys that have an option of their own, which is a field of `RunOptions`"""
 
 run = option_group(
     workers,
@@ -294,8 +295,8 @@ run = option_group(
     settings,
     averaging,
     seed,
-    flag_for("batch_size", metavar="N"),
-    flag_for("exchange.bandwidth", metavar="RATE"),
+    option_for_setting("batch_size", metavar="N"),
+    option_for_setting("exchange.bandwidth", metavar="RATE"),
     compare,
     as_json,
     trusted_code,
@@ -328,12 +329,12 @@ processes = option_group(
         metavar="TIME",
         help='Like --for, with an end time: 07:00 or "2027-01-31 07:00".  [work.until]',
     ),
-    flag_for("runtime.insecure"),
-    flag_for("runtime.record"),
-    flag_for("runtime.checkpoint_every", metavar="N"),
-    flag_for("runtime.restarts", metavar="N"),
-    flag_for("runtime.min_workers", metavar="N"),
-    flag_for("runtime.gpus_per_worker", metavar="N"),
+    option_for_setting("runtime.insecure"),
+    option_for_setting("runtime.record"),
+    option_for_setting("runtime.checkpoint_every", metavar="N"),
+    option_for_setting("runtime.restarts", metavar="N"),
+    option_for_setting("runtime.min_workers", metavar="N"),
+    option_for_setting("runtime.gpus_per_worker", metavar="N"),
     click.option(
         "--metrics-port",
         type=click.IntRange(1, 65_535),

@@ -8,7 +8,7 @@ import click
 
 from decent.cli import options
 from decent.cli.launch import config_and_script
-from decent.cli.options import POSITIVE, Options
+from decent.cli.options import POSITIVE, RunOptions
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -74,7 +74,7 @@ def plan(
 
     target, script = config_and_script(targets, None, ())
     if check:
-        config = run.make_plan(target, Options(**given), script, scripts=True).config
+        config = run.make_plan(target, RunOptions(**given), script, scripts=True).config
         ctx.exit(check_machine(config, place, interface, as_json))
     if place or interface:
         raise click.UsageError("--place and --interface work only with --check")
@@ -93,7 +93,7 @@ def plan(
     from decent.topology.links import DEFAULT_LINK, update_link, with_links
     from decent.transport.configured import on_one_machine
 
-    planned = run.make_plan(target, Options(**given), script, real=False, scripts=True)
+    planned = run.make_plan(target, RunOptions(**given), script, real=False, scripts=True)
     config = planned.config
     topology = config.make_topology()
     measured = None

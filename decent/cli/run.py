@@ -21,14 +21,14 @@ from rich.console import Console
 
 from decent import config as configs
 from decent import execution, observe
-from decent.cli.options import Options, Target, print_result
+from decent.cli.options import RunOptions, Target, print_result
 from decent.errors import describe_exception
 from decent.execution import Engine, Plan, Result
 from decent.files.records import Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import NONE, Script
 from decent.launcher import resume as resuming
-from decent.launcher.capacity import workers_for_cards
+from decent.launcher.capacity import workers_for_gpus
 from decent.observe.adapter import render_answers
 from decent.observe.console import DisplayGuard, make_console
 from decent.observe.live import describe_statuses, progress_line
@@ -46,7 +46,7 @@ def command_to_resume(folder: Path) -> Sequence[str]:
 
 def make_plan(
     target: Target,
-    options: Options,
+    options: RunOptions,
     script: Script = NONE,
     real: bool = True,
     scripts: bool = False,
@@ -71,7 +71,7 @@ def make_plan(
     return plan
 
 
-def with_default_workers(target: Target, options: Options, script: Script) -> Options:
+def with_default_workers(target: Target, options: RunOptions, script: Script) -> RunOptions:
     """Return `options` with the default number of workers: one for each GPU, and at least one.
 
     This applies only to a script whose configuration sets neither the workers nor the topology.
@@ -81,11 +81,11 @@ def with_default_workers(target: Target, options: Options, script: Script) -> Op
     config = configs.load(target, options.overrides(), script)
     if config.workers is not None or "topology.name" not in config.defaulted:
         return options
-    return replace(options, workers=workers_for_cards(config.runtime.gpus_per_worker))
+    return replace(options, workers=workers_for_gpus(config.runtime.gpus_per_worker))
 
 
-def plan_to_take_part(
-    target: Target, options: Options, script: Script, workers: Sequence[int]
+def plan_to_join(
+    target: Target, options: RunOptions, script: Script, workers: Sequence[int]
 ) -> Plan:
     """Build the execution plan for running only the given `workers` of a run on this machine.
 
@@ -100,13 +100,13 @@ def plan_to_take_part(
     return replace(plan, config=config, topology=config.make_topology(), out=out, resumes=True)
 
 
-def plan_to_resume(folder: Path, options: Options) -> Plan:
+def plan_to_resume(folder: Path, options: RunOptions) -> Plan:
     """Return the plan that resumes the run in `folder`.
 
     Its configuration stays, except for restarts, checkpoints, encryption and the deadline.
     """
     changeable = ("restarts", "checkpoint_every", "insecure", "duration", "until")
-    kept = Options(**{name: getattr(options, name) for name in changeable})
+    kept = RunOptions(**{name: getattr(options, name) for name in changeable})
     if len(kept.overrides()) != len(options.overrides()) or options.out:
         raise click.UsageError(
             "--resume uses the configuration and the folder of that run, so -n, --set, --seed, "
@@ -115,14 +115,14 @@ def plan_to_resume(folder: Path, options: Options) -> Plan:
     return execution.plan_to_resume(folder, options.overrides())
 
 
-def execute(
-    plan: Plan, engine: Engine, options: Options, again: CommandFor = command_to_resume
+def execute_plan(
+    plan: Plan, engine: Engine, options: RunOptions, again: CommandFor = command_to_resume
 ) -> int:
     """Execute the planned run, print its results, and return the exit code.
 
     `again` returns the command that continues an interrupted run, given its folder.
     """
-    result = execution.carry_out(plan, engine, partial(display, plan, options))
+    result = execution.run_plan(plan, engine, partial(show_live_run, plan, options))
     interrupted = result.summary["interrupted"]
     if options.compare and not interrupted:
         result = _add_comparison(plan, result)
@@ -158,14 +158,14 @@ def _write_report_if_long(result: Result) -> str:
         return f"{reason}; to try again, run: {command}"
 
 
-class Title:
+class RunTitle:
     """Shows a run's title: above the live table in a terminal, or else as a line of the log.
 
     The arguments of a script's `Gossip` may change the method. So in a log, the line waits a little
     for the first worker to report, and is repeated if a later report differs from it.
     """
 
-    def __init__(self, plan: Plan, view: observe.View, console: Console) -> None:
+    def __init__(self, plan: Plan, view: observe.LiveView, console: Console) -> None:
         self._plan = plan
         self._view = view
         self._console = console
@@ -188,7 +188,7 @@ class Title:
 
 
 @contextmanager
-def display(plan: Plan, options: Options, folder: Path) -> Iterator[Callable[..., None]]:
+def show_live_run(plan: Plan, options: RunOptions, folder: Path) -> Iterator[Callable[..., None]]:
     """Show the run in `folder`: its progress, and what the workers print.
 
     That is the output of the first worker if it runs a script, and of all with --tee. With
@@ -203,9 +203,9 @@ def display(plan: Plan, options: Options, folder: Path) -> Iterator[Callable[...
         printed = workers if options.joins else range(1)
     console = make_console(stderr=True)
     names = [plan.topology.name(me) for me in workers]
-    view = observe.View(console, plan.title, names, folder=folder)
-    output = observe.Output(console, folder, printed, numbered=not options.joins)
-    title = Title(plan, view, console)
+    view = observe.LiveView(console, plan.title, names, folder=folder)
+    output = observe.WorkerOutput(console, folder, printed, numbered=not options.joins)
+    title = RunTitle(plan, view, console)
     with observe.serve_metrics(options.metrics_port) as update_metrics, view, output:
 
         def show(statuses: list[Status], note: str = "") -> None:

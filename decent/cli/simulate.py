@@ -10,13 +10,13 @@ from typing import Any
 import click
 
 from decent.cli import options
-from decent.cli.options import FILE, Options
+from decent.cli.options import FILE, RunOptions
 
 
 @click.command(short_help="Simulate a run on this machine.")
 @click.argument("targets", nargs=-1, metavar="[NAME] [CONFIG.toml]")
 @options.run
-@options.flag_for("method.name", metavar="NAME")
+@options.option_for_setting("method.name", metavar="NAME")
 @click.option(
     "--checkpoint-every",
     type=click.FloatRange(min=0, min_open=True),
@@ -50,7 +50,7 @@ def simulate(
     from decent.cli import run
     from decent.observe.traces import check_run_folder
 
-    target = options.target_of(targets)
+    target = options.config_in_arguments(targets)
     if events is not None:
         _replay_events(events, given["as_json"])
         return
@@ -60,7 +60,7 @@ def simulate(
         )
     if resume is not None:
         check_run_folder(resume)
-    own = Options(**given)
+    own = RunOptions(**given)
     plan = run.plan_to_resume(resume, own) if resume else run.make_plan(target, own, real=False)
     if (checkpoint_every or plan.resumes) and not plan.ideal:
         flag = "--resume" if plan.resumes else "--checkpoint-every"
@@ -70,7 +70,7 @@ def simulate(
     engine = simulation.simulate
     if plan.ideal:
         engine = partial(engine, checkpoint_every=checkpoint_every, resume=plan.resumes)
-    ctx.exit(run.execute(plan, engine, own))
+    ctx.exit(run.execute_plan(plan, engine, own))
 
 
 def _replay_events(file: Path, as_json: bool) -> None:

@@ -19,7 +19,7 @@ from decent.cli.launch import (
     arguments_for_workers,
     config_and_script,
 )
-from decent.cli.options import Options
+from decent.cli.options import RunOptions
 from decent.inputs.finder import included_folder
 
 PLAIN = re.compile(r"[\w@%+=:,./$-]+")
@@ -49,7 +49,7 @@ def template(
         known = ", ".join(sorted(files))
         raise click.UsageError(f"{cluster!r} is not a known cluster; choose from {known}")
     target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
-    plan = run.make_plan(target, Options(**given), script, scripts=True)
+    plan = run.make_plan(target, RunOptions(**given), script, scripts=True)
     workers = plan.topology.n
     words = arguments_for_workers(ctx)
     words.remove(cluster)

@@ -56,7 +56,7 @@ def _watch_folder(folder: Path, as_json: bool) -> int:
     config = configs.load(files.config)
     topology = config.make_topology()
     names = [topology.name(i) for i in range(topology.n)]
-    with observe.View(make_console(stderr=True), folder.name, names, folder=folder) as view:
+    with observe.LiveView(make_console(stderr=True), folder.name, names, folder=folder) as view:
         end_s = 0.0
         while (runs := is_locked(folder)) or (
             files.status.exists() and time.perf_counter() < end_s
@@ -92,7 +92,7 @@ def _watch_address(address: str) -> None:
             f"no run answers at {address}",
             remedy="start the run with --metrics-port, and check that the port can be reached",
         )
-    with observe.View(make_console(stderr=True), address) as view:
+    with observe.LiveView(make_console(stderr=True), address) as view:
         while statuses is not None:
             view(statuses)
             time.sleep(STATUS_EVERY_S)

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import click
 
 from decent.cli import options
-from decent.cli.group import Decent
+from decent.cli.group import CommandGroup
 from decent.cli.options import POSITIVE
 
 if TYPE_CHECKING:
     from decent.topology import Topology
 
 
-@click.group(cls=Decent, short_help="Show, optimise or measure a topology.")
+@click.group(cls=CommandGroup, short_help="Show, optimise or measure a topology.")
 def topology() -> None:
     """Show, optimise or measure a topology: which workers exchange models, and how often."""
 

@@ -11,7 +11,7 @@ import click
 
 from decent.cli import options
 from decent.cli.launch import SCRIPT_ARGUMENTS, ScriptCommand, config_and_script
-from decent.cli.options import Options
+from decent.cli.options import RunOptions
 
 PLACE = ["DECENT_WORKER", "RANK", "SLURM_PROCID", "JOB_COMPLETION_INDEX"]
 WORKERS = ["DECENT_WORKERS", "WORLD_SIZE", "SLURM_NTASKS"]
@@ -28,7 +28,7 @@ WORKERS = ["DECENT_WORKERS", "WORLD_SIZE", "SLURM_NTASKS"]
 )
 @options.interface
 @options.machine_name
-@options.flag_for("runtime.announce", metavar="HOST[:PORT]")
+@options.option_for_setting("runtime.announce", metavar="HOST[:PORT]")
 @options.processes
 @options.resume
 @click.option("--attached", type=click.Choice(["ssh", "ray"]), hidden=True)
@@ -59,7 +59,7 @@ def worker(
     """
     from decent.cli import run
     from decent.launcher import hosts
-    from decent.launcher.assigned import Share, default_rendezvous
+    from decent.launcher.assigned import AssignedWorkers, default_rendezvous
     from decent.launcher.rendezvous import RendezvousAddress
 
     address = rendezvous or default_rendezvous(os.environ)
@@ -90,11 +90,11 @@ def worker(
             elif given["out"]:
                 out = stack.enter_context(hosts.own_folder(given["out"], place[0], launch))
                 given["out"] = out
-        own = Options(**given)
-        share = Share(place, meeting, token, interface, may_start_over=resume is None)
+        own = RunOptions(**given)
+        share = AssignedWorkers(place, meeting, token, interface, may_start_over=resume is None)
         target, script = config_and_script(targets, module, ctx.meta[SCRIPT_ARGUMENTS])
         if resume:
             plan = run.plan_to_resume(resume, own)
         else:
-            plan = run.plan_to_take_part(target, own, script, place)
-        ctx.exit(run.execute(plan, share.launch, own, resume_command))
+            plan = run.plan_to_join(target, own, script, place)
+        ctx.exit(run.execute_plan(plan, share.launch, own, resume_command))

@@ -24,6 +24,8 @@ that users write for decent to call, such as `Schedule.contacts`, cannot be rena
 
 from __future__ import annotations
 
+from decent.compat import internal_names
+
 MODULES: dict[str, str] = {
     "decent.bench": "decent.dev.bench",
     "decent.bench.experts": "decent.experts.benchmark",
@@ -341,10 +343,10 @@ NAMES: dict[str, str] = {
     "decent.learning.shards:uniform": "decent.learning.shards:divide_evenly",
     "decent.learning:Layout": "decent.model.vector:Layout",
     "decent.learning:add_residual": "decent.model.vector:add_residual",
-    "decent.learning:bind": "decent.model.vector:bind",
+    "decent.learning:bind": "decent.model.vector:bind_to_vector",
     "decent.learning:check_no_shared_memory": "decent.model.vector:check_no_shared_memory",
     "decent.learning:check_savable": "decent.model.model_file:check_savable",
-    "decent.learning:learnable": "decent.model.vector:learnable",
+    "decent.learning:learnable": "decent.model.vector:learnable_parameters",
     "decent.learning:load_state": "decent.model.model_file:load_state",
     "decent.learning:load_vector": "decent.model.vector:load_vector",
     "decent.learning:save_model": "decent.model.model_file:save_model",
@@ -411,10 +413,20 @@ NAMES: dict[str, str] = {
     "decent.worker.wire.frames:seal": "decent.worker.wire.frames:encode_header",
     "decent.worker.wire.messages:kinds": "decent.worker.wire.messages:message_classes",
 }
+NAMES |= {
+    f"decent.{module}:{old}": f"decent.{module}:{new}"
+    for module, renamed in internal_names.BY_MODULE.items()
+    for old, new in renamed.items()
+}
 
 MEMBERS: dict[str, str] = {
     "decent.files.run_folder:WorkerFolder.contact": "endpoint",
     "decent.worker.codecs:TopK.answer": "encode_reply",
+}
+MEMBERS |= {
+    f"decent.{owner}.{old}": new
+    for owner, renamed in internal_names.BY_CLASS.items()
+    for old, new in renamed.items()
 }
 
 ARGUMENTS: dict[str, str] = {

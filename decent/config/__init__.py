@@ -304,7 +304,7 @@ class Config(Strict, frozen=True):
     simulation: SimulationTable = SimulationTable()
 
     def __post_init__(self) -> None:
-        chosen = _averaging.complete(
+        chosen = _averaging.fill_in_defaults(
             self._averaging_keys(), self.defaulted, self.workers, self.method.name
         )
         for name, value in self._fields_with(*chosen).items():
@@ -343,7 +343,7 @@ class Config(Strict, frozen=True):
         """Return the keys that say how workers average."""
         names = (*_averaging.TABLES, "exchange")
         tables = {name: msgspec.structs.asdict(getattr(self, name)) for name in names}
-        return _averaging.keys_in({"averaging": self.averaging, **tables})
+        return _averaging.averaging_settings_in({"averaging": self.averaging, **tables})
 
     def _fields_with(self, keys: Keys, defaulted: Collection[str]) -> dict[str, Any]:
         """Convert the dotted averaging `keys` to values for the fields of `Config`."""
@@ -372,7 +372,7 @@ class Config(Strict, frozen=True):
 
     def with_arguments(self, arguments: Keys) -> Config:
         """Return a copy with the arguments of a script's `Gossip(...)` applied."""
-        chosen = _averaging.with_arguments(self._averaging_keys(), self.defaulted, arguments)
+        chosen = _averaging.with_gossip_arguments(self._averaging_keys(), self.defaulted, arguments)
         return msgspec.structs.replace(self, **self._fields_with(*chosen))
 
     def _check_record(self) -> None:
@@ -523,7 +523,7 @@ def load(
         settings.append(configuration.present_key(key.strip()) + equals + value)
     if task_options is not None and not script.is_set:
         settings = _with_task_prefix(settings, data, task_options)
-    _remove_replaced_defaults(data, _overrides.as_tables(settings), chosen_by_user)
+    _remove_replaced_defaults(data, _overrides.parse_overrides(settings), chosen_by_user)
     _overrides.apply(data, settings)
     if script.is_set:
         data["script"] = msgspec.to_builtins(script)
@@ -540,14 +540,14 @@ def _read_tables(source: Source) -> dict[str, Any]:
     elif isinstance(source, tuple):
         data, changes = map(_read_tables, source)
         _remove_replaced_defaults(data, changes, chosen_by_user=True)
-        _overrides.apply(data, _overrides.as_settings(changes))
+        _overrides.apply(data, _overrides.format_overrides(changes))
     else:
         path = finder.find_file("configuration", source, "launch", ConfigError)
         data = _with_absolute_paths(
             compat.upgrade_data("configuration", toml.read(path), path), path.parent
         )
         if path in finder.included_files("launch").values():  # the user has not set its keys
-            data.setdefault("defaulted", [*_averaging.keys_in(data)])
+            data.setdefault("defaulted", [*_averaging.averaging_settings_in(data)])
     return data
 
 
@@ -559,18 +559,18 @@ def _remove_replaced_defaults(
     defaulted = data.get("defaulted")
     if not isinstance(defaulted, list | tuple) or not all(isinstance(k, str) for k in defaulted):
         return  # there are none, or the validation will say what is wrong
-    changed = _averaging.keys_in(changes)
+    changed = _averaging.averaging_settings_in(changes)
     wanted = changed.get("averaging")
     if not chosen_by_user:
         method = changes.get("method")
         name = method.get("name", "network") if isinstance(method, dict) else "network"
-        wanted = _averaging.asked_for(changed, name) or "all"
-    asking = _averaging.keys_in(data)
+        wanted = _averaging.implied_averaging(changed, name) or "all"
+    asking = _averaging.averaging_settings_in(data)
     if "topology.name" in defaulted:
         asking.pop("topology.name", None)
-    is_other = wanted is not None and _averaging.asked_for(asking) not in (None, wanted)
+    is_other = wanted is not None and _averaging.implied_averaging(asking) not in (None, wanted)
     if is_other or _averaging.replaces_continuous(asking, changed):
-        _overrides.remove(data, defaulted)
+        _overrides.remove_keys(data, defaulted)
     data["defaulted"] = [key for key in defaulted if key not in changed]
 
 

@@ -7,8 +7,8 @@
     "pairs"              ring                poisson               a2cid2                 exact
 
 A key that is set keeps its value. The others come from the row that `averaging` names or, without
-it, from the row that the other keys ask for (`asked_for`). If they ask for none, that is "all". Its
-second row is for runs that the first cannot serve (`_fits_continuous`).
+it, from the row that the other keys ask for (`implied_averaging`). If they ask for none, that is
+"all". Its second row is for runs that the first cannot serve (`_fits_continuous`).
 
 The functions here work on `Keys`, the dotted keys of a configuration that concern this choice. A
 complete configuration lists in `defaulted` the keys that the user has not set. So it can be stored
@@ -65,7 +65,7 @@ DYNAMICS_FOR_PAIRS = ("a2cid2", "dadao", "noloco", "gasloc")
 """dynamics that are made for exchanges in pairs only"""
 
 
-def keys_in(tables: Mapping[str, Any]) -> Keys:
+def averaging_settings_in(tables: Mapping[str, Any]) -> Keys:
     """Extract the settings that concern averaging from nested `tables`, as dotted keys."""
     keys = {"averaging": tables.get("averaging")}
     for name in TABLES:
@@ -92,7 +92,7 @@ def _is_set(key: str, value: Any) -> bool:
     return value is not None and not (may_be_auto and value == AUTO)
 
 
-def asked_for(keys: Keys, method: str = "network") -> Averaging | None:
+def implied_averaging(keys: Keys, method: str = "network") -> Averaging | None:
     """Return the averaging ("all" or "pairs") that the settings imply, or None if both fit.
 
     `method` is that of a simulation. Ideal and round-based ones are about graphs, so they ask for
@@ -119,7 +119,7 @@ def asked_for(keys: Keys, method: str = "network") -> Averaging | None:
     return "all" if "schedule.name" in keys else None
 
 
-def complete(
+def fill_in_defaults(
     keys: Keys, defaulted: Collection[str], workers: int | None, method: str
 ) -> tuple[Keys, set[str]]:
     """Fill in missing averaging settings. Return all settings, and the keys that have defaults.
@@ -137,7 +137,7 @@ def complete(
             keys = others | {"schedule.name": "everyone"}
             defaulted &= keys.keys()
     asking = {k: v for k, v in keys.items() if not (k == "topology.name" and k in defaulted)}
-    averaging = asked_for(asking, method) or "all"
+    averaging = implied_averaging(asking, method) or "all"
     defaults = DEFAULTS[averaging] | {"topology.name": default_graph(averaging, workers)}
     is_named = keys.get("schedule.name") == "continuous"
     if averaging == "all" and (is_named or _fits_continuous(keys, workers, method)):
@@ -188,7 +188,7 @@ def default_graph(averaging: Averaging, workers: int | None) -> str:
     return "complete" if (workers or 0) <= MOST_CONNECTED else "exponential"
 
 
-def with_arguments(
+def with_gossip_arguments(
     keys: Keys, defaulted: Collection[str], arguments: Keys
 ) -> tuple[Keys, set[str]]:
     """Apply the arguments of a script's `Gossip(...)` to a run's averaging settings. Return the new
@@ -207,7 +207,7 @@ def with_arguments(
     asking = {key: value for key, value in own.items() if _table_of(key) not in settled} | arguments
     if "topology.name" not in defaulted:  # another graph in place of the user's asks for nothing
         asking.pop("topology.name", None)
-    wanted = asking.get("averaging") or _averaging_of_schedule(asking) or asked_for(asking)
+    wanted = asking.get("averaging") or _averaging_of_schedule(asking) or implied_averaging(asking)
 
     # As on the command line, a schedule of means alone does not undo a choice of pairs.
     changes = wanted == "pairs" or "averaging" in arguments
@@ -220,7 +220,7 @@ def with_arguments(
         kept = {k: v for k, v in kept.items() if k in own or _table_of(k) in adjusted}
         kept["averaging"] = wanted
     defaulted = kept.keys() - own.keys() - arguments.keys()
-    return complete(kept | arguments, defaulted, None, "network")
+    return fill_in_defaults(kept | arguments, defaulted, None, "network")
 
 
 def _table_of(key: str) -> str:

@@ -28,7 +28,7 @@ def apply(tables: dict[str, Any], settings: Sequence[str]) -> None:
     """Apply KEY=VALUE `settings` to `tables` in place. If a key is repeated, its last value wins;
     otherwise the order does not matter."""
     spelled_out = [_with_name_key(setting) for setting in settings]
-    new = as_tables(spelled_out)
+    new = parse_overrides(spelled_out)
     whole = {_key_of_setting(setting) for setting in settings}
     for name, independent in INDEPENDENT_OF_NAME.items():
         if not isinstance(new.get(name), dict):
@@ -40,12 +40,12 @@ def apply(tables: dict[str, Any], settings: Sequence[str]) -> None:
             kept = {*independent, "keep_budget"} if "intensity" in table else independent
             tables[name] = {key: value for key, value in table.items() if key in kept}
     if "topology.rate" in whole:  # `models` would take its place
-        remove(tables, ["topology.models"])
+        remove_keys(tables, ["topology.models"])
     for setting in spelled_out:
         toml.apply_setting(tables, setting)
 
 
-def as_tables(settings: Iterable[str]) -> dict[str, Any]:
+def parse_overrides(settings: Iterable[str]) -> dict[str, Any]:
     """Parse KEY=VALUE `settings` into nested dictionaries."""
     tables: dict[str, Any] = {}
     for setting in settings:
@@ -53,19 +53,19 @@ def as_tables(settings: Iterable[str]) -> dict[str, Any]:
     return tables
 
 
-def as_settings(tables: Mapping[str, Any]) -> list[str]:
+def format_overrides(tables: Mapping[str, Any]) -> list[str]:
     """Return the values in nested `tables` as KEY=VALUE, with dotted keys."""
     settings = []
     for key, value in tables.items():
         if isinstance(value, Mapping):
-            settings += as_settings({f"{key}.{name}": each for name, each in value.items()})
+            settings += format_overrides({f"{key}.{name}": each for name, each in value.items()})
         elif value is not None:
             plain = str(value) if isinstance(value, Path) else value
             settings.append(f"{key}={toml.dumps_value(plain)}")
     return settings
 
 
-def remove(tables: dict[str, Any], keys: Collection[str]) -> None:
+def remove_keys(tables: dict[str, Any], keys: Collection[str]) -> None:
     """Remove dotted keys, such as "seed" or "schedule.every", from `tables`."""
     for key in keys:
         name, dot, inner = key.partition(".")

@@ -43,7 +43,7 @@ from decent.errors import ConfigError, TaskError
 from decent.experts.data.cache import LazyRows
 from decent.experts.folder import manifest, start, store
 from decent.experts.folder.partition import Partition, open_partition
-from decent.experts.folder.store import DENSE, ROUTER, STUDENT, Record
+from decent.experts.folder.store import DENSE, ROUTER, STUDENT, NetworkRecord
 from decent.experts.model import flow
 from decent.experts.model import settings as reading
 from decent.experts.model.flow import Model
@@ -206,7 +206,7 @@ class Expert:
         return None
 
     @cached_property
-    def _record(self) -> Record:
+    def _record(self) -> NetworkRecord:
         """The description of the untrained network: its architecture, shapes and options."""
         found = self._opened_partition.manifest
         classes = found.classes if self._settings.data.conditional else 0

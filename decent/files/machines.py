@@ -15,7 +15,7 @@ import msgspec
 from decent import compat
 from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 from decent.files.writing import read_stored, write_atomic
 
 Whole = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -39,7 +39,7 @@ NAME_LENGTH = 32
 TEXT_LENGTH = 300
 
 
-class Visit(msgspec.Struct):
+class ParticipationSpan(msgspec.Struct):
     """A range of steps in which a machine took part in the run, and its state at the `end`."""
 
     first: Whole
@@ -69,14 +69,14 @@ class Machine(msgspec.Struct, kw_only=True):
     steps_per_s: float | None = None
     loss: float | None = None
     """the mean of its latest training losses"""
-    visits: list[Visit] = []
+    visits: list[ParticipationSpan] = []
     forwards_port: bool = False
     """whether its router forwards a port to it"""
 
     def __post_init__(self) -> None:
-        self.name = printable(self.name.replace("\t", " "))[:NAME_LENGTH]
-        self.arguments = [printable(each)[:TEXT_LENGTH] for each in self.arguments]
-        self.why = printable(self.why)[:TEXT_LENGTH]
+        self.name = make_printable(self.name.replace("\t", " "))[:NAME_LENGTH]
+        self.arguments = [make_printable(each)[:TEXT_LENGTH] for each in self.arguments]
+        self.why = make_printable(self.why)[:TEXT_LENGTH]
 
     @property
     def label(self) -> str:
@@ -87,7 +87,7 @@ class Machine(msgspec.Struct, kw_only=True):
         return f"{self.name} ({noun} {', '.join(map(str, self.workers))})"
 
 
-class Member(Machine, kw_only=True):
+class MembershipRecord(Machine, kw_only=True):
     """A machine's membership record, which it shares with the other machines of the run."""
 
     id: str
@@ -132,10 +132,10 @@ class Member(Machine, kw_only=True):
 
 
 class _MachinesFile(msgspec.Struct):
-    machines: list[Member]
+    machines: list[MembershipRecord]
 
 
-def read_machines(folder: Path) -> list[Member]:
+def read_machines(folder: Path) -> list[MembershipRecord]:
     """Return the machines of the run in a folder; none if it runs on one machine.
 
     A damaged file, as after a loss of power, counts as missing: the other machines have the same.
@@ -148,7 +148,7 @@ def read_machines(folder: Path) -> list[Member]:
     return found.machines
 
 
-def write_machines(folder: Path, members: Sequence[Member]) -> None:
+def write_machines(folder: Path, members: Sequence[MembershipRecord]) -> None:
     """Write the machines of the run in a folder."""
     content = compat.add_format_number({"machines": members})
     write_atomic(RunFolder(folder).machines, msgspec.json.encode(content))

@@ -54,7 +54,7 @@ class MethodNames(TypedDict):
     codec: str
 
 
-class Sooner(TypedDict):
+class SpeedupEstimate(TypedDict):
     """A worker's training time with batches split among workers, and its estimated time alone."""
 
     took_s: float
@@ -116,7 +116,7 @@ class Status(TypedDict, total=False):
     """which training of its script this is, counted from 1"""
     error: tuple[str, str]
     """type and text of the error that has ended it"""
-    sooner: Sooner
+    sooner: SpeedupEstimate
     whole_because: str
     """why it has to start again with whole batches"""
     result: WorkerResult
@@ -185,7 +185,7 @@ class WorkerResult(TypedDict, total=False):
     notes: list[str]
     notices: list[str]
     """warnings about the user's input"""
-    sooner: Sooner
+    sooner: SpeedupEstimate
     whole_because: str
     """why the workers have not divided the steps of a script without a Gossip"""
     first_batch: str
@@ -334,7 +334,7 @@ class Summary(TypedDict):
     data_seen: NotRequired[float | None]
     """the least of the workers' figures; missing in files of earlier releases"""
     buffers: dict[str, dict[str, Any]]
-    sooner: NotRequired[Sooner]
+    sooner: NotRequired[SpeedupEstimate]
     """of the first worker of this machine, if the steps were divided"""
     virtual_s: NotRequired[float | None]
     ideal: NotRequired[IdealSummary | None]

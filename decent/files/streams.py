@@ -28,7 +28,7 @@ def open_text(fd: int, encoding: str = "utf-8", errors: str = "backslashreplace"
     return io.TextIOWrapper(raw, encoding, errors, line_buffering=True)
 
 
-def change_writes(stream: Any, change: Callable[[str], str]) -> None:
+def transform_written_text(stream: Any, change: Callable[[str], str]) -> None:
     """Patch `stream.write`, so that it applies `change` to all text."""
     write = stream.write
 

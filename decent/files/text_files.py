@@ -203,7 +203,7 @@ def _guess_code_page(data: bytes) -> str:
     return best.encoding if best else WESTERN
 
 
-def printable(text: str) -> str:
+def make_printable(text: str) -> str:
     """Return a line of text with escapes for characters that control a terminal or hide text."""
     if text.isprintable():
         return text

@@ -24,25 +24,25 @@ TEMPORARY = re.compile(r"\..+\.[0-9a-f]{8}", re.DOTALL)
 
 def write_atomic(path: Path, data: bytes) -> None:
     """Write `data` to `path`; a reader sees the old file or the new one, never a part."""
-    with replacing(path) as temporary:
+    with replacing_atomically(path) as temporary:
         temporary.write_bytes(data)
 
 
 def write_secret(path: Path, data: bytes) -> None:
     """Write `data` to `path`, which only this user can read."""
-    with replacing(path, mode=0o600) as temporary:
+    with replacing_atomically(path, mode=0o600) as temporary:
         temporary.write_bytes(data)
 
 
 @contextmanager
 def replacing_durably(path: Path) -> Iterator[BinaryIO]:
     """Open a file that replaces `path` once it is complete and on the disk."""
-    with replacing(path, durable=True) as temporary, temporary.open("wb") as file:
+    with replacing_atomically(path, durable=True) as temporary, temporary.open("wb") as file:
         yield file
 
 
 @contextmanager
-def replacing(path: Path, durable: bool = False, mode: int = 0o666) -> Iterator[Path]:
+def replacing_atomically(path: Path, durable: bool = False, mode: int = 0o666) -> Iterator[Path]:
     """Yield a temporary file next to `path` that replaces it, unless the block raises.
 
     With `durable`, it replaces `path` only once it is on the disk. The umask reduces its `mode`.

@@ -70,7 +70,7 @@ class Secret(NamedTuple):
     what: str
 
 
-def find_by_form(text: str) -> Iterator[Secret]:
+def find_tokens_by_pattern(text: str) -> Iterator[Secret]:
     """Yield the secrets in `text` that match a known format of access tokens."""
     for what, form in _FORMS.items():
         for found in form.finditer(text):
@@ -89,9 +89,9 @@ def _has_varied_characters(token: str) -> bool:
     return len({*token[-16:].lower()}) > 1
 
 
-def find(text: str, is_code: bool = False) -> Iterator[Secret]:
+def find_secrets(text: str, is_code: bool = False) -> Iterator[Secret]:
     """Yield the tokens and passwords in a configuration file, or in the strings of Python code."""
-    yield from find_by_form(text)
+    yield from find_tokens_by_pattern(text)
     for pattern in IN_CODE if is_code else IN_SETTINGS:
         for found in pattern.finditer(text):
             if is_secret(found["name"], found["value"]):
@@ -110,7 +110,7 @@ def is_secret(name: str, value: str) -> bool:
     return words.rpartition("_")[2] in ("token", "key", "login") and bool(RANDOM.fullmatch(value))
 
 
-def first_line_with(secrets: Iterator[Secret], text: str) -> tuple[int, str] | None:
+def first_line_with_secret(secrets: Iterator[Secret], text: str) -> tuple[int, str] | None:
     """Return the line number and description of the first secret that is not marked as allowed."""
     lines = text.split("\n")
     for secret in sorted(secrets, key=lambda each: each.start):
@@ -120,7 +120,7 @@ def first_line_with(secrets: Iterator[Secret], text: str) -> tuple[int, str] | N
     return None
 
 
-def in_arguments(arguments: Sequence[str]) -> list[str]:
+def secrets_in_arguments(arguments: Sequence[str]) -> list[str]:
     """Return the secrets among the arguments of a script, the longest first."""
     found = set[str]()
     for before, word in zip(["", *arguments], arguments, strict=False):
@@ -131,17 +131,17 @@ def in_arguments(arguments: Sequence[str]) -> list[str]:
         elif is_secret(name, value):
             found.add(value)
         else:
-            found.update(word[each.start : each.end] for each in find(word))
+            found.update(word[each.start : each.end] for each in find_secrets(word))
     return sorted(found, key=lambda each: (-len(each), each))
 
 
-def hide(text: str, known: Sequence[str] = ()) -> str:
+def hide_secrets(text: str, known: Sequence[str] = ()) -> str:
     """Replace the secrets that are detected in `text`, and the `known` ones, with `<secret>`."""
-    found = [text[each.start : each.end] for each in find(text)]
-    return replace_known(text, [*known, *found])
+    found = [text[each.start : each.end] for each in find_secrets(text)]
+    return hide_known_secrets(text, [*known, *found])
 
 
-def replace_known(text: str, secrets: Sequence[str]) -> str:
+def hide_known_secrets(text: str, secrets: Sequence[str]) -> str:
     """Replace each of `secrets` in `text` with `<secret>`."""
     for secret in secrets:
         text = text.replace(secret, HIDDEN)
@@ -152,8 +152,12 @@ def hide_in_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
     """Replace each token or password in a script's arguments with `<secret>`."""
     hidden = []
     for before, word in zip(["", *arguments], arguments, strict=False):
-        own = [each for each in in_arguments([before, word]) if each not in in_arguments([before])]
-        hidden.append(replace_known(word, [*own, *in_arguments([word])]))
+        own = [
+            each
+            for each in secrets_in_arguments([before, word])
+            if each not in secrets_in_arguments([before])
+        ]
+        hidden.append(hide_known_secrets(word, [*own, *secrets_in_arguments([word])]))
     return tuple(hidden)
 
 

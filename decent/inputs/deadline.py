@@ -12,7 +12,7 @@ PART = re.compile(r"(\d{1,7}(?:\.\d+)?) ?(d|h|min|m|s) ?")
 LONGEST_S = 3650 * UNITS_S["d"]
 
 
-def after(duration: str, now: datetime) -> datetime:
+def deadline_after(duration: str, now: datetime) -> datetime:
     """Return `now` plus a duration such as "8h" or "1h30m". Raises ConfigError if it is invalid."""
     text = duration.strip().lower()
     seconds = sum(float(number) * UNITS_S[unit] for number, unit in PART.findall(text))
@@ -23,7 +23,7 @@ def after(duration: str, now: datetime) -> datetime:
     return now.astimezone() + timedelta(seconds=seconds)
 
 
-def at(moment: str, now: datetime) -> datetime:
+def deadline_at(moment: str, now: datetime) -> datetime:
     """Parse a deadline: a time of day such as "07:00", or a date such as "2027-01-31 07:00".
 
     A time of day means its next occurrence. Both are local unless they have an offset. Raises

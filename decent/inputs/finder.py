@@ -23,7 +23,7 @@ from typing import Any
 from decent.compat import renamed
 from decent.errors import InputError, did_you_mean
 from decent.inputs import trust
-from decent.inputs.trust import is_reference
+from decent.inputs.trust import is_import_path
 
 FORMS = "package.module:attribute or path/to/file.py:attribute"
 
@@ -46,7 +46,7 @@ def make_by_name(
     Raises `error` for an unknown name, for an option that does not exist or has another type, and
     for an object that lacks an attribute in `required`.
     """
-    if name not in built_in and not is_reference(name):
+    if name not in built_in and not is_import_path(name):
         remedy = did_you_mean(name, built_in, f"choose one of {', '.join(built_in)}, or {FORMS}")
         raise error(f"there is no {kind} {name!r}", remedy=remedy)
     found = built_in.get(name, name)

@@ -118,7 +118,7 @@ class Script(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 NONE = Script()
 
 
-def is_command(word: str) -> bool:
+def is_installed_command(word: str) -> bool:
     """Return whether a package in this Python environment has installed this command."""
     return bool(metadata.entry_points(group="console_scripts", name=word))
 
@@ -157,7 +157,7 @@ def option_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
             yield (before if before.startswith("-") and "=" not in before else ""), word
 
 
-def with_values(arguments: Sequence[str], values: Mapping[str, str]) -> list[str]:
+def replace_argument_values(arguments: Sequence[str], values: Mapping[str, str]) -> list[str]:
     """Replace argument values in a command line; `values` maps old ones to new ones."""
     changed = []
     for word in arguments:

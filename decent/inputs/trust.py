@@ -20,7 +20,7 @@ TRUSTED = "DECENT_TRUST"
 """the environment variable that passes the trusted names to child processes, one per line"""
 
 
-def is_reference(name: str) -> bool:
+def is_import_path(name: str) -> bool:
     """Return whether `name` is an import path such as `module:object`, not a built-in name.
 
     The colon of a drive, as in C:/data, does not count.
@@ -66,13 +66,13 @@ def check(tables: Any, source: Path) -> None:
     """Raise UntrustedCode if a configuration, read from `source`, refers to untrusted code."""
     unknown = sorted(name for name in _code_references(tables) if not is_trusted(name))
     if unknown:
-        refuse(unknown[0], source)
+        refuse_untrusted(unknown[0], source)
 
 
 def _code_references(value: Any) -> list[str]:
     """Return all strings in nested dicts and lists that look like `module:object`."""
     if isinstance(value, str):
-        return [value] if is_reference(value) else []
+        return [value] if is_import_path(value) else []
     if isinstance(value, Mapping):
         value = list(value.values())
     if isinstance(value, (list, tuple)):
@@ -80,7 +80,7 @@ def _code_references(value: Any) -> list[str]:
     return []
 
 
-def refuse(name: str, source: Path, more: str = "") -> NoReturn:
+def refuse_untrusted(name: str, source: Path, more: str = "") -> NoReturn:
     """Raise UntrustedCode because a file or folder, `source`, would run the code `name`."""
     raise UntrustedCode(
         f"{source} would run the code {name}{more}, and you have not said that you trust it",

@@ -43,7 +43,7 @@ NOT_RESULTS = ("epoch", "_runtime", "_per_second", "_time", "_num_tokens")
 """endings of the names under which the Trainer reports its progress and speed"""
 
 
-class Scheduler:
+class CurrentLRScheduler:
     """The current scheduler of the learning rate, which the Trainer may replace."""
 
     def __init__(self, current: Any) -> None:
@@ -56,7 +56,7 @@ class Scheduler:
         self.current.load_state_dict(state)
 
 
-class Progress:
+class SavedTrainerState:
     """Saves and restores Trainer state such as the log history, but not the step or the epoch."""
 
     KEPT = (
@@ -119,7 +119,7 @@ class ContinuedSampler:
         return len(self._sampler)
 
 
-class Evaluations(TrainerCallback):
+class EvaluationRecorder(TrainerCallback):
     """Records the results of the Trainer's evaluations for the summary."""
 
     gossip: gossip.Gossip | None = None
@@ -140,7 +140,7 @@ class Evaluations(TrainerCallback):
         self.gossip.log(**results)
 
 
-class Gossip(Evaluations):
+class Gossip(EvaluationRecorder):
     """A Trainer callback that averages the model with peers; takes `decent.Gossip`'s options.
 
     `gossip` is the `decent.Gossip` of this worker, and None before training begins.
@@ -148,8 +148,8 @@ class Gossip(Evaluations):
 
     def __init__(self, **options: Any) -> None:
         self._options = options
-        self._scheduler: Scheduler
-        self._progress: Progress
+        self._scheduler: CurrentLRScheduler
+        self._progress: SavedTrainerState
         self._begun = False
         """whether the first epoch of this process has begun"""
         self._skipping: Any = None
@@ -172,8 +172,8 @@ class Gossip(Evaluations):
             batch_size = args.train_batch_size * args.gradient_accumulation_steps
             options = {"steps": state.max_steps, "batch_size": batch_size, **self._options}
             self.gossip = gossip.Gossip(given["model"], given["optimizer"], **options)
-            self._scheduler = Scheduler(scheduler)
-            self._progress = Progress(state)
+            self._scheduler = CurrentLRScheduler(scheduler)
+            self._progress = SavedTrainerState(state)
             self.gossip.keep(scheduler=self._scheduler)
             with suppress(ConfigError):  # checkpoints of earlier versions do not have it
                 self.gossip.keep(trainer=self._progress)

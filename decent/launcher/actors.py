@@ -24,7 +24,7 @@ from decent.runtime.shared.processes import FAILED, MISUSED
 from decent.transport.rendezvous_server import RendezvousServer
 
 
-class Actor:
+class WorkerActor:
     """Runs one worker as a process of its node. Ray prints its output after the actor's name."""
 
     def __init__(self, worker: int) -> None:
@@ -71,7 +71,7 @@ def launch(
     """
     ray = _connect_to_ray()
     enough = ray.cluster_resources().get("GPU", 0) >= gpus * workers
-    actor_type = ray.remote(Actor).options(
+    actor_type = ray.remote(WorkerActor).options(
         num_cpus=threads,
         num_gpus=gpus if enough else 0,
         scheduling_strategy="SPREAD",

@@ -31,11 +31,11 @@ from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
 from decent.inputs import script
-from decent.inputs.trust import is_reference
-from decent.launcher.resume import digest_of, flatten_settings
+from decent.inputs.trust import is_import_path
+from decent.launcher.resume import flatten_settings, topology_digest
 from decent.runtime.shared.project import find_modules
 from decent.system import shell
-from decent.transport.versions import OWN, Version, remedy_for
+from decent.transport.versions import OWN, Version, version_mismatch_remedy
 
 MAY_DIFFER = (
     "batch_size",
@@ -72,7 +72,7 @@ OWN_FILES = ("task.options.data", "task.options.model")
 """options of tasks that name files of this machine"""
 
 
-class Terms(msgspec.Struct, frozen=True):
+class LaunchSettings(msgspec.Struct, frozen=True):
     """The version, settings and code with which a machine was started.
 
     All versions read the first four fields (see `other_versions`).
@@ -100,14 +100,14 @@ class Terms(msgspec.Struct, frozen=True):
     """the values of the settings `INHERITED`"""
 
     @classmethod
-    def of(cls, config: Config, workers: Sequence[int]) -> Terms:
+    def of(cls, config: Config, workers: Sequence[int]) -> LaunchSettings:
         """Collect the version, settings and code digests of the machine that runs `workers`."""
         tables = script.without_unused_tables(msgspec.to_builtins(config))
         settings = dict(flatten_settings(tables))
         code = {"script": _source_digest(config.script.file or config.script.module or "")}
         for table in NAMED:
             name = str(settings.get(f"{table}.name"))
-            if is_reference(name):
+            if is_import_path(name):
                 place, _, attribute = name.rpartition(":")
                 settings[f"{table}.name"] = f"{Path(place).name}:{attribute}"
                 code[f"{table}.name"] = _source_digest(place)
@@ -118,7 +118,7 @@ class Terms(msgspec.Struct, frozen=True):
             protocol=OWN.protocol,
             format=FORMAT,
             settings={key: value for key, value in settings.items() if must_agree(key, value)},
-            graph=digest_of(config.make_topology()),
+            graph=topology_digest(config.make_topology()),
             code={key: digest for key, digest in code.items() if digest},
             modules={
                 name: _source_digest(str(file)) for name, file in find_modules(config).items()
@@ -127,7 +127,7 @@ class Terms(msgspec.Struct, frozen=True):
             inherited={key: settings[key] for key in INHERITED if settings.get(key) is not None},
         )
 
-    def check(self, other: Terms, whose: str, may_be_edited: bool = False) -> None:
+    def check(self, other: LaunchSettings, whose: str, may_be_edited: bool = False) -> None:
         """Raise ConfigError if the `other` machine's protocol, settings or code differ from ours.
 
         `whose` names that machine in the message. With `may_be_edited`, the code may differ.
@@ -155,7 +155,7 @@ class Terms(msgspec.Struct, frozen=True):
         if not may_be_edited:
             self._check_code(other, whose)
 
-    def _check_code(self, other: Terms, whose: str) -> None:
+    def _check_code(self, other: LaunchSettings, whose: str) -> None:
         for key in sorted({*self.code, *other.code}):
             if self.code.get(key) != other.code.get(key):
                 raise ConfigError(
@@ -177,7 +177,7 @@ class Terms(msgspec.Struct, frozen=True):
             raise ConfigError(
                 f"this machine has {OWN} and {whose} has {theirs}, which cannot take part in one "
                 "run",
-                remedy=remedy_for(theirs),
+                remedy=version_mismatch_remedy(theirs),
             )
 
 
@@ -229,7 +229,7 @@ def _source_digest(name: str) -> str:
     return ""
 
 
-class Agreement:
+class SettingsMatchCheck:
     """Checks that this machine, which runs the workers `here`, has the settings of the others.
 
     A run that `is_invited` may be edited while some machines train on. `decent join` has shown
@@ -239,7 +239,7 @@ class Agreement:
     def __init__(
         self, config: Config, out: Path, here: Sequence[int], is_invited: bool = False
     ) -> None:
-        self._terms = Terms.of(config, here)
+        self._terms = LaunchSettings.of(config, here)
         self._workers = config.make_topology().n
         self._files = RunFolder(out)
         self._here = here
@@ -269,7 +269,7 @@ class Agreement:
             self._warned = True
             self._warn_of_differences(theirs, whose)
 
-    def _warn_of_differences(self, theirs: Terms, whose: str) -> None:
+    def _warn_of_differences(self, theirs: LaunchSettings, whose: str) -> None:
         """Warn if the other machine differs in ways that do not prevent the run."""
         if self._is_invited:
             self._warn_of_edits(theirs, whose)
@@ -290,7 +290,7 @@ class Agreement:
                 stacklevel=2,
             )
 
-    def _warn_of_edits(self, theirs: Terms, whose: str) -> None:
+    def _warn_of_edits(self, theirs: LaunchSettings, whose: str) -> None:
         try:
             self._terms.check(theirs, whose)
         except ConfigError:
@@ -317,9 +317,9 @@ class Agreement:
         path = self._files.worker(worker).ready
         return path.exists() and bool(read_json(path)["began"])
 
-    def _read_terms(self, worker: int) -> Terms | None:
+    def _read_terms(self, worker: int) -> LaunchSettings | None:
         """Return the settings that `worker`'s machine published; None if missing or invalid."""
         try:
-            return msgspec.convert(read_json(self._files.worker(worker).terms), Terms)
+            return msgspec.convert(read_json(self._files.worker(worker).terms), LaunchSettings)
         except (OSError, DamagedFile, msgspec.ValidationError):
             return None

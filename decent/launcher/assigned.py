@@ -19,10 +19,15 @@ from decent.files.records import Outcome
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock
 from decent.launcher import driver, supervisor
-from decent.launcher.agreement import Agreement
-from decent.launcher.machine.setup import Setup
-from decent.launcher.machine.succession import next_name
-from decent.launcher.rendezvous import Rendezvous, RendezvousAddress, own_address, route
+from decent.launcher.agreement import SettingsMatchCheck
+from decent.launcher.machine.setup import MachineSetup
+from decent.launcher.machine.succession import next_run_name
+from decent.launcher.rendezvous import (
+    Rendezvous,
+    RendezvousAddress,
+    own_address,
+    own_address_towards,
+)
 from decent.launcher.resume import read_unfinished_run
 from decent.launcher.slurm import first_node
 from decent.topology import Topology
@@ -49,7 +54,7 @@ def default_rendezvous(environment: Mapping[str, str]) -> str | None:
 
 
 @dataclass(frozen=True)
-class Share:
+class AssignedWorkers:
     """The `workers` that this machine runs, and the `rendezvous` at which they find the others.
 
     `token` is a secret that all machines of the run share. `host` is the address or network
@@ -83,12 +88,12 @@ class Share:
     ) -> Outcome:
         name = ""  # a new one tells a server that the run which it still knows is over
         if RunFolder(out).identity.exists():
-            name = next_name([read_unfinished_run(out).name], self.workers[0], workers)
+            name = next_run_name([read_unfinished_run(out).name], self.workers[0], workers)
         stored = driver.read_models(config, out, self.workers)
         own = driver.own_machine(config, out)
-        own.wait_with(stored, self.may_start_over)
+        own.mark_waiting(stored, self.may_start_over)
         driver.remove_published(out, self.workers)
-        agreement = Agreement(config, out, self.workers)
+        agreement = SettingsMatchCheck(config, out, self.workers)
         agreement.publish()
         runtime = config.runtime
         with Rendezvous(
@@ -101,7 +106,7 @@ class Share:
             own,
             runtime.dead_s,
         ) as rendezvous:
-            setup = Setup(
+            setup = MachineSetup(
                 workers,
                 rendezvous.run,
                 is_assigned=True,
@@ -111,7 +116,7 @@ class Share:
                 apart=config.apart,
             )
             connection = _Connection(rendezvous, agreement)
-            outcome = driver.Driver(setup, config, out, stored, connection, on_status).run()
+            outcome = driver.MachineDriver(setup, config, out, stored, connection, on_status).run()
             rendezvous.finished = own.member.state == "done" or config.apart
             return outcome
 
@@ -129,9 +134,9 @@ class Share:
 
 
 class _Connection:
-    """Connects this machine to the others through the rendezvous server (`driver.Connection`)."""
+    """Connects this machine to the others through the rendezvous server (`MachineConnection`)."""
 
-    def __init__(self, rendezvous: Rendezvous, agreement: Agreement) -> None:
+    def __init__(self, rendezvous: Rendezvous, agreement: SettingsMatchCheck) -> None:
         self.mirror = rendezvous.mirror
         self._rendezvous = rendezvous
         self._agreement = agreement
@@ -140,7 +145,7 @@ class _Connection:
         if is_starting:
             self._rendezvous.check_token()
 
-    def on_place(self) -> Agreement:
+    def on_place(self) -> SettingsMatchCheck:
         return self._agreement
 
     def reachable(self, config: Config) -> Config:
@@ -154,7 +159,7 @@ def with_reachable_host(config: Config, interface: str | None, other: str) -> Co
     """
     host = own_address(interface) if interface else config.runtime.host
     if host in (RuntimeTable().host, *WILDCARDS):
-        host = route(other)
+        host = own_address_towards(other)
         host = f"[{host}]" if ":" in host else host
     runtime = msgspec.structs.replace(config.runtime, host=host)
     return msgspec.structs.replace(config, runtime=runtime)

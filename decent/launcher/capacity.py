@@ -32,7 +32,7 @@ def open_files(workers: int, neighbours: int) -> int:
     return FILES + max(FILES_PER_PEER * neighbours, FILES_PER_WORKER * workers)
 
 
-def starting_s(workers: int) -> float:
+def startup_time_s(workers: int) -> float:
     """Return the maximum delay between the first and the last local worker becoming ready.
 
     Other workers have to wait this long in addition to `runtime.start_s`.
@@ -40,19 +40,19 @@ def starting_s(workers: int) -> float:
     return START_EACH_S * (workers - 1) / resources.cores()
 
 
-def workers_for_cards(gpus_per_worker: int = 1) -> int:
+def workers_for_gpus(gpus_per_worker: int = 1) -> int:
     """Return how many workers of a script this machine runs by default."""
-    return max(1, len(cards.visible()) // gpus_per_worker)
+    return max(1, len(cards.visible_gpus()) // gpus_per_worker)
 
 
-def warn_of_shared_cards(workers: int, gpus_per_worker: int) -> None:
+def warn_of_shared_gpus(workers: int, gpus_per_worker: int) -> None:
     """Warn if this machine has too few GPUs, so that workers have to share them."""
-    count = len(cards.visible())
+    count = len(cards.visible_gpus())
     if 0 < count < workers * gpus_per_worker and workers > 1:
         warnings.warn(
             f"{workers} workers share {count} {'GPU' if count == 1 else 'GPUs'} on this machine. "
             "If the script trains there, each loads the model, and the run is hardly faster. Then "
-            f"use -n {workers_for_cards(gpus_per_worker)}, and --invite for other machines",
+            f"use -n {workers_for_gpus(gpus_per_worker)}, and --invite for other machines",
             InputWarning,
             stacklevel=2,
         )

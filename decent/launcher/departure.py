@@ -79,7 +79,7 @@ def ask_to_leave(folder: Path, workers: Sequence[int] = ()) -> list[int]:
     return leaving
 
 
-def withdraw(folder: Path, workers: Sequence[int]) -> None:
+def cancel_leave_request(folder: Path, workers: Sequence[int]) -> None:
     """Cancel the request to leave the run, for the `workers` that have not yet acted on it."""
     for worker in workers:
         RunFolder(folder).worker(worker).leave.unlink(missing_ok=True)

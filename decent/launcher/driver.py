@@ -1,8 +1,8 @@
-"""Drives a `Machine` in real time: gives it the clock, the servers' answers and the workers'
-statuses, and carries out what it decides.
+"""Drives a `MachineLifecycle` in real time: gives it the clock, the servers' answers and the
+workers' statuses, and carries out what it decides.
 
-How machines find each other is up to a `Connection`: `assigned` has that of `decent worker`, and
-`friends.invited` that of an invited run.
+How machines find each other is up to a `MachineConnection`: `assigned` has that of `decent worker`,
+and `friends.invited` that of an invited run.
 """
 
 from __future__ import annotations
@@ -22,19 +22,27 @@ from msgspec.structs import replace
 from decent.config import Config
 from decent.errors import InputError
 from decent.files import digests
-from decent.files.machines import Member, read_machines
+from decent.files.machines import MembershipRecord, read_machines
 from decent.files.records import Outcome, Status
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
 from decent.launcher import outcomes, stored_models, supervisor
-from decent.launcher.agreement import Agreement
-from decent.launcher.machine.actions import Action, Claim, Finish, KeepModel, Say, SetAside, Start
-from decent.launcher.machine.decisions import Machine, Stage
+from decent.launcher.agreement import SettingsMatchCheck
+from decent.launcher.machine.actions import (
+    Action,
+    ClaimWorkers,
+    FinishTraining,
+    KeepModel,
+    PrintNotice,
+    SetAside,
+    StartWorkers,
+)
+from decent.launcher.machine.decisions import MachineLifecycle, MachineStage
 from decent.launcher.machine.own import OwnMachine
-from decent.launcher.machine.setup import Setup
-from decent.launcher.machine.stored import Stored
-from decent.launcher.mirror import Mirror
-from decent.launcher.resume import Run, read_run_file, with_checkpoints
+from decent.launcher.machine.setup import MachineSetup
+from decent.launcher.machine.stored import StoredCheckpoints
+from decent.launcher.mirror import RunFolderMirror
+from decent.launcher.resume import RunRecord, read_run_file, with_checkpoints
 from decent.launcher.worker_process import STARTING
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
@@ -44,16 +52,16 @@ FIRST_MODEL = "first model"
 """the name of the document that describes the model at the start (see `common_start`)"""
 
 
-class Connection(Protocol):
+class MachineConnection(Protocol):
     """The interface through which the driver communicates with the other machines."""
 
     @property
-    def mirror(self) -> Mirror: ...
+    def mirror(self) -> RunFolderMirror: ...
 
     def poll(self, is_starting: bool) -> None:
         """Do the connection's periodic work. `is_starting`: the workers do not train yet."""
 
-    def on_place(self) -> Agreement:
+    def on_place(self) -> SettingsMatchCheck:
         """Publish this machine's settings once its worker numbers are reserved.
 
         Return the object that compares these settings with the other machines'.
@@ -70,14 +78,14 @@ def own_machine(config: Config, out: Path, prefix: str = "") -> OwnMachine:
     """
     before = next((each for each in read_machines(out) if each.here), None)
     if before is None:
-        before = Member(
+        before = MembershipRecord(
             name=socket.gethostname().partition(".")[0], id=prefix + secrets.token_hex(6)
         )
     name = config.runtime.machine or before.name
     return OwnMachine(replace(before, name=name, arguments=[*config.script.arguments]))
 
 
-def read_models(config: Config, out: Path, workers: Sequence[int]) -> Stored:
+def read_models(config: Config, out: Path, workers: Sequence[int]) -> StoredCheckpoints:
     """Return the checkpoints that `workers` could resume from, and warn of damaged ones."""
     run = ""
     with suppress(OSError, InputError):
@@ -101,16 +109,16 @@ def remove_published(out: Path, own: Sequence[int], also_own: bool = True) -> No
                 digests.remove_with_digest(path)
 
 
-class Driver(supervisor.Control):
+class MachineDriver(supervisor.StartStopControl):
     """Runs this machine's part of a run: feeds its state machine, and executes the actions."""
 
     def __init__(
         self,
-        setup: Setup,
+        setup: MachineSetup,
         config: Config,
         out: Path,
-        stored: Stored,
-        connection: Connection,
+        stored: StoredCheckpoints,
+        connection: MachineConnection,
         on_status: supervisor.OnStatus,
     ) -> None:
         self._config = config
@@ -123,7 +131,9 @@ class Driver(supervisor.Control):
         self._own = mirror.own.member
         self._agreement = connection.on_place() if setup.is_assigned else None
         with mirror.lock:
-            self._machine = Machine(setup, mirror.own, mirror.roster, stored, time.perf_counter())
+            self._machine = MachineLifecycle(
+                setup, mirror.own, mirror.roster, stored, time.perf_counter()
+            )
 
     def run(self) -> Outcome:
         """Train until the run ends here, and return the outcome of all machines."""
@@ -149,7 +159,7 @@ class Driver(supervisor.Control):
             machine.on_ended(outcome)
         if self._files.merged.exists() and not self._config.runtime.checkpoint_every:
             self._discard_checkpoints()
-        while machine.stage is not Stage.ENDED:
+        while machine.stage is not MachineStage.ENDED:
             machine.on_results(outcomes.complete_results(outcome["results"], self._out))
             with suppress(OSError):  # a full disk
                 self._mirror.publish()
@@ -157,17 +167,17 @@ class Driver(supervisor.Control):
             time.sleep(POLL_S)
         workers = machine.setup.workers
         least = self._config.runtime.min_workers or workers
-        return outcomes.of_all_machines(outcome, self._out, self._mirror, workers, least)
+        return outcomes.outcome_of_all_machines(outcome, self._out, self._mirror, workers, least)
 
     def may_begin(self) -> bool:
-        return self._machine.stage is Stage.TRAINING
+        return self._machine.stage is MachineStage.TRAINING
 
     def must_stop(self) -> bool:
-        return self._machine.stage is Stage.STOPPING
+        return self._machine.stage is MachineStage.STOPPING
 
     # what the machine is told
 
-    def _wait_for_start(self) -> Start:
+    def _wait_for_start(self) -> StartWorkers:
         while True:
             self._poll(is_starting=True)
             start = self._advance_state_machine()
@@ -191,7 +201,7 @@ class Driver(supervisor.Control):
 
     def _poll(self, is_starting: bool) -> None:
         servers = self._mirror.servers
-        self._machine.on_servers(is_displaced=any(link.occupied_s for link in servers.in_use))
+        self._machine.on_servers(is_displaced=any(link.occupied_s for link in servers.active_links))
         first_model = self._files.worker(0).first_model
         if FIRST_MODEL not in self._own.documents and self._own.run and first_model.is_file():
             self._own.documents[FIRST_MODEL] = servers.add_document(first_model.read_text("utf-8"))
@@ -199,12 +209,12 @@ class Driver(supervisor.Control):
         if is_starting and self._agreement is not None:
             self._agreement.check()
 
-    def _advance_state_machine(self) -> Start | None:
-        """Advance the state machine and execute its actions; return any `Start` to the caller."""
+    def _advance_state_machine(self) -> StartWorkers | None:
+        """Advance the state machine and execute its actions; return any `StartWorkers` action."""
         with self._mirror.lock:
             actions = self._machine.advance(time.perf_counter())
         for action in actions:
-            if isinstance(action, Start):
+            if isinstance(action, StartWorkers):
                 return action
             self._execute_action(action)
         return None
@@ -213,17 +223,17 @@ class Driver(supervisor.Control):
 
     def _execute_action(self, action: Action) -> None:
         match action:
-            case Say(text):
+            case PrintNotice(text):
                 _print_notice(text)
-            case Claim(workers):
-                is_granted = self._mirror.servers.claim(workers)
+            case ClaimWorkers(workers):
+                is_granted = self._mirror.servers.claim_workers(workers)
                 with self._mirror.lock:
                     self._machine.on_claim(workers, is_granted)
                 if is_granted:
                     self._agreement = self._connection.on_place()
             case SetAside(worker):
                 stored_models.set_aside(self._out, worker)
-                self._stored = Stored(self._stored.run)
+                self._stored = StoredCheckpoints(self._stored.run)
             case KeepModel():
                 group_size = _group_size(self._config)
                 copy = stored_models.keep_copy(
@@ -231,13 +241,13 @@ class Driver(supervisor.Control):
                 )
                 if copy is not None:
                     _print_notice(f"the model that this machine had is kept in {copy}")
-            case Finish():
+            case FinishTraining():
                 self._files.worker(self._own.workers[0]).finish.touch()
 
-    def _prepare_run(self, start: Start) -> Run:
-        """Prepare the run folder for starting the workers, and return the `Run` to give them."""
+    def _prepare_run(self, start: StartWorkers) -> RunRecord:
+        """Prepare the run folder for starting the workers, and return their `RunRecord`."""
         own = self._own
-        run = Run.new(self._config, self._out).named(start.run)
+        run = RunRecord.new(self._config, self._out).with_name(start.run)
         if start.spans:
             run = with_checkpoints(run, self._out, self._config, start.spans)
         elif start.follows:
@@ -251,7 +261,9 @@ class Driver(supervisor.Control):
             remove_published(self._out, own.workers, also_own=not start.follows)
             self._machine.on_start()
         for worker in run.returning:  # its epoch has to be higher than any before at this place
-            epochs = _endpoint_epochs(self._mirror.versions_of(self._files.worker(worker).endpoint))
+            epochs = _endpoint_epochs(
+                self._mirror.remote_copies_of(self._files.worker(worker).endpoint)
+            )
             if epochs:
                 Endpoints(self._out).publish(worker, Endpoint(epoch=max(epochs)))
         return run

@@ -1,8 +1,8 @@
 """Syncs small files, such as workers' addresses and results, between the machines' run folders.
 
 A worker publishes small files in its own folder: its address and key (`endpoints`), the shape
-of its model (`common_start`), and its result (`learning.result`). A `Mirror` sends these files to
-the other machines, and writes theirs. It also writes which machines and relays there are.
+of its model (`common_start`), and its result (`learning.result`). A `RunFolderMirror` sends these
+files to the other machines, and writes theirs. It also writes which machines and relays there are.
 """
 
 from __future__ import annotations
@@ -18,12 +18,18 @@ from pathlib import Path
 import msgspec
 
 from decent.errors import describe_exception
-from decent.files.machines import ACTIVE, Member, write_machines
+from decent.files.machines import ACTIVE, MembershipRecord, write_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic, write_secret
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import Roster
-from decent.launcher.servers import SYNC_S, Message, Place, Servers, places_in
+from decent.launcher.servers import (
+    SYNC_S,
+    MachineMessage,
+    Place,
+    RendezvousConnections,
+    parse_valid_addresses,
+)
 from decent.runtime.shared.endpoints import Relays
 from decent.system.resources import machine_tag
 from decent.transport.rendezvous_server import Leaving
@@ -32,7 +38,7 @@ CANDIDATES = 16
 """the most machines whose servers are tried"""
 
 
-def location_of(folder: Path) -> str:
+def machine_and_folder_id(folder: Path) -> str:
     """Return the string that identifies this machine and run folder at a rendezvous server.
 
     Host names need not be unique, so there is more of the machine after a `#`.
@@ -40,7 +46,7 @@ def location_of(folder: Path) -> str:
     return f"{socket.gethostname()}:{folder.resolve()}#{machine_tag()}"
 
 
-class Mirror:
+class RunFolderMirror:
     """Syncs workers' published files and machines' statuses, in a thread, from `start` to `close`.
 
     The files of machines in another generation are not written. With `only_present`, neither are
@@ -60,7 +66,9 @@ class Mirror:
     ) -> None:
         self.own = own
         self.roster = roster
-        self.servers = Servers(name, token, location_of(folder), self._on_message)
+        self.servers = RendezvousConnections(
+            name, token, machine_and_folder_id(folder), self._on_message
+        )
         self.heard_ours = False
         self.heard_others = False
         """whether messages with our token have come, and whether others have"""
@@ -68,7 +76,7 @@ class Mirror:
         self._folder = RunFolder(folder)
         self._only_present = only_present
         self._unpublished = unpublished
-        self._messages: dict[str, Message] = {}  # the latest with files, by machine
+        self._messages: dict[str, MachineMessage] = {}  # the latest with files, by machine
         self._heard_in_run: set[str] = set()  # machines whose files are written
         self._relays: dict[Place, str] = {}  # ids of the servers that have answered
         self._written_relays = Relays()
@@ -80,7 +88,7 @@ class Mirror:
         self._thread = threading.Thread(target=self._sync_loop, name="mirror", daemon=True)
 
     @property
-    def machines(self) -> list[Member]:
+    def machines(self) -> list[MembershipRecord]:
         """All machines that have ever had a worker in this run, sorted by worker number."""
         found = [each for each in (self.own.member, *self.roster.others) if each.workers]
         return sorted(
@@ -124,7 +132,7 @@ class Mirror:
                 self._write_files_of(member)
             self.publish(now=True)
 
-    def versions_of(self, path: Path) -> list[str]:
+    def remote_copies_of(self, path: Path) -> list[str]:
         """Return each other machine's copy of the worker file `path`, including outdated ones."""
         worker = int(path.parent.name)
         messages = self._messages.copy().values()
@@ -149,7 +157,7 @@ class Mirror:
             absent = [each for each in self.roster.others if each.state not in (*ACTIVE, "removed")]
             candidates += sorted(absent, key=lambda each: -each.step)
         for member in [each for each in candidates if each.workers][:CANDIDATES]:
-            for place in places_in(member.addresses):
+            for place in parse_valid_addresses(member.addresses):
                 self.servers.keep_in_touch(place, rank=member.workers[0])
 
     def publish(self, now: bool = False) -> None:
@@ -162,14 +170,14 @@ class Mirror:
             content = member.run, files, [(each.id, each.version) for each in gone]
             if content != self._sent:
                 self._sent = content
-                self.servers.files = Message(self.own.describe(), files, gone)
+                self.servers.files = MachineMessage(self.own.describe(), files, gone)
             sent = self.servers.status
             is_news = sent is None or _urgent_status_fields(sent.sender) != _urgent_status_fields(
                 member
             )
             if now or is_news or time.perf_counter() >= self._status_s + self.roster.status_s:
                 self._status_s = time.perf_counter()
-                self.servers.status = Message(self.own.describe())
+                self.servers.status = MachineMessage(self.own.describe())
                 write_machines(self._folder.path, self.machines)
             self._list_relays()
 
@@ -184,7 +192,7 @@ class Mirror:
 
     def _list_relays(self) -> None:
         """Tell the workers of this machine of the relays: all servers that have answered."""
-        self._relays |= {link.place: link.server for link in self.servers.in_use}
+        self._relays |= {link.place: link.server for link in self.servers.active_links}
         workers = {each.server: tuple(each.workers) for each in self.machines if each.server}
         owners = tuple(workers.get(server, ()) for server in self._relays.values())
         relays = Relays(tuple(self._relays), self._token, owners)
@@ -194,7 +202,7 @@ class Mirror:
 
     # what it receives
 
-    def _on_message(self, message: Message | None, is_new: bool) -> None:
+    def _on_message(self, message: MachineMessage | None, is_new: bool) -> None:
         if message is None:
             self.heard_others = True
             return
@@ -203,9 +211,11 @@ class Mirror:
         with self.lock:
             for member in (*message.absent, sender):
                 if member.id != self.own.member.id:
-                    self.roster.hear(member, is_new and member is sender, time.perf_counter())
+                    self.roster.record_status(
+                        member, is_new and member is sender, time.perf_counter()
+                    )
                 elif member.version > self.own.member.version:  # this folder is an old copy
-                    self.own.outdate(member.version)
+                    self.own.raise_version_above(member.version)
             if sender.id == self.own.member.id:
                 return
             before = self._messages.get(sender.id)
@@ -214,7 +224,7 @@ class Mirror:
             with suppress(OSError):  # each status is another attempt
                 self._write_files_of(sender)
 
-    def _write_files_of(self, sender: Member) -> None:
+    def _write_files_of(self, sender: MembershipRecord) -> None:
         """Write the files received from `sender`, except for workers that another machine runs."""
         message = self._messages.get(sender.id)
         if message is None or message.files is None or sender.id in self.roster.removed:
@@ -251,6 +261,6 @@ class Mirror:
                 write_atomic(path, data)
 
 
-def _urgent_status_fields(member: Member) -> object:
+def _urgent_status_fields(member: MembershipRecord) -> object:
     """Return the fields of a machine's status whose changes have to be sent at once."""
     return member.state, member.first_cut, member.results

@@ -1,6 +1,7 @@
 """Reads the version-independent fields in messages of machines with another protocol version.
 
-That is the sender's name and id, and its published terms. `Terms.check_version` then refuses these.
+That is the sender's name and id, and its published terms. `LaunchSettings.check_version` then
+refuses these.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class Sender(msgspec.Struct):
     id: str
 
 
-class Heading(msgspec.Struct):
+class CommonHeader(msgspec.Struct):
     """The fields that a message has in every version. Those up to 0.4.0 have no `protocol`."""
 
     sender: Sender
@@ -30,8 +31,8 @@ class Heading(msgspec.Struct):
     protocol: int = 0
 
 
-class TermsHeading(msgspec.Struct):
-    """The fields of a machine's published settings (`Terms`) that all versions of decent have."""
+class VersionHeader(msgspec.Struct):
+    """The fields of a machine's published `LaunchSettings` that all versions of decent have."""
 
     decent: str
     workers: list[int]
@@ -43,21 +44,21 @@ class TermsHeading(msgspec.Struct):
         return Version(self.decent, self.protocol)
 
 
-def read_heading(text: str) -> Heading | None:
+def read_common_header(text: str) -> CommonHeader | None:
     """Decode the version-independent fields of a message; None if `text` is not a message."""
     with suppress(msgspec.DecodeError):
-        return msgspec.json.decode(text, type=Heading)
+        return msgspec.json.decode(text, type=CommonHeader)
     with suppress(msgspec.DecodeError):  # the release 2bbe3a4 sends only its files
         files = msgspec.json.decode(text, type=Files)
         first = min(files, default=0)
-        return Heading(Sender(f"the machine of worker {first}", id=f"worker {first}"), files)
+        return CommonHeader(Sender(f"the machine of worker {first}", id=f"worker {first}"), files)
     return None
 
 
-def terms_in(heading: Heading) -> dict[int, TermsHeading]:
+def versions_in_message(heading: CommonHeader) -> dict[int, VersionHeader]:
     """Return the version information in the files of a message, by worker."""
     found = {}
     for worker, files in (heading.files or {}).items():
         with suppress(KeyError, msgspec.DecodeError):
-            found[worker] = msgspec.json.decode(files[TERMS], type=TermsHeading)
+            found[worker] = msgspec.json.decode(files[TERMS], type=VersionHeader)
     return found

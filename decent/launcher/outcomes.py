@@ -8,11 +8,11 @@ from pathlib import Path
 
 import msgspec
 
-from decent.files.machines import Member, write_machines
+from decent.files.machines import MembershipRecord, write_machines
 from decent.files.records import Fault, Outcome, WorkerResult
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
-from decent.launcher.mirror import Mirror
+from decent.launcher.mirror import RunFolderMirror
 from decent.launcher.supervisor import combine_results
 
 ENDS = {
@@ -25,8 +25,8 @@ ENDS = {
 """the states of machines that have ended before the merge, in words"""
 
 
-def of_all_machines(
-    outcome: Outcome, out: Path, mirror: Mirror, workers: int, least: int
+def outcome_of_all_machines(
+    outcome: Outcome, out: Path, mirror: RunFolderMirror, workers: int, least: int
 ) -> Outcome:
     """Combine this machine's `outcome` with the results that other machines have published.
 
@@ -92,7 +92,7 @@ def _published_results(out: Path, workers: int, merged: Sequence[int]) -> dict[i
     }
 
 
-def _with_final_state(machine: Member, merged: Sequence[int]) -> Member:
+def _with_final_state(machine: MembershipRecord, merged: Sequence[int]) -> MembershipRecord:
     """Return the machine with its final state inferred, as it may not have reported that yet."""
     state = machine.state
     if state in ("training", "merging", "silent") and {*machine.workers} & {*merged}:
@@ -106,20 +106,20 @@ def _has_left(result: WorkerResult) -> bool:
     return result.get("ended") == "left"
 
 
-def _has_reported_leaving(machine: Member, results: Sequence[WorkerResult]) -> bool:
+def _has_reported_leaving(machine: MembershipRecord, results: Sequence[WorkerResult]) -> bool:
     """Return whether a worker's result already records that `machine` has left the run."""
     left = [each["id"] for each in results if _has_left(each)]
     return machine.state == "left" and machine.workers[0] in left
 
 
-def _describe_end(machine: Member) -> str:
+def _describe_end(machine: MembershipRecord) -> str:
     """Return a sentence such as "berlin (worker 1) was lost at step 120"."""
     when = f"at step {machine.step}" if machine.visits else "before its first step"
     text = f"{machine.label} {ENDS[machine.state]} {when}"
     return f"{text}: {machine.why}" if machine.why else text
 
 
-def _missed_merge_fault(machines: Sequence[Member]) -> Fault:
+def _missed_merge_fault(machines: Sequence[MembershipRecord]) -> Fault:
     names = " or ".join(each.name for each in machines if each.state == "done") or "their machines"
     what = f"the others were merged without this machine, so it has no model. Ask {names} for it"
     return {"worker": None, "at_s": None, "what": what}

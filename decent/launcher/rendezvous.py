@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from decent.errors import ConfigError, RuntimeFault
-from decent.files.machines import Member
-from decent.files.text_files import printable
+from decent.files.machines import MembershipRecord
+from decent.files.text_files import make_printable
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import Roster
-from decent.launcher.mirror import Mirror
+from decent.launcher.mirror import RunFolderMirror
 from decent.launcher.servers import SYNC_S
 from decent.system import sockets
 from decent.transport.rendezvous_server import ALIVE_S, RendezvousServer, Response, is_loopback
@@ -88,10 +88,12 @@ class Rendezvous:
         if 0 in workers:
             with suppress(OSError):  # another server runs there; if not, `_register_workers` raises
                 self._server = RendezvousServer(address.host, address.port, token)
-        own = own or OwnMachine(Member(name=socket.gethostname(), id=secrets.token_hex(6)))
+        own = own or OwnMachine(
+            MembershipRecord(name=socket.gethostname(), id=secrets.token_hex(6))
+        )
         own.member.workers = [*workers]
         roster = Roster(time.perf_counter(), lost_s=lost_s)
-        self.mirror = Mirror(address.name, token, folder, own, roster)
+        self.mirror = RunFolderMirror(address.name, token, folder, own, roster)
         self.mirror.servers.workers = self._workers
         self.mirror.servers.run = run
         self._first = self.mirror.servers.link_to((address.host, address.port))
@@ -142,7 +144,7 @@ class Rendezvous:
             raise self._wrong_token_error()
         if response.occupied_by:
             workers = " or ".join(map(str, self._workers))
-            place = printable(response.occupied_by.partition("#")[0])
+            place = make_printable(response.occupied_by.partition("#")[0])
             raise ConfigError(
                 f"worker {workers} of {self.address} already runs at {place}",
                 remedy="give each machine other workers; if this is another run, name it: "
@@ -157,7 +159,7 @@ class Rendezvous:
         """Start a backup rendezvous server, unless this machine runs the main one."""
         member = self.mirror.own.member
         if self._server is None:
-            host = route(self.address.host)
+            host = own_address_towards(self.address.host)
             self._server = RendezvousServer(host, 0, self._token)
             member.addresses = [f"{host}:{self._server.port}"]
             self.mirror.servers.keep_in_touch((host, self._server.port))
@@ -203,7 +205,7 @@ class Rendezvous:
         )
 
 
-def route(host: str) -> str:
+def own_address_towards(host: str) -> str:
     """Return this machine's address on its route to `host`, at which others can reach it.
 
     If `host` is this machine's own name, many systems resolve it to a loopback address, which

@@ -30,13 +30,13 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_json
 from decent.inputs import toml, trust
 from decent.inputs.script import NONE, Script
-from decent.launcher.machine.stored import best_cut, covering
+from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
 from decent.launcher.stored_models import read_stored
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.system.files import belongs_to_user
 from decent.topology import Topology
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 CHANGEABLE = ("runtime.", "simulation.", "work.until")
 """tables and keys of the configuration that may change before a run resumes"""
@@ -45,7 +45,7 @@ FIXED = ("runtime.chunk_kib", "runtime.ledger")
 METHOD_KEYS = ("averaging", "dynamics.name", "exchange.codec", "schedule.name", "topology.name")
 """keys whose defaults have changed between releases"""
 NOT_STORED = ("script", "chunk_kib", "spans", "returning", "damaged", "shared_name")
-"""fields of `Run` that `run.json` does not have"""
+"""fields of `RunRecord` that `run.json` does not have"""
 
 
 def check_not_simulated(config: Config) -> None:
@@ -58,7 +58,7 @@ def check_not_simulated(config: Config) -> None:
         )
 
 
-class Run(Strict, frozen=True):
+class RunRecord(Strict, frozen=True):
     """The content of `run.json`, and what is needed to resume the run."""
 
     id: str
@@ -77,7 +77,7 @@ class Run(Strict, frozen=True):
     """the script, if the configuration does not have it (format 1)"""
     chunk_kib: int | None = None
     """the chunk size that an older version chose for `runtime.chunk_kib = "auto"`"""
-    spans: dict[int, Span] = msgspec.field(default_factory=dict)
+    spans: dict[int, CheckpointSpan] = msgspec.field(default_factory=dict)
     """the checkpoint at which each worker resumes"""
     returning: tuple[int, ...] = ()
     """workers that took part before and have no checkpoint"""
@@ -87,7 +87,7 @@ class Run(Strict, frozen=True):
     """name of the run that several machines have agreed on"""
 
     @classmethod
-    def new(cls, config: Config, out: Path) -> Run:
+    def new(cls, config: Config, out: Path) -> RunRecord:
         """Return a run that begins in the folder `out`."""
         topology = config.make_topology()
         return cls(
@@ -95,7 +95,7 @@ class Run(Strict, frozen=True):
             workers=topology.n,
             apart=config.apart,
             config=msgspec.to_builtins(config),
-            graph=digest_of(topology),
+            graph=topology_digest(topology),
             location=folder_identity(out),
         )
 
@@ -106,7 +106,7 @@ class Run(Strict, frozen=True):
             return self.shared_name
         return f"{self.id}+{self.resumed}" if self.resumed else self.id
 
-    def named(self, name: str) -> Run:
+    def with_name(self, name: str) -> RunRecord:
         """Return a copy of this run with the `name`, "id" or "id+N", that machines agreed on."""
         id, _, resumed = name.partition("+")
         count = int(resumed) if resumed.isdecimal() else 0
@@ -160,7 +160,9 @@ class Run(Strict, frozen=True):
             own = files.worker(worker)
             own.path.mkdir(parents=True, exist_ok=True)
             outdated = [own.endpoint, own.result, own.ready]
-            if self.rejoins(worker):  # it does not continue at its own checkpoint
+            if self.rejoins_without_checkpoint(
+                worker
+            ):  # it does not continue at its own checkpoint
                 outdated += [own.ledger, own.trace, own.older_trace]
             for path in outdated:
                 digests.remove_with_digest(path)
@@ -168,11 +170,11 @@ class Run(Strict, frozen=True):
         if self.group_size > 1:
             for worker, span in self.spans.items():
                 if worker in workers:
-                    tree = self.checkpoints(out, worker).tree(span, whole=False)
+                    tree = self.checkpoints(out, worker).load_communicator_state(span, whole=False)
                     start_s = max(start_s, tree["s"])
         return start_s
 
-    def rejoins(self, worker: int) -> bool:
+    def rejoins_without_checkpoint(self, worker: int) -> bool:
         """Return whether a worker takes over a neighbour's model, because it has no checkpoint that
         is consistent with the other workers'."""
         if worker in self.returning:
@@ -180,7 +182,7 @@ class Run(Strict, frozen=True):
         return bool(self.spans) and worker not in self.spans and not self.apart
 
 
-def read_unfinished_run(out: Path, option: str = "--resume") -> Run:
+def read_unfinished_run(out: Path, option: str = "--resume") -> RunRecord:
     """Return the unfinished run in a folder, which the user has named with `option`.
 
     Raises ConfigError if the folder has none.
@@ -207,13 +209,13 @@ def read_unfinished_run(out: Path, option: str = "--resume") -> Run:
     return read_run_file(out)
 
 
-def read_run_file(out: Path) -> Run:
+def read_run_file(out: Path) -> RunRecord:
     """Return the content of `run.json`. Raises DamagedFile if it was changed or is invalid."""
     path = RunFolder(out).identity
     digests.check_digest(path)
     data = compat.upgrade_data("run", read_json(path), path)
     with DamagedFile.about(path):
-        return msgspec.convert(data, Run)
+        return msgspec.convert(data, RunRecord)
 
 
 def read_configuration(out: Path, overrides: Iterable[str] = ()) -> Config:
@@ -258,7 +260,7 @@ def _is_run_finished(out: Path) -> bool:
     return summary.get("interrupted") is False and summary.get("faults") == []
 
 
-def prepare_resume(out: Path, restarts: int = 0) -> Run:
+def prepare_resume(out: Path, restarts: int = 0) -> RunRecord:
     """Return the run in `out` with the checkpoints at which its workers resume.
 
     If `restarts` is not 0, workers without a checkpoint may rejoin the others with a neighbour's
@@ -305,7 +307,9 @@ def prepare_resume(out: Path, restarts: int = 0) -> Run:
     return run if run.config is not None else _with_missing_fields(run, out, config)
 
 
-def _prefer_recent_checkpoints(out: Path, run: Run, spans: dict[int, Span]) -> dict[int, Span]:
+def _prefer_recent_checkpoints(
+    out: Path, run: RunRecord, spans: dict[int, CheckpointSpan]
+) -> dict[int, CheckpointSpan]:
     """Return the checkpoints to resume from: `spans`, or newer ones if `spans` are far behind.
 
     That happens if some workers trained on for long after another one had left.
@@ -313,15 +317,17 @@ def _prefer_recent_checkpoints(out: Path, run: Run, spans: dict[int, Span]) -> d
     if all(span == run.checkpoints(out, me).spans()[-1] for me, span in spans.items()):
         return spans
     recent = read_stored(out, run.name, range(run.workers), run.group_size, []).spans
-    return covering(recent, best_cut(recent))
+    return checkpoints_in_cut(recent, best_cut(recent))
 
 
-def with_checkpoints(run: Run, out: Path, config: Config, spans: dict[int, Span]) -> Run:
+def with_checkpoints(
+    run: RunRecord, out: Path, config: Config, spans: dict[int, CheckpointSpan]
+) -> RunRecord:
     """Return `run`, set up so that its workers resume from the checkpoints `spans` in `out`."""
     before = read_run_file(out)
     run = msgspec.structs.replace(run, spans=spans)
     if run.apart:  # no machine leads, so each keeps the id that its checkpoints have
-        run = run.named(f"{before.id}+{before.resumed + 1}")
+        run = run.with_name(f"{before.id}+{before.resumed + 1}")
     return run if before.config is not None else _with_missing_fields(run, out, config)
 
 
@@ -338,21 +344,21 @@ def _describe_missing_checkpoints(workers: list[int]) -> str:
     )
 
 
-def _with_missing_fields(run: Run, out: Path, config: Config) -> Run:
+def _with_missing_fields(run: RunRecord, out: Path, config: Config) -> RunRecord:
     """Return `run` with the fields that older versions did not store in `run.json`."""
     if run.group_size > 1 and config.runtime.chunk_kib == "auto":
         worker, span = next(iter(run.spans.items()))
-        tree = run.checkpoints(out, worker).tree(span, whole=False)
+        tree = run.checkpoints(out, worker).load_communicator_state(span, whole=False)
         run = msgspec.structs.replace(run, chunk_kib=tree.get("chunk_kib"))
     began_with = msgspec.to_builtins(run.with_chunk_size(config))
-    graph = digest_of(config.make_topology())
+    graph = topology_digest(config.make_topology())
     return msgspec.structs.replace(run, config=began_with, graph=graph)
 
 
 # is it still the same run?
 
 
-def digest_of(topology: Topology) -> str:
+def topology_digest(topology: Topology) -> str:
     """Return a digest of the topology's edges and their rates."""
     text = repr((topology.n, [*topology.edges], [float(rate) for rate in topology.rates]))
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
@@ -420,7 +426,7 @@ def config_changes(out: Path, config: Config) -> list[str]:
         may_change = key == "defaulted" or (key.startswith(CHANGEABLE) and key not in FIXED)
         if now.get(key) != before.get(key) and not may_change:
             changed.append(f"{key} is now {now.get(key)!r}, and was {before.get(key)!r}")
-    if not changed and run.graph and digest_of(config.make_topology()) != run.graph:
+    if not changed and run.graph and topology_digest(config.make_topology()) != run.graph:
         changed = [f"the edges or rates of {config.topology.name} have changed"]
     return changed
 
@@ -459,6 +465,6 @@ def check_trusted(out: Path, config: Config) -> None:
         return
     script = config.script.program
     if script and not trust.is_trusted(script):
-        trust.refuse(script, out, f" ({' '.join(config.script.words)})")
+        trust.refuse_untrusted(script, out, f" ({' '.join(config.script.words)})")
     tables = msgspec.to_builtins(config)
     trust.check([tables[name] for name in NAMED], out)

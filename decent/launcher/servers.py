@@ -24,8 +24,13 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from decent.files.machines import Member
-from decent.launcher.other_versions import TERMS, Heading, read_heading, terms_in
+from decent.files.machines import MembershipRecord
+from decent.launcher.other_versions import (
+    TERMS,
+    CommonHeader,
+    read_common_header,
+    versions_in_message,
+)
 from decent.transport.rendezvous_server import (
     ANSWER_S,
     STATUS,
@@ -57,18 +62,18 @@ TOLD_S = 10.0
 """the absence after which a machine with another protocol is reported again"""
 
 
-class Message(msgspec.Struct, omit_defaults=True):
+class MachineMessage(msgspec.Struct, omit_defaults=True):
     """A message from one machine to all others: its status, and optionally its workers' files."""
 
-    sender: Member
+    sender: MembershipRecord
     files: dict[int, dict[str, str]] | None = None
     """the published files of its workers, by worker and name"""
-    absent: list[Member] = []
+    absent: list[MembershipRecord] = []
     """machines that have taken part before"""
 
 
 @dataclass(eq=False)
-class Link:
+class ServerConnection:
     """The connection to one rendezvous server, and what has been sent to it and read from it."""
 
     place: Place
@@ -88,13 +93,13 @@ class Link:
     count: int = 0
     read_s: float = 0.0
     """the count of the latest response, and when it came"""
-    files: Message | None = None
-    status: Message | None = None
+    files: MachineMessage | None = None
+    status: MachineMessage | None = None
     documents: set[str] = field(default_factory=set)
     """`files`, `status` and these digests are what the server has of this machine"""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def forget(self) -> None:
+    def reset_sync_state(self) -> None:
         """Reset the sync state after the server has lost its data, so that all is sent again."""
         self.count = 0
         self.files = None
@@ -102,7 +107,7 @@ class Link:
         self.documents.clear()
 
 
-class Servers:
+class RendezvousConnections:
     """Sends and receives this machine's messages through all rendezvous servers of a run.
 
     `on_message(message, is_new)` is called for each message of another machine, in any thread. The
@@ -115,39 +120,39 @@ class Servers:
         name: str,
         token: str,
         location: str,
-        on_message: Callable[[Message | None, bool], None],
+        on_message: Callable[[MachineMessage | None, bool], None],
     ) -> None:
         self.workers: tuple[int, ...] = ()
         """the worker numbers that this machine claims"""
         self.run = ""
         """see `Request`"""
-        self.files: Message | None = None
-        self.status: Message | None = None
+        self.files: MachineMessage | None = None
+        self.status: MachineMessage | None = None
         self.documents: dict[str, str] = {}
         """the documents to upload, by digest"""
         self._name = name
         self._token = token
         self._location = location
         self._on_message = on_message
-        self._links: dict[Place, Link] = {}
+        self._links: dict[Place, ServerConnection] = {}
         self._threads: dict[Place, threading.Thread] = {}
         self._told = RecentVersions(TOLD_S)
         self._closing = threading.Event()
         self._lock = threading.Lock()
 
     @property
-    def in_use(self) -> list[Link]:
+    def active_links(self) -> list[ServerConnection]:
         """The links that carry messages now, in the order in which they were added."""
         return [link for link in self._links.copy().values() if link.is_used]
 
-    def link_to(self, place: Place) -> Link:
+    def link_to(self, place: Place) -> ServerConnection:
         """Return the connection to the server at this host and port; create it if necessary."""
-        return self._links.setdefault(place, Link(place))
+        return self._links.setdefault(place, ServerConnection(place))
 
     def keep_in_touch(self, place: Place, rank: int = -1) -> None:
         """Start a thread that syncs messages with the rendezvous server at the address `place`.
 
-        See `Link` for the `rank`.
+        See `ServerConnection` for the `rank`.
         """
         with self._lock:
             if place not in self._threads and not self._closing.is_set():
@@ -163,7 +168,7 @@ class Servers:
         If `leaving` is set (see `Request`), sync once more first.
         """
         self._closing.set()
-        for link in self.in_use if leaving else []:
+        for link in self.active_links if leaving else []:
             self.exchange(link, leaving)
         for link in self._links.copy().values():
             if link.client is not None:
@@ -171,7 +176,7 @@ class Servers:
                     link.client.close()
                     link.client = None
 
-    def _sync_loop(self, link: Link) -> None:
+    def _sync_loop(self, link: ServerConnection) -> None:
         failures = 0
         wait_s = 0.0
         while not self._closing.wait(wait_s):
@@ -180,21 +185,21 @@ class Servers:
                 continue
             if (link.answers or accepts_connections(link.place)) and self.exchange(link):
                 failures = 0
-                wait_s = SYNC_S if link in self.in_use[:1] else BACKUP_S
+                wait_s = SYNC_S if link in self.active_links[:1] else BACKUP_S
             else:
                 failures += 1
                 wait_s = SEARCH_S if link.server or failures < ATTEMPTS else LONG_SEARCH_S
 
-    def _should_use_link(self, link: Link) -> bool:
+    def _should_use_link(self, link: ServerConnection) -> bool:
         """Return whether to use a connection: its server is no duplicate, and within the limit."""
-        others = [each for each in self.in_use if each is not link]
+        others = [each for each in self.active_links if each is not link]
         if link.server and any(each.server == link.server for each in others):
             return False
         return link.rank < 0 or sum(each.rank <= link.rank for each in others) < MOST_SERVERS
 
     # one exchange
 
-    def exchange(self, link: Link, leaving: Leaving = "") -> Response | None:
+    def exchange(self, link: ServerConnection, leaving: Leaving = "") -> Response | None:
         """Send a server what has changed, and handle the new messages of others. Returns None if it
         does not answer."""
         with link.lock:
@@ -206,7 +211,7 @@ class Servers:
                 link.is_used = link.answers and not link.refused and self._should_use_link(link)
             return response
 
-    def _exchange_texts(self, link: Link, leaving: Leaving) -> Response | None:
+    def _exchange_texts(self, link: ServerConnection, leaving: Leaving) -> Response | None:
         if not link.server:
             first = self._send_request(link, Request(self._name, (), self._location, self.run))
             if first is None or self._avoid_legacy_run(link, first):
@@ -225,7 +230,7 @@ class Servers:
         if response.refused or response.occupied_by:
             return response
         if link.count > response.count or (link.count and link.server != response.server):
-            link.forget()
+            link.reset_sync_state()
             return response
         now_s = time.perf_counter()
         are_new = link.count > 0 and link.answers and now_s < link.read_s + NEW_S
@@ -247,7 +252,7 @@ class Servers:
                 link.status = status
         return response
 
-    def _avoid_legacy_run(self, link: Link, response: Response) -> bool:
+    def _avoid_legacy_run(self, link: ServerConnection, response: Response) -> bool:
         """Return whether the server has a run of release 2bbe3a4, which our messages would crash.
 
         If so, read their messages, and send a text that they cannot decrypt. They then print that
@@ -255,7 +260,7 @@ class Servers:
         """
         if response.server:
             return False
-        headings = [read_heading(self._decrypt(each) or "") for each in response.texts]
+        headings = [read_common_header(self._decrypt(each) or "") for each in response.texts]
         if all(each is None or each.protocol for each in headings):
             return False
         for each in response.texts:
@@ -265,17 +270,19 @@ class Servers:
         )
         return True
 
-    def _send_request(self, link: Link, request: Request) -> Response | None:
+    def _send_request(self, link: ServerConnection, request: Request) -> Response | None:
         try:
             link.client = link.client or RendezvousClient(*link.place, self._token)
         except OSError:  # an unknown host
             return None
         return link.client.ask(request)
 
-    def claim(self, workers: Sequence[int]) -> bool:
+    def claim_workers(self, workers: Sequence[int]) -> bool:
         """Reserve worker numbers at all servers; return False if one of them is taken."""
         self.workers = tuple(workers)
-        links = sorted(self.in_use, key=lambda link: link.server)  # the same order at all machines
+        links = sorted(
+            self.active_links, key=lambda link: link.server
+        )  # the same order at all machines
         for position, link in enumerate(links):
             response = self.exchange(link)
             if response is not None and response.occupied_by:
@@ -296,7 +303,7 @@ class Servers:
 
     def fetch_document(self, digest: str) -> str | None:
         """Download the text with the hash `digest` from a rendezvous server; None if missing."""
-        for link in self.in_use:
+        for link in self.active_links:
             with link.lock:
                 response = self._send_request(link, Request(f"{self._name}/{digest}", (), ""))
             for sealed in response.texts if response else []:
@@ -305,7 +312,7 @@ class Servers:
                     return text
         return None
 
-    def _store_documents(self, link: Link) -> None:
+    def _store_documents(self, link: ServerConnection) -> None:
         """Send a server the documents that it lacks."""
         for digest, text in self.documents.copy().items():
             if digest in link.documents:
@@ -323,7 +330,7 @@ class Servers:
 
     # encryption and versions
 
-    def _encrypt_message(self, message: Message | None) -> str:
+    def _encrypt_message(self, message: MachineMessage | None) -> str:
         if message is None:
             return ""
         fields = {**msgspec.to_builtins(message), "protocol": OWN.protocol}
@@ -332,27 +339,27 @@ class Servers:
     def _receive(self, sealed: str, is_new: bool) -> None:
         """Decrypt and decode another machine's message, and pass it to `on_message`."""
         text = self._decrypt(sealed) or ""
-        heading = read_heading(text)
+        heading = read_common_header(text)
         message = None
         if heading is not None and heading.protocol != OWN.protocol:
             message = self._version_only_message(heading, is_new)
         elif heading is not None:
             with suppress(msgspec.DecodeError):
-                message = msgspec.json.decode(text, type=Message)
+                message = msgspec.json.decode(text, type=MachineMessage)
         self._on_message(message, is_new)
 
-    def _version_only_message(self, heading: Heading, is_new: bool) -> Message:
+    def _version_only_message(self, heading: CommonHeader, is_new: bool) -> MachineMessage:
         """Convert a message of another protocol version into one that has only the sender's version
         information, and marks the sender as failed."""
-        terms = terms_in(heading)
-        sender = Member(name=heading.sender.name, id=heading.sender.id, state="failed")
+        terms = versions_in_message(heading)
+        sender = MembershipRecord(name=heading.sender.name, id=heading.sender.id, state="failed")
         if is_new:
             for each in terms.values():
                 self._warn_of_version(each.version)
         files = {
             worker: {TERMS: msgspec.json.encode(each).decode()} for worker, each in terms.items()
         }
-        return Message(sender, files or None)
+        return MachineMessage(sender, files or None)
 
     def _warn_of_version(self, version: Version) -> None:
         """Warn that a machine with another protocol version tries to join. If we are the joining
@@ -389,7 +396,7 @@ def accepts_connections(place: Place) -> bool:
     return True
 
 
-def places_in(addresses: Sequence[str]) -> list[Place]:
+def parse_valid_addresses(addresses: Sequence[str]) -> list[Place]:
     """Return host and port of those `addresses` that are a valid HOST:PORT."""
     parts = (address.rpartition(":") for address in addresses)
     return [

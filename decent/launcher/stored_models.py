@@ -10,10 +10,10 @@ from pathlib import Path
 
 from decent.files import digests
 from decent.files.run_folder import RunFolder
-from decent.launcher.machine.stored import Stored
+from decent.launcher.machine.stored import StoredCheckpoints
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.system.files import replace
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 SAME_TIME_S = 5.0
 """A worker may resume from an earlier checkpoint than its newest, to be consistent with others, if
@@ -24,7 +24,7 @@ MOST_KEPT = 3
 
 def read_stored(
     out: Path, run: str, workers: Iterable[int], group_size: int, damaged: list[str]
-) -> Stored:
+) -> StoredCheckpoints:
     """Return the recent intact checkpoints of `workers` in the run folder `out`.
 
     Error messages about damaged checkpoints are appended to `damaged`.
@@ -36,21 +36,21 @@ def read_stored(
         if recent:
             spans[worker] = recent
             step = max(step, last_step)
-    return Stored(run, spans, step)
+    return StoredCheckpoints(run, spans, step)
 
 
-def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[Span], int]:
+def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[CheckpointSpan], int]:
     """Return a worker's recent intact checkpoints, and the run's step at the newest."""
-    recent: list[Span] = []
+    recent: list[CheckpointSpan] = []
     newest = None
     for span in reversed(files.spans()):
-        damage = files.damage(span)
+        damage = files.describe_damage(span)
         if damage:
             damaged.append(damage)
             continue
         if files.workers == 1:  # it has no peers to be consistent with
             return [span], 0
-        tree = files.tree(span, whole=False)
+        tree = files.load_communicator_state(span, whole=False)
         newest = newest or tree
         if tree["s"] < newest["s"] - SAME_TIME_S:
             break
@@ -61,7 +61,9 @@ def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[Sp
     return recent, newest.get("progress", {}).get("step", own_steps)
 
 
-def keep_copy(out: Path, workers: Iterable[int], stored: Stored, group_size: int) -> Path | None:
+def keep_copy(
+    out: Path, workers: Iterable[int], stored: StoredCheckpoints, group_size: int
+) -> Path | None:
     """Back up the workers' newest checkpoints and saved models, and return the backup folder.
 
     Return None if there is nothing to back up. Only the latest MOST_KEPT backups remain.
@@ -70,7 +72,9 @@ def keep_copy(out: Path, workers: Iterable[int], stored: Stored, group_size: int
     models = [files.worker(worker).model for worker in workers]
     for worker, spans in stored.spans.items():
         checkpoints = Checkpoints(out, worker, group_size)
-        found = (checkpoints.find(Span(*spans[-1]), part) for part in checkpoints.parts)
+        found = (
+            checkpoints.find(CheckpointSpan(*spans[-1]), part) for part in checkpoints.file_kinds
+        )
         models += filter(None, found)
     if not any(path.is_file() for path in models):
         return None

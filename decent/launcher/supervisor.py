@@ -24,19 +24,19 @@ from decent.files.writing import folder_lock, remove_incomplete_files, write_sto
 from decent.inputs import credentials
 from decent.inputs.script import Script
 from decent.launcher import secret_arguments
-from decent.launcher.capacity import check_capacity, starting_s, warn_of_shared_cards
-from decent.launcher.resume import Run, check_not_simulated
+from decent.launcher.capacity import check_capacity, startup_time_s, warn_of_shared_gpus
+from decent.launcher.resume import RunRecord, check_not_simulated
 from decent.launcher.worker_process import ENDED, STARTING, WorkerProcess
 from decent.merge import sets
 from decent.runtime.process import entry
-from decent.runtime.shared.assignment import Assignment
+from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.endpoints import NOT_STARTED, Endpoint, Endpoints
-from decent.runtime.shared.processes import as_interrupts
+from decent.runtime.shared.processes import stop_signals_as_interrupts
 from decent.system.channel import wait
 from decent.system.children import Child
 from decent.system.fork_server import THREADS, UNKNOWN, prepare
 from decent.transport.configured import find_key_file
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 from decent.worker.peers.departure import LEFT
 
 OnStatus = Callable[[list[Status]], object]
@@ -56,7 +56,7 @@ NOT_RESTARTED = (
 )
 
 
-class Control:
+class StartStopControl:
     """Lets the caller of `launch` delay or interrupt the training. This class does neither."""
 
     def may_begin(self) -> bool:
@@ -73,11 +73,11 @@ def launch(
     out: Path,
     *,
     on_status: Callable[[list[Status]], object] | None = None,
-    resume: Run | None = None,
+    resume: RunRecord | None = None,
     here: Sequence[int] = (),
     script: Path | None = None,
     arguments: Sequence[str] | None = None,
-    control: Control | None = None,
+    control: StartStopControl | None = None,
 ) -> Outcome:
     """Run the workers of `config` as processes of this machine, in the run folder `out`.
 
@@ -99,22 +99,22 @@ def launch(
     most_neighbours = max(len(topology.neighbours(worker)) for worker in workers)
     check_capacity(len(workers), most_neighbours, config.apart)
     if config.script.is_set:
-        warn_of_shared_cards(len(workers), config.runtime.gpus_per_worker)
+        warn_of_shared_gpus(len(workers), config.runtime.gpus_per_worker)
     if topology.n > 1:
         for worker in workers:
             find_key_file(config, topology, worker)  # raises ConfigError if it is missing
     out.mkdir(parents=True, exist_ok=True)
-    run = resume or Run.new(config, out)
+    run = resume or RunRecord.new(config, out)
     config = run.with_chunk_size(config)
     interrupted = False
     origin_s = time.perf_counter()
-    with folder_lock(out), as_interrupts() as signals:
+    with folder_lock(out), stop_signals_as_interrupts() as signals:
         origin_s -= run.prepare_folder(out, config, workers)
         supervisor = Supervisor(config, out, run, origin_s, here)
         on_status = on_status or (lambda statuses: None)
         try:
             supervisor.start()
-            supervisor.watch(on_status, control or Control())
+            supervisor.watch(on_status, control or StartStopControl())
         except KeyboardInterrupt:
             interrupted = True
             supervisor.interrupt(on_status)
@@ -137,7 +137,7 @@ class Supervisor:
     """
 
     def __init__(
-        self, config: Config, out: Path, run: Run, origin_s: float, here: Sequence[int] = ()
+        self, config: Config, out: Path, run: RunRecord, origin_s: float, here: Sequence[int] = ()
     ) -> None:
         self.config = msgspec.structs.replace(config, workers=run.workers)
         if config.runtime.min_workers == 1:  # then a worker may also train and end alone
@@ -163,7 +163,7 @@ class Supervisor:
             )
         self.faults: list[Fault] = []
         self.restarts: list[Fault] = []
-        patience_s = config.runtime.start_s + starting_s(len(self.processes))
+        patience_s = config.runtime.start_s + startup_time_s(len(self.processes))
         runtime = msgspec.structs.replace(config.runtime, start_s=patience_s)
         assigned = msgspec.structs.replace(self.config, runtime=runtime)
         self._assigned = secret_arguments.reveal(assigned)
@@ -175,14 +175,18 @@ class Supervisor:
         prepare()
         for process in self.processes:
             worker = process.worker
-            self._start_worker(process, self._run.spans.get(worker), self._run.rejoins(worker))
+            self._start_worker(
+                process, self._run.spans.get(worker), self._run.rejoins_without_checkpoint(worker)
+            )
 
-    def _start_worker(self, process: WorkerProcess, span: Span | None, rejoins: bool) -> None:
+    def _start_worker(
+        self, process: WorkerProcess, span: CheckpointSpan | None, rejoins: bool
+    ) -> None:
         """Start a worker's process, resuming from the checkpoint `span` if one is given.
 
         If it `rejoins`, it copies a neighbour's model, because the others are already running.
         """
-        assignment: Assignment = {
+        assignment: WorkerAssignment = {
             "me": process.worker,
             "run": self._run.name,
             "folder": self.out.absolute(),
@@ -208,7 +212,7 @@ class Supervisor:
         """The workers that were started and have not ended."""
         return [each for each in self.processes if each.state not in ("waiting", *ENDED)]
 
-    def watch(self, on_status: OnStatus, control: Control) -> None:
+    def watch(self, on_status: OnStatus, control: StartStopControl) -> None:
         """Return when every worker has ended. Raises the InputError that a worker reports, and
         KeyboardInterrupt if `control` stops the workers."""
         while self.running:
@@ -249,7 +253,7 @@ class Supervisor:
             for worker in absent:
                 Endpoints(self.out).publish(worker, Endpoint(gone=NOT_STARTED))
 
-    def _open_start_gate(self, control: Control) -> None:
+    def _open_start_gate(self, control: StartStopControl) -> None:
         """Let all workers begin to train at the same time, when the last one is ready."""
         waiting = {process.state for process in self.processes} & {*STARTING}
         if waiting != {"ready"}:
@@ -386,8 +390,8 @@ class Supervisor:
             self._start_with_whole_batches(process)
             return
         reason = process.exit_reason(code)
-        secrets = credentials.in_arguments(self._assigned.script.arguments)
-        reason = reason._replace(text=credentials.hide(reason.text, secrets))
+        secrets = credentials.secrets_in_arguments(self._assigned.script.arguments)
+        reason = reason._replace(text=credentials.hide_secrets(reason.text, secrets))
         process.status["state"] = "dead"
         if reason.input_error is not None and not started:
             raise reason.input_error(reason.text)
@@ -407,7 +411,9 @@ class Supervisor:
         process.whole_because = process.status["whole_because"]
         for key in ("error", "own_steps", "steps_before"):
             process.status.pop(key, None)  # type: ignore[misc]
-        self._start_worker(process, self._run.spans.get(worker), self._run.rejoins(worker))
+        self._start_worker(
+            process, self._run.spans.get(worker), self._run.rejoins_without_checkpoint(worker)
+        )
 
     def _is_past_first_phase(self, process: WorkerProcess) -> bool:
         """Return whether a worker or any of its peers has begun a second training phase."""

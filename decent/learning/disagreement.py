@@ -11,14 +11,14 @@ from typing import Any, TypedDict
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent.model.inventory import Inventory
+from decent.model.inventory import ParameterInventory
 
 NOT_COMPARED = "params", "param_names", "foreach", "fused", "capturable", "differentiable"
 """keys of an optimizer's groups that are no hyperparameters; some depend on the device"""
 MOST_SHOWN = 3
 
 
-class Setup(TypedDict):
+class TrainingSetup(TypedDict):
     """The settings that should match at all workers: hash seed, optimizers, hyperparameters."""
 
     hashes: int
@@ -29,7 +29,7 @@ class Setup(TypedDict):
     """by names such as "lr", or "lr of group 2" """
 
 
-def describe_setup(optimizers: Sequence[Optimizer]) -> Setup:
+def describe_setup(optimizers: Sequence[Optimizer]) -> TrainingSetup:
     """Collect this worker's hash seed and optimizer settings, to compare them across workers."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     found = {}
@@ -55,7 +55,7 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
 
 
-def compare_setups(own: Setup, first: Setup, me: int) -> Iterator[str]:
+def compare_setups(own: TrainingSetup, first: TrainingSetup, me: int) -> Iterator[str]:
     """Yield warnings where the hash seed or optimizers of worker `me` differ from worker 0's."""
     if own["hashes"] != first["hashes"]:
         yield (
@@ -79,7 +79,9 @@ def compare_setups(own: Setup, first: Setup, me: int) -> Iterator[str]:
         )
 
 
-def find_outside_parameters(inventory: Inventory, optimizers: Sequence[Optimizer]) -> Iterator[str]:
+def find_outside_parameters(
+    inventory: ParameterInventory, optimizers: Sequence[Optimizer]
+) -> Iterator[str]:
     """Yield a warning if the optimizers train parameters that are not in the model."""
     inside = {id(each) for each in (*inventory.model.parameters(), *inventory.learnable.values())}
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)

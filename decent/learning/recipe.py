@@ -25,7 +25,7 @@ from decent.config import NamedChoice, Strict
 from decent.errors import ConfigError
 from decent.inputs import validation
 from decent.inputs.numbers import Count, Whole
-from decent.model.vector import Layout, bind, learnable
+from decent.model.vector import Layout, bind_to_vector, learnable_parameters
 
 FractionBelowOne = Annotated[float, Meta(ge=0, lt=1)]
 UnitInterval = Annotated[float, Meta(ge=0, le=1)]
@@ -143,10 +143,10 @@ class FlatAdamW(torch.optim.AdamW):
 
     def __init__(self, model: nn.Module, lr: float, weight_decay: float = 0.0) -> None:
         size = Layout.of(model).numel
-        first = next(iter(learnable(model).values()))
+        first = next(iter(learnable_parameters(model).values()))
         vector = first.detach().new_empty(size)
         vector.grad = torch.zeros_like(vector)
-        bind(model, vector)
+        bind_to_vector(model, vector)
         super().__init__([vector], lr=lr, weight_decay=weight_decay, fused=True)
 
     def zero_grad(self, set_to_none: bool = True) -> None:

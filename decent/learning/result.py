@@ -29,12 +29,12 @@ from decent.files.run_folder import MERGED, PRETRAINED, RunFolder
 from decent.files.writing import folder_lock, is_disk_full, write_stored
 from decent.merge import average, sets
 from decent.model import peft_models
-from decent.model.buffers import Mean, Replica, merge_buffers
+from decent.model.buffers import Mean, WeightedModel, merge_buffers
 from decent.model.frozen import FrozenParameters
 from decent.model.model_file import load_metadata, parameter_order, save_run_model
 from decent.model.pretrained import save_as_pretrained
 from decent.model.run_adapters import NEGLIGIBLE
-from decent.model.vector import check_finite, learnable
+from decent.model.vector import check_finite, learnable_parameters
 from decent.system import files
 
 AMONG = "decent.among"
@@ -85,15 +85,15 @@ class ResultWriter:
         assert self._folder is not None
         return RunFolder(self._folder).worker(self._me).model
 
-    def note(self, **fields: Any) -> None:
+    def add_fields(self, **fields: Any) -> None:
         """Add fields to result.json."""
         self._result |= cast(WorkerResult, fields)
 
-    def measure(self, **metrics: float) -> None:
+    def record_current_metrics(self, **metrics: float) -> None:
         """Record evaluation metrics for the current model, which is the local or the merged one."""
-        self.record(metrics, self.ended == "merged")
+        self.record_metrics(metrics, self.ended == "merged")
 
-    def record(self, metrics: Mapping[str, float], is_merged: bool) -> None:
+    def record_metrics(self, metrics: Mapping[str, float], is_merged: bool) -> None:
         """Record metrics of the merged model if `is_merged`, otherwise of the local model."""
         if is_merged:
             self._merged_metrics.update(metrics)
@@ -106,11 +106,11 @@ class ResultWriter:
     def record_initial(self, metrics: Mapping[str, float]) -> None:
         """Mark these metrics as measured before the first training step."""
         self._only_initial |= metrics.keys()
-        self.note(initial={**self._result.get("initial", {}), **metrics})
+        self.add_fields(initial={**self._result.get("initial", {}), **metrics})
 
     def add_notice(self, text: str) -> None:
         """Add a warning to the run's summary, unless it is there already."""
-        self.note(notices=[*dict.fromkeys([*self._result.get("notices", []), text])])
+        self.add_fields(notices=[*dict.fromkeys([*self._result.get("notices", []), text])])
 
     def begin_merge(self, model: nn.Module, steps: int, save: bool = True) -> None:
         """Record that the final merge begins; with `save`, write this worker's unmerged `model`.
@@ -136,12 +136,12 @@ class ResultWriter:
             "decent.worker": str(self._me),
         } | self._parameter_order_metadata(model)
         without = () if self._frozen is None else self._frozen.unchanged().keys()
-        self.note(saved=False)
+        self.add_fields(saved=False)
         with self._tolerating_write_errors(path):
             self._save_in_place_of_own_model(
                 partial(save_run_model, path, model, metadata, without)
             )
-            self.note(saved=True)
+            self.add_fields(saved=True)
 
     def save_unmerged_model(self, model: nn.Module, steps: int, whole: bool = True) -> None:
         """Save the model of a worker that ends without a merge, or print why that is impossible.
@@ -154,7 +154,7 @@ class ResultWriter:
         try:
             if not whole:  # the other processes would have to help, and may have ended
                 raise ModelError("the model is sharded across the processes of this worker")
-            for name, parameter in learnable(model).items():
+            for name, parameter in learnable_parameters(model).items():
                 check_finite(name, parameter)
             self.save_own_model(model, steps)
         except Exception as error:  # the error that ended the script may have damaged the model
@@ -170,7 +170,7 @@ class ResultWriter:
 
     def finish_merge(
         self,
-        replicas: Sequence[Replica],
+        replicas: Sequence[WeightedModel],
         table: MergeTable,
         mean: Mean = average,
         factors_off: float | None = None,
@@ -185,7 +185,7 @@ class ResultWriter:
         report = merge_buffers(replicas, table, mean, len(self.among))
         if factors_off is not None:
             report["adapters"] = {"policy": "mean of their changes", "factors_off": factors_off}
-        self.note(buffers=report)
+        self.add_fields(buffers=report)
         here = [worker for worker in self.among if not self._here or worker in self._here]
         if self._folder is not None and self._me == min(here):
             with self._tolerating_write_errors(RunFolder(self._folder).merged):
@@ -197,7 +197,7 @@ class ResultWriter:
                 save = partial(save_merged_model, self._folder, model, self.among, metadata, base)
                 if self._save_in_place_of_own_model(save):
                     self._unwritten.add(str(self._own_model_path))
-                    self.note(saved=False)
+                    self.add_fields(saved=False)
         return report
 
     def _base_weights_to_omit(self, model: nn.Module) -> Collection[str]:

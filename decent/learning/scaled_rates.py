@@ -26,17 +26,17 @@ FADING = 10.0
 is left. So it comes down in the end, also if the script's rate is constant"""
 
 
-def power_for(schedule: Schedule, optimizers: Sequence[Optimizer]) -> float:
+def joint_lr_scaling_power(schedule: Schedule, optimizers: Sequence[Optimizer]) -> float:
     """Return how strongly these optimizers' learning rates may be scaled up, from 0 to 1.
 
     Plain SGD gets 0, because its best rate is often near the one at which it diverges.
     """
     if isinstance(schedule, Continuous) and schedule.scale_lr:
-        return min(map(power_of, optimizers))
+        return min(map(lr_scaling_power, optimizers))
     return 0.0
 
 
-def power_of(optimizer: Optimizer) -> float:
+def lr_scaling_power(optimizer: Optimizer) -> float:
     """Return the strength of learning-rate scaling: Adam-like 1, momentum SGD 0.5, others 0."""
     groups = optimizer.param_groups
     names = " ".join(kind.__name__ for kind in type(optimizer).__mro__)

@@ -146,7 +146,7 @@ def built_in_tasks() -> list[TaskInfo]:
 def option_names(name: str) -> list[str]:
     """Return the names of the options of the task called `name`; none if there is no such task."""
     reference = BUILT_IN.get(name, name)
-    if not trust.is_reference(reference):
+    if not trust.is_import_path(reference):
         return []
     maker = finder.load_object(reference, TaskError, "task")
     return [*inspect.signature(maker).parameters] if callable(maker) else []
@@ -158,7 +158,7 @@ def load(name: str, run_seed: int | None = None, /, **options: Any) -> Task:
     If the task has an option `seed` that is not given, it gets `run_seed`.
     """
     reference = BUILT_IN.get(name, name)
-    if run_seed is not None and "seed" not in options and trust.is_reference(reference):
+    if run_seed is not None and "seed" not in options and trust.is_import_path(reference):
         maker = finder.load_object(reference, TaskError, "task")
         if callable(maker) and "seed" in inspect.signature(maker).parameters:
             options["seed"] = run_seed

@@ -33,7 +33,7 @@ from decent.merge_files.adapter_config import (
 from decent.merge_files.merge_inputs import MergeInput
 from decent.model.devices import torch_threads
 from decent.model.low_rank import (
-    Change,
+    LowRankUpdate,
     cut_to_rank,
     distance,
     factor_pairs,
@@ -41,7 +41,7 @@ from decent.model.low_rank import (
     mean_change,
     mean_of_factors,
     norm,
-    widen,
+    pad_to_rank,
 )
 
 Rank = int | Literal["all"] | None
@@ -55,7 +55,7 @@ OTHER_ADAPTERS = (
 AdaLoRA, LoCon, LoHa, LoKr, VeRA, OFT and BOFT"""
 
 
-class Layer(NamedTuple):
+class LoraLayerNames(NamedTuple):
     """The tensor names of a LoRA layer's factors A and B."""
 
     a: str
@@ -89,13 +89,13 @@ class Adapter:
         """Tell whether the adapter has a tensor of this name."""
         return name in self._kinds
 
-    def rank(self, layer: Layer) -> int:
+    def rank(self, layer: LoraLayerNames) -> int:
         """Return the rank r of a layer."""
         if self.config is not None:
             return self.config.rank(layer.module)
         return self._kinds[layer.a][1][0]
 
-    def scale(self, layer: Layer) -> float | None:
+    def scale(self, layer: LoraLayerNames) -> float | None:
         """Return the scale of a LoRA layer, usually α/r; None if it is unknown."""
         if self.config is not None:
             return self.config.scale(layer.module)
@@ -103,11 +103,11 @@ class Adapter:
             return float(self.model.tensor(layer.alpha)) / self.rank(layer)
         return None
 
-    def dtypes(self, layer: Layer) -> set[torch.dtype]:
+    def dtypes(self, layer: LoraLayerNames) -> set[torch.dtype]:
         """Return the dtypes of a layer's factors."""
         return {self.model.tensor(name).dtype for name in layer}
 
-    def changes(self, layer: Layer, dtype: torch.dtype) -> list[Change]:
+    def changes(self, layer: LoraLayerNames, dtype: torch.dtype) -> list[LowRankUpdate]:
         """Return a layer's scaled LoRA update s·B·A; a grouped convolution has one per group."""
         a, b = (self._read_tensor(name, dtype) for name in layer)
         rank = self.rank(layer)
@@ -118,7 +118,7 @@ class Adapter:
             raise ModelError(f"{self.model.path}: {message}", remedy=remedy)
         scaled = b.flatten(1) * (self.scale(layer) or 1.0)
         pairs = zip(scaled.chunk(groups), a.flatten(1).chunk(groups), strict=True)
-        return [Change(*pair) for pair in pairs]
+        return [LowRankUpdate(*pair) for pair in pairs]
 
     def _read_tensor(self, name: str, dtype: torch.dtype) -> Tensor:
         tensor = self.model.tensor(name).to(dtype)
@@ -142,16 +142,18 @@ class MergedLayer:
     """the squared distance between the mean change and the product of the mean factors; NaN if the
     adapters' ranks differ"""
 
-    def merge(self, changes: Sequence[Change], weights: Sequence[float], rank: int) -> Change:
+    def merge(
+        self, changes: Sequence[LowRankUpdate], weights: Sequence[float], rank: int
+    ) -> LowRankUpdate:
         """Return the weighted mean of `changes` at the given `rank`, and record the error."""
         mean = mean_change(changes, weights)
         if mean.rank <= rank:
-            merged = widen(mean, rank)
+            merged = pad_to_rank(mean, rank)
         else:
             basis, changes = in_shared_basis(changes)
             mean = mean_change(changes, weights)
             cut = cut_to_rank(mean, rank)
-            merged = Change(basis.b @ cut.b, cut.a @ basis.a)
+            merged = LowRankUpdate(basis.b @ cut.b, cut.a @ basis.a)
             self.lost += distance(mean.double(), cut.double()) ** 2
         self.mean += norm(mean) ** 2
         if len({change.rank for change in changes}) > 1:
@@ -198,7 +200,7 @@ class MergedLayers:
         return math.sqrt(sum(squares) / mean) if mean else 0.0
 
 
-def find_layers(models: Sequence[MergeInput]) -> list[Layer]:
+def find_layers(models: Sequence[MergeInput]) -> list[LoraLayerNames]:
     """Return the low-rank layers that any of these models has.
 
     Raises ModelError if a model has parameters of adapters of another kind.
@@ -209,7 +211,7 @@ def find_layers(models: Sequence[MergeInput]) -> list[Layer]:
             message = f"{model.path} has an adapter that decent merge does not support: {name}"
             raise ModelError(message, remedy=MERGE_INTO_BASE)
     pairs = factor_pairs(names)
-    return [Layer(a, b) for a, b in pairs.items() if a not in models[0].ties]
+    return [LoraLayerNames(a, b) for a, b in pairs.items() if a not in models[0].ties]
 
 
 def copies_of_base(models: Sequence[MergeInput]) -> dict[str, Tensor]:
@@ -228,7 +230,7 @@ def copies_of_base(models: Sequence[MergeInput]) -> dict[str, Tensor]:
 
 
 def merge_layers(
-    layers: Sequence[Layer],
+    layers: Sequence[LoraLayerNames],
     models: Sequence[MergeInput],
     weights: Sequence[float],
     configs: Sequence[AdapterConfig],
@@ -261,7 +263,7 @@ def _name_in_base_model(name: str) -> str:
     return name.removeprefix("base_model.model.").replace(".base_layer", "")
 
 
-def _check_no_experts(layers: Sequence[Layer], model: MergeInput) -> None:
+def _check_no_experts(layers: Sequence[LoraLayerNames], model: MergeInput) -> None:
     """Raise ModelError if a LoRA layer stacks the factors of a mixture of experts.
 
     peft adapts a parameter with a matrix for each expert in this way (`target_parameters`).
@@ -280,7 +282,7 @@ def _check_no_experts(layers: Sequence[Layer], model: MergeInput) -> None:
             raise ModelError(f"{message}: {layer.a}", remedy=MERGE_INTO_BASE)
 
 
-def _with_factors_in_order(layer: Layer, models: Sequence[MergeInput]) -> Layer:
+def _with_factors_in_order(layer: LoraLayerNames, models: Sequence[MergeInput]) -> LoraLayerNames:
     """Swap a layer's factors if they are stored transposed, so that its update is always B·A.
 
     The factors can be multiplied either way if m = n, but the rank is the smaller size.
@@ -290,7 +292,7 @@ def _with_factors_in_order(layer: Layer, models: Sequence[MergeInput]) -> Layer:
     a = kinds[layer.a][1]
     b = kinds[layer.b][1]
     if len(a) == len(b) == 2 and a[1] == b[0] < a[0]:
-        return Layer(layer.b, layer.a)
+        return LoraLayerNames(layer.b, layer.a)
     return layer
 
 
@@ -307,7 +309,7 @@ def _check_metadata(models: Sequence[MergeInput]) -> None:
             raise ModelError(message, remedy="merge each adapter into its base model instead")
 
 
-def _choose_rank(layer: Layer, adapters: Sequence[Adapter], rank: Rank) -> int:
+def _choose_rank(layer: LoraLayerNames, adapters: Sequence[Adapter], rank: Rank) -> int:
     """Return the rank of a merged layer."""
     owners = [adapter for adapter in adapters if layer.a in adapter]
     ranks = [owner.rank(layer) for owner in owners]
@@ -321,7 +323,7 @@ def _choose_rank(layer: Layer, adapters: Sequence[Adapter], rank: Rank) -> int:
     return ranks[0] if first is None else first.rank(layer.module)
 
 
-def _check_equal_scales(layer: Layer, adapters: Sequence[Adapter], rank: Rank) -> None:
+def _check_equal_scales(layer: LoraLayerNames, adapters: Sequence[Adapter], rank: Rank) -> None:
     """Raise an error unless a LoRA layer's unknown scale can be taken as equal in all adapters."""
     remedy = "give the folders of the adapters, each with its adapter_config.json"
     first, *others = adapters
@@ -344,7 +346,7 @@ def _check_equal_scales(layer: Layer, adapters: Sequence[Adapter], rank: Rank) -
 
 
 def _merge_layer(
-    layer: Layer,
+    layer: LoraLayerNames,
     rank: int,
     adapters: Sequence[Adapter],
     weights: Sequence[float],
@@ -368,7 +370,7 @@ def _merge_layer(
             message = f"{layer.module} has another shape in {owner.model.path} than in"
             remedy = "merge only adapters of the same base model"
             raise ModelError(f"{message} {first.model.path}", remedy=remedy)
-    no_change = [Change(change.b[:, :0], change.a[:0]) for change in changes[first]]
+    no_change = [LowRankUpdate(change.b[:, :0], change.a[:0]) for change in changes[first]]
     merged = MergedLayer(rank)
     blocks = [
         merged.merge(each, weights, rank // groups)
@@ -394,6 +396,6 @@ def _merge_layer(
     return merged
 
 
-def _matrix_sizes(changes: Sequence[Change]) -> list[tuple[int, int]]:
+def _matrix_sizes(changes: Sequence[LowRankUpdate]) -> list[tuple[int, int]]:
     """Return the sizes [m, n] of the changed matrices."""
     return [(len(change.b), change.a.shape[1]) for change in changes]

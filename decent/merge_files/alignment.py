@@ -31,7 +31,7 @@ ROUNDS = 100
 CHAIN_REMEDY = "align only networks whose layers form a chain"
 
 
-class Axis(NamedTuple):
+class NeuronAxis(NamedTuple):
     """A tensor dimension that indexes a layer's neurons, with `span` entries per neuron."""
 
     name: str
@@ -39,13 +39,13 @@ class Axis(NamedTuple):
     span: int = 1
 
 
-def hidden_layers(shapes: Mapping[str, tuple[int, ...]]) -> list[list[Axis]]:
+def hidden_layers(shapes: Mapping[str, tuple[int, ...]]) -> list[list[NeuronAxis]]:
     """Return for each hidden layer the tensor dimensions that index its neurons.
 
     `shapes` are those of all tensors, in the order of the network. Raises ModelError if the layers
     do not form a chain.
     """
-    found: list[list[Axis]] = []
+    found: list[list[NeuronAxis]] = []
     size = 0  # outputs of the previous weight
     for name, shape in shapes.items():
         if len(shape) >= 2:
@@ -56,11 +56,11 @@ def hidden_layers(shapes: Mapping[str, tuple[int, ...]]) -> list[list[Axis]]:
                     remedy=CHAIN_REMEDY,
                 )
             if found:
-                found[-1].append(Axis(name, 1, span))
-            found.append([Axis(name, 0)])
+                found[-1].append(NeuronAxis(name, 1, span))
+            found.append([NeuronAxis(name, 0)])
             size = shape[0]
         elif shape == (size,):
-            found[-1].append(Axis(name, 0))
+            found[-1].append(NeuronAxis(name, 0))
         elif math.prod(shape) > 1:
             raise ModelError(
                 f"{name} has shape {[*shape]}, but the layer before it has {size} outputs",
@@ -71,7 +71,7 @@ def hidden_layers(shapes: Mapping[str, tuple[int, ...]]) -> list[list[Axis]]:
 
 def find_permutations(
     reference: Mapping[str, Tensor], model: Mapping[str, Tensor]
-) -> dict[Axis, Order]:
+) -> dict[NeuronAxis, Order]:
     """Return the permutations, by axis, that align the units of `model` with `reference`."""
     shapes = {name: tuple(tensor.shape) for name, tensor in reference.items()}
     target = {name: tensor.cpu().double().numpy() for name, tensor in reference.items()}
@@ -96,7 +96,7 @@ def find_permutations(
 def _best_permutation(
     target: Mapping[str, NDArray[np.float64]],
     current: Mapping[str, NDArray[np.float64]],
-    axes: list[Axis],
+    axes: list[NeuronAxis],
 ) -> Order:
     """Return the permutation of one layer that makes `current` most similar to `target`."""
     from scipy.optimize import linear_sum_assignment  # here, as importing it takes a second
@@ -108,18 +108,18 @@ def _best_permutation(
     return order
 
 
-def _as_unit_matrix(values: NDArray[np.float64], axis: Axis) -> NDArray[np.float64]:
+def _as_unit_matrix(values: NDArray[np.float64], axis: NeuronAxis) -> NDArray[np.float64]:
     """Return `values` as a matrix [units, entries of each unit]."""
     count = values.shape[axis.dim] // axis.span
     return np.moveaxis(values, axis.dim, 0).reshape(count, -1)
 
 
-def expand_order(order: Order, axis: Axis) -> Order:
+def expand_order(order: Order, axis: NeuronAxis) -> Order:
     """Expand a permutation of neurons to one of tensor indices, `axis.span` for each neuron."""
     return (order[:, None] * axis.span + np.arange(axis.span)).reshape(-1)
 
 
-def reorder_tensor(name: str, tensor: Tensor, orders: Mapping[Axis, Order]) -> Tensor:
+def reorder_tensor(name: str, tensor: Tensor, orders: Mapping[NeuronAxis, Order]) -> Tensor:
     """Return a tensor of the model, called `name`, with its units permuted by `orders`."""
     for axis, order in orders.items():
         if axis.name == name:

@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from torch.nn.functional import unfold
 
 from decent.model.modules import evaluation_mode
-from decent.model.vector import learnable
+from decent.model.vector import learnable_parameters
 
 Tensors = Mapping[str, Tensor]
 SMALLEST = 1e-6
@@ -44,7 +44,7 @@ def fisher_information(
 
     Each of the `samples` is a batch of one.
     """
-    parameters = [*learnable(model).values()]
+    parameters = [*learnable_parameters(model).values()]
     total = None
     with evaluation_mode(model), torch.enable_grad():
         for sample in samples:

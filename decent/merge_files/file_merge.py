@@ -33,7 +33,7 @@ from torch import Tensor
 from decent import compat
 from decent.errors import ConfigError, ModelError
 from decent.files import digests
-from decent.files.writing import replacing
+from decent.files.writing import replacing_atomically
 from decent.merge import Mean, Merge, average, check_weights
 from decent.merge.joint import Joint, Relations
 from decent.merge_files.adapter_config import (
@@ -49,7 +49,7 @@ from decent.merge_files.adapter_merge import (
     find_layers,
     merge_layers,
 )
-from decent.merge_files.meanings import align_meanings
+from decent.merge_files.meanings import align_labels_and_tokens
 from decent.merge_files.merge_inputs import MergeInput, align_names, open_tensors, weight_files
 from decent.model.buffers import Vector, flatten_tensors, restore_tensors, running_mean_of
 from decent.model.model_file import ALIASES, FOR_TRANSFORMERS
@@ -124,7 +124,7 @@ def merge_models(
         models = [MergeInput(path, open_tensors(path, stack)) for path in used]
         align_names(models)
         start = models.pop() if base is not None else None
-        warnings = [*find_other_bases(configs), *align_meanings(models)]
+        warnings = [*find_other_bases(configs), *align_labels_and_tokens(models)]
         merged: dict[str, Tensor] = {}
         ties = models[0].ties
         metadata = models[0].metadata
@@ -156,7 +156,7 @@ def merge_models(
             "decent.weights": json.dumps(all_weights),
             "decent.method": repr(operator) if isinstance(operator, Joint) else "mean",
         }
-        with replacing(out, durable=True) as temporary, temporary.open("wb") as target:
+        with replacing_atomically(out, durable=True) as temporary, temporary.open("wb") as target:
             _write_safetensors(target, merger, merged, metadata)
         if layers is not None and layers.config is not None:
             write_config(layers.config, out)

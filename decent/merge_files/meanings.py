@@ -28,7 +28,7 @@ NO_MEANING = re.compile(r"^_|version$|dtype$|^use_cache$|^id2label$|^label2id$")
 """keys of a configuration that may differ"""
 
 
-def align_meanings(models: Sequence[MergeInput]) -> list[str]:
+def align_labels_and_tokens(models: Sequence[MergeInput]) -> list[str]:
     """Reorder classifier and embedding rows to match the first model, and return warnings.
 
     Raises ModelError if they have different labels or tokens.

@@ -39,7 +39,7 @@ from decent.model.norms import (
     recalibrate,
     spectral_norms,
 )
-from decent.model.vector import learnable
+from decent.model.vector import learnable_parameters
 
 Vector = NDArray[np.float64]
 Tensors = dict[str, Tensor]
@@ -125,7 +125,7 @@ def describe_tensors(model: nn.Module, table: MergeTable) -> dict[str, str]:
 
     These are the learnable parameters, in order, and the tensors that are averaged besides them.
     """
-    parameters = _describe_shapes(model, {**learnable(model)})
+    parameters = _describe_shapes(model, {**learnable_parameters(model)})
     found = {name: f"learnable, {shape}" for name, shape in parameters.items()}
     return found | _describe_shapes(model, averaged_tensors(model, table))
 
@@ -186,7 +186,7 @@ def update_spectral_norms(model: nn.Module) -> None:
                 v.copy_(new_v.to(v.dtype))
 
 
-class Replica(NamedTuple):
+class WeightedModel(NamedTuple):
     """A worker's model and its weight, for merging buffers. The parameters are merged already.
 
     Norm statistics are measured on `batches`, if given, with `forward` (see `norms.recalibrate`).
@@ -201,7 +201,7 @@ class Replica(NamedTuple):
 
 
 def merge_buffers(
-    replicas: Sequence[Replica], table: MergeTable, mean: Mean, workers: int
+    replicas: Sequence[WeightedModel], table: MergeTable, mean: Mean, workers: int
 ) -> dict[str, dict[str, Any]]:
     """Merge the buffers and frozen parameters of the models of `workers` workers.
 
@@ -243,7 +243,7 @@ def _digests_of_shapes(model: nn.Module, tensors: Tensors) -> list[bytes]:
 
 
 def _without_mixed_precision_frozen(
-    replicas: Sequence[Replica], averaged: Sequence[Tensors], mean: Mean, workers: int
+    replicas: Sequence[WeightedModel], averaged: Sequence[Tensors], mean: Mean, workers: int
 ) -> list[Tensors]:
     """Leave out the frozen parameters whose precision differs between the workers."""
     frozen = tensors_by_kind(replicas[0].model)[FROZEN]
@@ -259,7 +259,7 @@ def _without_mixed_precision_frozen(
 
 
 def _average_differing_tensors(
-    replicas: Sequence[Replica], averaged: Sequence[Tensors], mean: Mean, workers: int
+    replicas: Sequence[WeightedModel], averaged: Sequence[Tensors], mean: Mean, workers: int
 ) -> None:
     """Average the tensors whose values differ between workers."""
     digests = ([_tensor_digest(name, tensors) for name in tensors] for tensors in averaged)

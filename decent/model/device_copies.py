@@ -14,7 +14,7 @@ HasArrived = Callable[[], bool]
 """returns whether a copy to the host is complete. Any thread may call it"""
 
 
-class Copies(Protocol):
+class DeviceCopies(Protocol):
     """An interface for copying tensors between GPU and host, used only by the training thread."""
 
     def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
@@ -34,7 +34,7 @@ class Copies(Protocol):
 
 
 class NoCopies:
-    """The `Copies` interface for parameters on the CPU: plain synchronous copies."""
+    """The `DeviceCopies` interface for parameters on the CPU: plain synchronous copies."""
 
     def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
         return torch.empty(size, dtype=dtype, device="cpu")
@@ -54,7 +54,7 @@ def has_streams(device: torch.device) -> bool:
     return device.type != "cpu" and hasattr(torch.get_device_module(device), "Stream")
 
 
-class Lanes(NamedTuple):
+class CopyStreams(NamedTuple):
     """A GPU's upload and download streams, and a constant 1 that sets completion flags."""
 
     to_device: Any
@@ -74,7 +74,7 @@ class StreamCopies:
     def __init__(self, device: torch.device) -> None:
         self._backend = torch.get_device_module(device)
         self._may_pin = pinned_bytes()
-        self._lanes: dict[torch.device, Lanes] = {}
+        self._lanes: dict[torch.device, CopyStreams] = {}
         self._flags: dict[int, Tensor] = {}  # by the address of the memory
 
     def host_memory(self, size: int, dtype: torch.dtype) -> Tensor:
@@ -121,9 +121,9 @@ class StreamCopies:
                 with self._backend.stream(stream):  # otherwise another GPU might get a context
                     stream.synchronize()
 
-    def _streams_of(self, device: torch.device) -> Lanes:
+    def _streams_of(self, device: torch.device) -> CopyStreams:
         if device not in self._lanes:
             one = torch.ones(1, dtype=torch.int32, device=device)
             new_stream = self._backend.Stream
-            self._lanes[device] = Lanes(new_stream(device), new_stream(device), one)
+            self._lanes[device] = CopyStreams(new_stream(device), new_stream(device), one)
         return self._lanes[device]

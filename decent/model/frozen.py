@@ -11,7 +11,7 @@ from collections.abc import Collection
 import torch
 from torch import Tensor, nn
 
-from decent.model.memory import has_values, local_part
+from decent.model.memory import has_storage, local_part
 from decent.model.modules import plain_name
 
 SMALL = 1 << 16
@@ -56,11 +56,11 @@ def packed_names(model: nn.Module) -> list[str]:
     return [
         plain_name(model, name)
         for name, each in model.named_parameters(remove_duplicate=False)
-        if not each.requires_grad and (each.itemsize == 1 or not has_values(local_part(each)))
+        if not each.requires_grad and (each.itemsize == 1 or not has_storage(local_part(each)))
     ]
 
 
-def is_part(name: str, of: Collection[str]) -> bool:
+def is_name_under(name: str, of: Collection[str]) -> bool:
     """Return whether `name` is in `of` or nested under one, like a weight's quantisation scales."""
     while name and name not in of:
         name = name.rpartition(".")[0]
@@ -69,7 +69,7 @@ def is_part(name: str, of: Collection[str]) -> bool:
 
 def _sample_values(parameter: Tensor) -> Tensor:
     """Return a copy of some values, spread over the whole parameter."""
-    if not has_values(parameter):
+    if not has_storage(parameter):
         return torch.empty(0)
     flat = parameter.detach().flatten()  # a view, unless it is transposed or the like
     return flat[:: max(1, flat.numel() // SAMPLE)].cpu().clone()

@@ -13,11 +13,11 @@ from torch import nn
 from decent.model.frozen import FrozenParameters
 from decent.model.memory import is_sharded
 from decent.model.model_file import check_savable
-from decent.model.vector import Layout, check_no_shared_memory, learnable
+from decent.model.vector import Layout, check_no_shared_memory, learnable_parameters
 
 
 @dataclass(frozen=True)
-class Inventory:
+class ParameterInventory:
     """The parameters of `model` at the start of its training."""
 
     model: nn.Module
@@ -33,15 +33,15 @@ class Inventory:
     """whether any parameter is divided among several processes"""
 
 
-def inspect_model(model: nn.Module) -> Inventory:
+def inspect_model(model: nn.Module) -> ParameterInventory:
     """Collect the parameters and devices of `model`.
 
     Raises ModelError if it cannot be averaged or saved.
     """
     check_savable(model)
     check_no_shared_memory(model)
-    trained = learnable(model)
-    return Inventory(
+    trained = learnable_parameters(model)
+    return ParameterInventory(
         model=model,
         layout=Layout.of(model),
         learnable=trained,

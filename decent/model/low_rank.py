@@ -32,7 +32,7 @@ PARTNERS = {
 """part of the name of a factor A → that of its factor B"""
 
 
-class Change(NamedTuple):
+class LowRankUpdate(NamedTuple):
     """A low-rank weight update, stored as its factors: `b` [m, r] · `a` [r, n]."""
 
     b: Tensor
@@ -43,9 +43,9 @@ class Change(NamedTuple):
         """The number r of rows of `a`; the matrix may have a lower rank."""
         return len(self.a)
 
-    def double(self) -> Change:
+    def double(self) -> LowRankUpdate:
         """Return this low-rank update in float64, on the CPU."""
-        return Change(self.b.cpu().double(), self.a.cpu().double())
+        return LowRankUpdate(self.b.cpu().double(), self.a.cpu().double())
 
 
 def factor_pairs(names: Collection[str]) -> dict[str, str]:
@@ -74,7 +74,7 @@ def parameters_of_other_adapters(model: nn.Module) -> Iterator[nn.Parameter]:
             yield from module.parameters()
 
 
-def mean_change(changes: Sequence[Change], weights: Sequence[float]) -> Change:
+def mean_change(changes: Sequence[LowRankUpdate], weights: Sequence[float]) -> LowRankUpdate:
     """Return the exact weighted mean of low-rank updates.
 
     Its rank is the sum of all ranks, unless all changes have the same A: then the mean has it too.
@@ -85,20 +85,20 @@ def mean_change(changes: Sequence[Change], weights: Sequence[float]) -> Change:
         b = torch.zeros_like(first.b, dtype=torch.float64)
         for change, weight in zip(changes, weights, strict=True):
             b.add_(change.b, alpha=weight / total)
-        return Change(b.to(first.b.dtype), first.a)
+        return LowRankUpdate(b.to(first.b.dtype), first.a)
     scaled = [change.b * (weight / total) for change, weight in zip(changes, weights, strict=True)]
-    return Change(torch.cat(scaled, 1), torch.cat([change.a for change in changes]))
+    return LowRankUpdate(torch.cat(scaled, 1), torch.cat([change.a for change in changes]))
 
 
-def mean_of_factors(changes: Sequence[Change], weights: Sequence[float]) -> Change:
+def mean_of_factors(changes: Sequence[LowRankUpdate], weights: Sequence[float]) -> LowRankUpdate:
     """Average the factors B and A separately, which only approximates the mean of the B·A."""
     shares = [weight / sum(weights) for weight in weights]
     b = sum(share * change.b for share, change in zip(shares, changes, strict=True))
     a = sum(share * change.a for share, change in zip(shares, changes, strict=True))
-    return Change(torch.as_tensor(b), torch.as_tensor(a))
+    return LowRankUpdate(torch.as_tensor(b), torch.as_tensor(a))
 
 
-def in_shared_basis(changes: Sequence[Change]) -> tuple[Change, list[Change]]:
+def in_shared_basis(changes: Sequence[LowRankUpdate]) -> tuple[LowRankUpdate, list[LowRankUpdate]]:
     """Express low-rank updates in one basis (b, a), each as b·s_i·a; return it and the s_i.
 
     The columns of b and the rows of a are orthonormal. So the small changes, with a size of the sum
@@ -108,13 +108,13 @@ def in_shared_basis(changes: Sequence[Change]) -> tuple[Change, list[Change]]:
     right, a = torch.linalg.qr(torch.cat([change.a for change in changes]).T)
     ranks = [change.rank for change in changes]
     pairs = zip(b.split(ranks, 1), a.T.split(ranks), strict=True)
-    return Change(left, right.T), [Change(*pair) for pair in pairs]
+    return LowRankUpdate(left, right.T), [LowRankUpdate(*pair) for pair in pairs]
 
 
-def cut_to_rank(change: Change, rank: int) -> Change:
+def cut_to_rank(change: LowRankUpdate, rank: int) -> LowRankUpdate:
     """Return the best approximation of `change` with this rank, by a truncated SVD.
 
-    If a lower rank is enough, the rest is as `widen` adds it.
+    If a lower rank is enough, the rest is as `pad_to_rank` adds it.
     """
     left, left_part = torch.linalg.qr(change.b)
     right, right_part = torch.linalg.qr(change.a.T)
@@ -124,10 +124,10 @@ def cut_to_rank(change: Change, rank: int) -> Change:
     roots = values[:kept].sqrt()
     b = left @ (u[:, :kept] * roots)
     a = (roots[:, None] * v[:kept]) @ right.T
-    return widen(Change(b, a), rank)
+    return pad_to_rank(LowRankUpdate(b, a), rank)
 
 
-def widen(change: Change, rank: int) -> Change:
+def pad_to_rank(change: LowRankUpdate, rank: int) -> LowRankUpdate:
     """Pad the factors of `change` to at least `rank`, without changing their product.
 
     As where LoRA begins, the new rows of A are random and the new columns of B are 0. If both were
@@ -138,15 +138,15 @@ def widen(change: Change, rank: int) -> Change:
     n = change.a.shape[1]
     rows = torch.randn(added, n, generator=random, dtype=change.a.dtype) / math.sqrt(n)
     columns = change.b.new_zeros(len(change.b), added)
-    return Change(torch.cat([change.b, columns], 1), torch.cat([change.a, rows]))
+    return LowRankUpdate(torch.cat([change.b, columns], 1), torch.cat([change.a, rows]))
 
 
-def inner_product(one: Change, other: Change) -> float:
+def inner_product(one: LowRankUpdate, other: LowRankUpdate) -> float:
     """Return the Frobenius inner product of two low-rank matrices, without forming them."""
     return float(((one.b.T @ other.b) * (one.a @ other.a.T)).sum())
 
 
-def distance(one: Change, other: Change) -> float:
+def distance(one: LowRankUpdate, other: LowRankUpdate) -> float:
     """Return the Frobenius norm of the difference between two low-rank updates.
 
     Rounding limits it to about 1e-8 of their norms in double precision, and 3e-4 in single.
@@ -155,6 +155,6 @@ def distance(one: Change, other: Change) -> float:
     return math.sqrt(max(square, 0))
 
 
-def norm(change: Change) -> float:
+def norm(change: LowRankUpdate) -> float:
     """Return the Frobenius norm of a low-rank update B·A."""
     return math.sqrt(max(inner_product(change, change), 0))

@@ -27,7 +27,7 @@ def is_sharded(tensor: Tensor) -> bool:
     return local_part(tensor) is not tensor
 
 
-def has_values(tensor: Tensor) -> bool:
+def has_storage(tensor: Tensor) -> bool:
     """Return whether `tensor` has storage. Offloaded and some quantised weights have none."""
     try:
         return not tensor.is_meta and (tensor.numel() == 0 or tensor.data_ptr() != 0)
@@ -41,7 +41,7 @@ def digest_tensors(*tensors: Tensor) -> bytes:
     return digests.digest_of(each.view(torch.uint8).numpy().data for each in flat)
 
 
-class SomeValues:
+class SampledValues:
     """Samples a few values of each tensor, to detect cheaply whether it changes later."""
 
     COUNT = 16

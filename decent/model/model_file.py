@@ -27,17 +27,17 @@ from torch.nn.parameter import is_lazy
 from decent import compat
 from decent.errors import ModelError
 from decent.files import digests
-from decent.files.writing import replacing
-from decent.model.frozen import is_part
+from decent.files.writing import replacing_atomically
+from decent.model.frozen import is_name_under
 from decent.model.memory import (
-    has_values,
+    has_storage,
     local_part,
     memory_view,
     overlapping_pairs,
     overlaps_itself,
 )
 from decent.model.modules import plain_name
-from decent.model.vector import learnable
+from decent.model.vector import learnable_parameters
 
 ALIASES = "decent.aliases"
 """metadata: the other names of tied tensors"""
@@ -61,7 +61,9 @@ def save_model(
     not restore the others unchanged, see `check_savable`.
     """
     state = {
-        name: tensor for name, tensor in check_savable(model).items() if not is_part(name, without)
+        name: tensor
+        for name, tensor in check_savable(model).items()
+        if not is_name_under(name, without)
     }
     names: dict[tuple[object, ...], str] = {}
     aliases: dict[str, str] = {}
@@ -77,7 +79,7 @@ def save_model(
     }
     own = {**FOR_TRANSFORMERS, **compat.METADATA, ALIASES: json.dumps(aliases)}
     texts = {**(metadata or {}), **own}
-    with replacing(path, durable=True) as temporary:
+    with replacing_atomically(path, durable=True) as temporary:
         try:
             save_file(tensors, temporary, texts)
             sort_header(temporary)
@@ -119,7 +121,7 @@ def save_run_model(
     --audit` needs.
     """
     with digests.updating_digest(path):
-        order = parameter_order(model, learnable(model).values())
+        order = parameter_order(model, learnable_parameters(model).values())
         save_model(path, model, {**order, **(metadata or {})}, without)
 
 
@@ -140,10 +142,10 @@ def check_savable(model: nn.Module) -> dict[str, Tensor]:
     elsewhere = {
         plain_name(model, name)
         for name, each in model.named_parameters(remove_duplicate=False)
-        if not each.requires_grad and not is_lazy(each) and not has_values(local_part(each))
+        if not each.requires_grad and not is_lazy(each) and not has_storage(local_part(each))
     }
     for name, value in model.state_dict().items():
-        if is_part(plain_name(model, name), elsewhere):
+        if is_name_under(plain_name(model, name), elsewhere):
             continue
         own = local_part(value) if isinstance(value, Tensor) else value
         _check_storable(name, own)
@@ -202,7 +204,7 @@ def _why_not_storable(tensor: Tensor) -> str:
         return str(tensor.dtype).removeprefix("torch.")
     if tensor.device.type == "meta":
         return "on the meta device, without values"
-    return "" if has_values(tensor) else f"a {type(tensor).__name__} without memory of its own"
+    return "" if has_storage(tensor) else f"a {type(tensor).__name__} without memory of its own"
 
 
 def load_state(path: Path) -> dict[str, Tensor]:

@@ -18,7 +18,7 @@ from decent.errors import describe_exception
 from decent.files.run_folder import ADAPTER, ADAPTER_CONFIG, DIFFUSERS_ADAPTER
 from decent.files.writing import write_atomic
 from decent.model.model_file import sort_header
-from decent.model.vector import learnable
+from decent.model.vector import learnable_parameters
 
 
 def find_peft_model(model: nn.Module) -> Any | None:
@@ -51,7 +51,7 @@ def save_adapter(folder: Path, peft_model: Any) -> None:
     own, as always with peft. Raises OSError also if peft fails, because the merged model is saved
     by then, and other workers wait for this one.
     """
-    trained = {part for name in learnable(peft_model) for part in name.split(".")}
+    trained = {part for name in learnable_parameters(peft_model) for part in name.split(".")}
     selected = [name for name in peft_model.peft_config if name in trained]
     options = {"selected_adapters": selected} if hasattr(peft_model, "merge_and_unload") else {}
     with tempfile.TemporaryDirectory(dir=folder) as temporary:

@@ -23,7 +23,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from decent.model.low_rank import Change, cut_to_rank, factor_pairs
+from decent.model.low_rank import LowRankUpdate, cut_to_rank, factor_pairs
 from decent.model.vector import Layout, Vector
 from decent.schedule import stream
 
@@ -77,7 +77,7 @@ def merge_adapters(
     return corrected, off
 
 
-def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, Change]:
+def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, LowRankUpdate]:
     """Return the low-rank changes in a vector of parameters, by the name of their factor A."""
     parts = dict(zip(layout.names, layout.parts(vector), strict=True))
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
@@ -86,12 +86,12 @@ def _read_low_rank(layout: Layout, vector: Vector) -> dict[str, Change]:
         return torch.from_numpy(parts[name].astype(np.float64)).view(shapes[name][0], -1)
 
     return {
-        a: Change(factor_as_matrix(b), factor_as_matrix(a))
+        a: LowRankUpdate(factor_as_matrix(b), factor_as_matrix(a))
         for a, b in _factor_names(layout).items()
     }
 
 
-def _write_low_rank(layout: Layout, vector: Vector, changes: dict[str, Change]) -> None:
+def _write_low_rank(layout: Layout, vector: Vector, changes: dict[str, LowRankUpdate]) -> None:
     """Write low-rank changes into a vector of parameters."""
     parts = dict(zip(layout.names, layout.parts(vector), strict=True))
     for a, b in _factor_names(layout).items():
@@ -103,7 +103,7 @@ class _AdapterAverager:
     """Averages LoRA updates across workers, from the `merged` factors and each worker's `own`."""
 
     def __init__(
-        self, merged: dict[str, Change], own: Sequence[dict[str, Change]], mean: Mean
+        self, merged: dict[str, LowRankUpdate], own: Sequence[dict[str, LowRankUpdate]], mean: Mean
     ) -> None:
         self._merged = merged
         self._own = own
@@ -128,7 +128,7 @@ class _AdapterAverager:
             total += float(expected[name].square().sum())
         return math.sqrt(wrong / total) if total else 0.0
 
-    def means(self) -> dict[str, Change]:
+    def means(self) -> dict[str, LowRankUpdate]:
         """Return each layer's mean B·A over the workers, truncated to the adapter's rank."""
         random = stream(0, "columns")
         columns = {}
@@ -143,7 +143,7 @@ class _AdapterAverager:
         products = self._multiply_layers_transposed(basis)
         own = {
             name: _with_fixed_signs(
-                cut_to_rank(Change(basis[name], products[name].T), len(change.a))
+                cut_to_rank(LowRankUpdate(basis[name], products[name].T), len(change.a))
             )
             for name, change in self._merged.items()
         }
@@ -154,7 +154,7 @@ class _AdapterAverager:
         a = self._average_over_workers(
             [{name: change.a for name, change in own.items()} for _ in self._own]
         )
-        return {name: Change(b[name], a[name]) for name in own}
+        return {name: LowRankUpdate(b[name], a[name]) for name in own}
 
     def _multiply_layers(self, right: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return M·`right` for each layer, where M is the mean of B·A over all workers."""
@@ -191,10 +191,10 @@ def _orthonormal_basis(matrix: Tensor) -> Tensor:
     return basis
 
 
-def _with_fixed_signs(change: Change) -> Change:
+def _with_fixed_signs(change: LowRankUpdate) -> LowRankUpdate:
     """Flip signs in both LoRA factors so that each column of B has a positive sum.
 
     Singular vectors are unique except for their signs.
     """
     signs = torch.where(change.b.sum(0) < 0, -1.0, 1.0)
-    return Change(change.b * signs, change.a * signs[:, None])
+    return LowRankUpdate(change.b * signs, change.a * signs[:, None])

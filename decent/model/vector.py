@@ -1,14 +1,15 @@
 """The flat parameter vector: every learnable parameter of a model as a view of one 1-D array.
 
-A worker's state is a vector of length d, and `bind` moves the model into it: parameter p of shape s
-becomes `vector[offset : offset + numel].view(s)`, in the order of `model.named_parameters()`. A
-shared (tied) parameter appears once. Writing to the vector changes the model, also from another
-process through shared memory, and an optimizer's step changes the vector. The Parameter objects
-stay the same (only their `.data` moves), so optimizers, hooks and tied modules keep working.
+A worker's state is a vector of length d, and `bind_to_vector` moves the model into it: parameter p
+of shape s becomes `vector[offset : offset + numel].view(s)`, in the order of
+`model.named_parameters()`. A shared (tied) parameter appears once. Writing to the vector changes
+the model, also from another process through shared memory, and an optimizer's step changes the
+vector. The Parameter objects stay the same (only their `.data` moves), so optimizers, hooks and
+tied modules keep working.
 
 A parameter is learnable if `requires_grad` is set when the layout is made. The vector is float32,
-or float64 if a parameter is float64. `bind` accepts only parameters of the vector's dtype; the
-model synchronisation of the runtime also accepts parameters of lower precision.
+or float64 if a parameter is float64. `bind_to_vector` accepts only parameters of the vector's
+dtype; the model synchronisation of the runtime also accepts parameters of lower precision.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Layout:
 
         Raises ModelError if there are none, or if one has no shape or an unsupported dtype.
         """
-        parameters = learnable(model)
+        parameters = learnable_parameters(model)
         if not parameters:
             raise ModelError(
                 "the model has no learnable parameters",
@@ -97,7 +98,7 @@ class Layout:
             start += size
 
 
-def bind(model: nn.Module, vector: Vector | Tensor) -> Layout:
+def bind_to_vector(model: nn.Module, vector: Vector | Tensor) -> Layout:
     """Move the learnable parameters of `model`, with their values, into `vector` [numel].
 
     If the vector has a gradient, the parameters' gradients become views of it. Raises ModelError if
@@ -105,7 +106,7 @@ def bind(model: nn.Module, vector: Vector | Tensor) -> Layout:
     finite.
     """
     layout = Layout.of(model)
-    parameters = learnable(model)
+    parameters = learnable_parameters(model)
     check_no_shared_memory(model)
     flat = torch.from_numpy(vector) if isinstance(vector, np.ndarray) else vector
     for (name, parameter), view in zip(parameters.items(), layout.views(flat), strict=True):
@@ -123,7 +124,7 @@ def bind(model: nn.Module, vector: Vector | Tensor) -> Layout:
     return layout
 
 
-def learnable(model: nn.Module) -> dict[str, nn.Parameter]:
+def learnable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     """Return the learnable parameters of `model` by name; a shared one appears once."""
     return {
         name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad
@@ -135,14 +136,16 @@ def load_vector(model: nn.Module, vector: Vector) -> None:
     layout = Layout.of(model)
     views = layout.views(torch.from_numpy(np.require(vector, layout.dtype, ["C", "W"])))
     with torch.no_grad():
-        for parameter, view in zip(learnable(model).values(), views, strict=True):
+        for parameter, view in zip(learnable_parameters(model).values(), views, strict=True):
             parameter.copy_(view)
 
 
 def to_vector(model: nn.Module) -> Vector:
     """Return a copy of the learnable parameters of `model` as one vector."""
     layout = Layout.of(model)
-    parts = [parameter.detach().cpu().reshape(-1) for parameter in learnable(model).values()]
+    parts = [
+        parameter.detach().cpu().reshape(-1) for parameter in learnable_parameters(model).values()
+    ]
     copy: Vector = torch.cat(parts).to(getattr(torch, layout.dtype)).numpy()
     return copy
 
@@ -203,7 +206,7 @@ def check_no_shared_memory(model: nn.Module) -> None:
     Moving it into the vector would silently separate the two. One nn.Parameter object under several
     names is allowed.
     """
-    parameters = learnable(model)
+    parameters = learnable_parameters(model)
     buffers = dict(model.named_buffers())
     tensors = {
         name: local_part(tensor)

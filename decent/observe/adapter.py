@@ -11,7 +11,7 @@ from rich.text import Text
 
 from decent.errors import DamagedFile
 from decent.files.run_folder import ADAPTER_CONFIG, ANSWERS, PRETRAINED
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 from decent.files.writing import read_json
 
 
@@ -48,5 +48,5 @@ def render_answers(folder: Path) -> Table | None:
     table = Table("held-out question", "base", "result", box=box.SIMPLE_HEAD, leading=1)
     for each in answers:
         texts = (" ".join(each[key].split()) for key in ("question", "base", "result"))
-        table.add_row(*(Text(printable(text[:240])) for text in texts))
+        table.add_row(*(Text(make_printable(text[:240])) for text in texts))
     return table

@@ -47,7 +47,7 @@ def _local_steps(record: Status | WorkerResult, otherwise: int | None) -> int | 
     return record["own_steps"] + record.get("joined_after", 0)
 
 
-def of_status(status: Status) -> float | None:
+def contribution_from_status(status: Status) -> float | None:
     """Return the fraction of a running worker's steps that has reached other workers."""
     result = status.get("result") or {}
     return contribution(
@@ -55,7 +55,7 @@ def of_status(status: Status) -> float | None:
     )
 
 
-def of_result(result: WorkerResult) -> float | None:
+def contribution_from_result(result: WorkerResult) -> float | None:
     """Return the fraction of a finished or failed worker's steps that reached other workers."""
     counters = result.get("stats") or result
     merged_among = None if _was_left_out(result) else result.get("merged_among")
@@ -66,7 +66,7 @@ def _was_left_out(result: WorkerResult) -> bool:
     return result.get("id") in (result.get("stats") or {}).get("weightless", ())
 
 
-def describe_slow(counters: Mapping[str, Any], worker: int | None = None) -> str:
+def describe_slow_workers(counters: Mapping[str, Any], worker: int | None = None) -> str:
     """Return a warning if a worker is too slow to matter; `counters` is its status or stats."""
     speed = counters.get("speed") or 1.0
     if speed >= SLOW:
@@ -75,9 +75,11 @@ def describe_slow(counters: Mapping[str, Any], worker: int | None = None) -> str
     return f"worker {who} is about {1 / speed:.0f} times slower than the fastest, and adds little"
 
 
-def warn_of_low(results: list[WorkerResult]) -> list[str]:
+def warn_of_low_contribution(results: list[WorkerResult]) -> list[str]:
     """Return a warning, with cause and remedy, if few of a worker's steps reached the others."""
-    shares = {each["id"]: of_result(each) for each in results if not _was_left_out(each)}
+    shares = {
+        each["id"]: contribution_from_result(each) for each in results if not _was_left_out(each)
+    }
     low = {me: share for me, share in shares.items() if share is not None and share < LOW}
     if not low:
         return []

@@ -19,7 +19,7 @@ from typing import Any
 
 from decent.files import journal
 from decent.files.run_folder import RunFolder
-from decent.files.writing import replacing
+from decent.files.writing import replacing_atomically
 from decent.observe.traces import check_run_folder
 
 COLUMNS = ("run", "worker", "step", "measure", "value")
@@ -74,7 +74,10 @@ def write_csv(runs: Sequence[Path], file: Path) -> None:
     """
     for run in runs:
         check_run_folder(run)
-    with replacing(file) as temporary, temporary.open("w", encoding="utf-8", newline="") as text:
+    with (
+        replacing_atomically(file) as temporary,
+        temporary.open("w", encoding="utf-8", newline="") as text,
+    ):
         table = csv.writer(text, lineterminator="\n")
         table.writerow(COLUMNS)
         for run in runs:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from statistics import fmean, median
 from typing import NamedTuple
 
-from decent.files.machines import Member
+from decent.files.machines import MembershipRecord
 
 LEAST_POINTS = 8
 LEAST_STEPS = 100
@@ -25,10 +25,10 @@ APART = 1.5
 """the minimum ratio of a harmful machine's loss to that of any other"""
 
 
-class Harm(NamedTuple):
+class HarmfulMachine(NamedTuple):
     """The training `loss` of a `machine` stays high, while the others' has fallen to `others`."""
 
-    machine: Member
+    machine: MembershipRecord
     loss: float
     others: float
 
@@ -48,7 +48,7 @@ class Harm(NamedTuple):
         return f"Stop it there or, if you have invited it, run: decent invite --remove {name}"
 
 
-def find(members: Sequence[Member]) -> Harm | None:
+def find_harmful_machine(members: Sequence[MembershipRecord]) -> HarmfulMachine | None:
     """Return the machine whose loss stays high although that of all others falls, if any."""
     judged = [each for each in members if len(each.losses) >= LEAST_POINTS]
     for machine in judged:
@@ -58,8 +58,10 @@ def find(members: Sequence[Member]) -> Harm | None:
     return None
 
 
-def _compare_losses(machine: Member, others: Sequence[Member]) -> Harm | None:
-    """Return a `Harm` if, in the later half of its steps, only this machine's loss stays high."""
+def _compare_losses(
+    machine: MembershipRecord, others: Sequence[MembershipRecord]
+) -> HarmfulMachine | None:
+    """Flag a machine as harmful if only its loss stays high in the later half of its steps."""
     first_step, first_loss = machine.losses[0]
     last_step = machine.losses[-1][0]
     later = range((first_step + last_step) // 2, last_step + 1)
@@ -72,9 +74,9 @@ def _compare_losses(machine: Member, others: Sequence[Member]) -> Harm | None:
     others_now = max(median(_losses_in_step_range(each, later)) for each in others)
     stays = loss >= STAYS * max(first_loss, others_first)
     if stays and 0 <= others_now < min(FALLEN * others_first, loss / APART):
-        return Harm(machine, loss, others_now)
+        return HarmfulMachine(machine, loss, others_now)
     return None
 
 
-def _losses_in_step_range(machine: Member, steps: range) -> list[float]:
+def _losses_in_step_range(machine: MembershipRecord, steps: range) -> list[float]:
     return [loss for step, loss in machine.losses if step in steps]

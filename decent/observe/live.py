@@ -27,7 +27,7 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.text import Text
 
-from decent.files.machines import ACTIVE, Member, read_machines
+from decent.files.machines import ACTIVE, MembershipRecord, read_machines
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.observe import contribution, harm, machines, sooner
@@ -107,7 +107,7 @@ def progress_line(
         yield tell
 
 
-class View:
+class LiveView:
     """The live view of a run, while its `with` block is open. Call it with each new status.
 
     `names` are those of the workers. `note` is shown in the last line. If the run in `folder` has
@@ -124,16 +124,16 @@ class View:
     ) -> None:
         self.note = ""
         self._folder = folder
-        self._machines: Sequence[Member] = ()
+        self._machines: Sequence[MembershipRecord] = ()
         self._machines_s = -math.inf  # when they were read
-        self._news = machines.News()
+        self._news = machines.MembershipChanges()
         self._accused = ""  # the id of the machine that was last named as harmful
         self._console = console
         self.title = title
         self._names = names
         self._clock = clock
         self._start_s = clock()
-        self._speed: Callable[[Sequence[Status]], str] = Speed(clock)
+        self._speed: Callable[[Sequence[Status]], str] = SpeedMeter(clock)
         self._speed_text = ""
         self._printed = ""  # the last line, and when the next one is due
         self._due_s = 0.0
@@ -165,7 +165,7 @@ class View:
         self._machines = read_machines(self._folder)
         for sentence in self._news(self._machines):
             self._console.print(f"decent: {sentence}", soft_wrap=True)
-        harmful = harm.find(self._machines)
+        harmful = harm.find_harmful_machine(self._machines)
         if harmful and harmful.machine.state == "training" and harmful.machine.id != self._accused:
             self._accused = harmful.machine.id
             warning = f"warning: {harmful.describe()}. {harmful.how_to_remove()}"
@@ -182,7 +182,9 @@ class View:
         return ", ".join(filter(None, [self._describe(), self._speed_text, together, self.note]))
 
     def _describe_speedup(self) -> str:
-        times = sooner.describe(sooner.first_of(self._statuses), len(self._statuses))
+        times = sooner.describe_speedup(
+            sooner.first_speedup_estimate(self._statuses), len(self._statuses)
+        )
         return times or machines.describe_present_work(self._machines)
 
     def _describe(self) -> str:
@@ -241,7 +243,7 @@ class View:
             format_value(status.get("loss"), ".3f"),
             format_value(status.get("exchanges"), ".0f"),
             format_value(None if sent is None else sent / 1e6, ".1f"),
-            format_share(contribution.of_status(status)),
+            format_share(contribution.contribution_from_status(status)),
         ]
 
     def __enter__(self) -> Self:
@@ -306,7 +308,7 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0) -> str:
     relays = sum(each.get("relays") or 0 for each in alive)
     if relays:
         parts.append(f"{format_count(int(relays), 'connection')} through a relay")
-    parts += filter(None, [_describe_wait(alive), *map(contribution.describe_slow, alive)])
+    parts += filter(None, [_describe_wait(alive), *map(contribution.describe_slow_workers, alive)])
     return f"{state}: {', '.join(parts)}"
 
 
@@ -349,7 +351,7 @@ def _abbreviate_number(number: float) -> str:
     return f"{number:.0f}"
 
 
-class Speed:
+class SpeedMeter:
     """Measures how fast the workers train, from the statuses it is called with."""
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
@@ -412,7 +414,7 @@ def _remaining_s(status: Status, rate: float) -> float:
 # the output of workers
 
 
-class Output:
+class WorkerOutput:
     """Shows what these workers print, from their logs in the run folder.
 
     Each complete line is shown once; with several `numbered` workers, after the number of its

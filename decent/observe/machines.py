@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from rich.table import Table
 
-from decent.files.machines import ACTIVE, Machine, Member
+from decent.files.machines import ACTIVE, Machine, MembershipRecord
 from decent.files.records import Summary
 from decent.observe.formatting import ABSENT, format_value, make_table
 
@@ -91,13 +91,13 @@ def _format_work_ratio(machines: Sequence[Machine], steps: Sequence[float]) -> s
     return f"{sum(work) / own:.1f}" if 0 < own < sum(work) else ""
 
 
-class News:
+class MembershipChanges:
     """Finds out which machines have joined or gone since the last call."""
 
     def __init__(self) -> None:
         self._is_there: dict[str, bool] = {}  # by id
 
-    def __call__(self, members: Sequence[Member]) -> Iterator[str]:
+    def __call__(self, members: Sequence[MembershipRecord]) -> Iterator[str]:
         """Yield a message for each machine that has come or gone since the last call."""
         for member in members:
             before = self._is_there.get(member.id)

@@ -17,7 +17,7 @@ AVERAGING = {
 def planned_method(config: Config) -> MethodNames:
     """Return the averaging method that `config` selects. A script may still override it."""
     if round_names.is_round_based(config):
-        return round_names.names_of(config)
+        return round_names.method_labels(config)
     return choose_method(config).names
 
 

@@ -93,7 +93,7 @@ METRICS = (
     Metric(
         "decent_contribution_ratio",
         "Share of the local steps whose effect has reached other workers.",
-        lambda status: {"": contribution.of_status(status)},
+        lambda status: {"": contribution.contribution_from_status(status)},
     ),
 )
 STATUSES = "/statuses"

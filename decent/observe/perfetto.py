@@ -15,7 +15,7 @@ from typing import Any
 from decent.errors import ConfigError
 from decent.files.records import Fault
 from decent.files.run_folder import RunFolder
-from decent.files.writing import replacing
+from decent.files.writing import replacing_atomically
 from decent.observe.summary import read_summary
 from decent.observe.traces import (
     RESTARTED,
@@ -43,7 +43,7 @@ def write_perfetto(run: Path, file: Path) -> int:
         raise ConfigError(message, remedy=remedy)
     count = 0
     separator = b'{"displayTimeUnit":"ms","traceEvents":[\n'
-    with replacing(file) as temporary, temporary.open("wb") as out:
+    with replacing_atomically(file) as temporary, temporary.open("wb") as out:
         for event in convert_events(run):
             out.write(separator + msgspec.json.encode(event))
             separator = b",\n"

@@ -18,7 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decent.files.records import Fault, HeldOut, IdealSummary, Summary, WorkerSummary
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 from decent.inputs.credentials import hide_in_arguments
 from decent.observe import machines, sites, sooner
 from decent.observe.console import make_console
@@ -62,7 +62,7 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     if all_machines:
         parts.append(Padding(machines.machines_table(all_machines, width, MOST), (1, 0, 0, 0)))
     here = sum(len(each.workers) for each in all_machines if each.here) or len(workers)
-    work = sooner.describe(summary.get("sooner"), here)
+    work = sooner.describe_speedup(summary.get("sooner"), here)
     if work := work or machines.describe_total_work(all_machines):
         parts.append(Text(f"\n{work}", "bold green"))
     held_out = summary.get("held_out")
@@ -98,7 +98,7 @@ def _with_printable_texts(value: Any) -> Any:
     Some of a summary's strings come from other machines.
     """
     if isinstance(value, str):
-        return "\n".join(map(printable, value.split("\n")))
+        return "\n".join(map(make_printable, value.split("\n")))
     if isinstance(value, dict):
         return {_with_printable_texts(k): _with_printable_texts(v) for k, v in value.items()}
     return [*map(_with_printable_texts, value)] if isinstance(value, list) else value
@@ -185,7 +185,7 @@ def headline(summary: Summary) -> str:
     workers = format_count(topology["n"], "worker")
     what = summary["task"]
     if script:
-        what = printable(" ".join([Path(script[0]).name, *hide_in_arguments(script[1:])]))
+        what = make_printable(" ".join([Path(script[0]).name, *hide_in_arguments(script[1:])]))
     if len(known_workers(summary)) < topology["n"]:
         workers = f"up to {workers}"
     if summary["merge"] == "apart":

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from decent.files.records import Sooner, Status, WorkerResult
+from decent.files.records import SpeedupEstimate, Status, WorkerResult
 from decent.runtime.shared.waiting import format_duration
 
 WORTH = 1.05
 """the lowest speed-up that counts as a gain"""
 
 
-def first_of(records: Iterable[Status | WorkerResult]) -> Sooner | None:
+def first_speedup_estimate(records: Iterable[Status | WorkerResult]) -> SpeedupEstimate | None:
     """Return the speed-up measurement of the first worker that has one, or None."""
     return next((each["sooner"] for each in records if each.get("sooner")), None)
 
 
-def describe(sooner: Sooner | None, workers_here: int) -> str:
+def describe_speedup(sooner: SpeedupEstimate | None, workers_here: int) -> str:
     """Describe the speed-up over training alone in a sentence; empty if it was not measured."""
     if sooner is None or not sooner["took_s"]:
         return ""

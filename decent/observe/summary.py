@@ -95,7 +95,7 @@ def summarise(
     notices = [*outcome.get("notices", []), *find_warnings(outcome, has_no_peers)]
     summary: Summary = {
         "decent": VERSION,
-        "environment": environment(),
+        "environment": describe_environment(),
         "seed": config.seed,
         "steps": config.planned,
         "task": None if script else config.task.name,
@@ -126,7 +126,9 @@ def summarise(
         "compare": compare,
     }
     here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
-    if times := sooner.first_of(results[me] for me in results if me in (here or results)):
+    if times := sooner.first_speedup_estimate(
+        results[me] for me in results if me in (here or results)
+    ):
         summary["sooner"] = times
     if "virtual_s" in outcome:
         summary["virtual_s"] = outcome["virtual_s"]
@@ -160,7 +162,7 @@ def has_failed(summary: Summary, min_workers: int | None) -> bool:
     return any(fault["worker"] in {None, *merged} for fault in summary["faults"])
 
 
-def environment() -> dict[str, str]:
+def describe_environment() -> dict[str, str]:
     """Return the versions of Python and the main libraries, and the machine."""
     versions = {name: metadata.version(name) for name in ("torch", "numpy")}
     machine = f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores"
@@ -210,7 +212,7 @@ def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> 
         "ended": result.get("ended"),
         "steps": result.get("steps"),
         "own_steps": result.get("own_steps", result.get("steps")),
-        "contribution": contribution.of_result(result),
+        "contribution": contribution.contribution_from_result(result),
         "loss": result.get("loss"),
         "wait_ms": result.get("wait_ms"),
         "checkpoints": result.get("checkpoints"),
@@ -358,7 +360,9 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
         planned = each.get("planned") or 0
         if each.get("ended") == "merged" and 0 < steps < planned:
             found.append(_describe_early_merge(each, steps, planned))
-        found += filter(None, [contribution.describe_slow(each.get("stats") or {}, each["id"])])
+        found += filter(
+            None, [contribution.describe_slow_workers(each.get("stats") or {}, each["id"])]
+        )
         if each.get("ended") == "left":
             found.append(_describe_departure(each))
         has_met_others = bool((each.get("stats") or {}).get("round_trips_s"))
@@ -405,7 +409,9 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     elif not (apart or outcome.get("interrupted") or others_left):
         results = _reported_results(outcome)
         if len(results) > 1 or len(outcome.get("machines", [])) < 2:  # else they say who has gone
-            found += _warn_if_trained_alone(results) or contribution.warn_of_low(results)
+            found += _warn_if_trained_alone(results) or contribution.warn_of_low_contribution(
+                results
+            )
     return found
 
 

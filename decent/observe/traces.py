@@ -41,7 +41,7 @@ class Event(msgspec.Struct):
 
 
 @dataclass
-class Exchange:
+class TracedExchange:
     """An exchange that a worker has started.
 
     `t` is when it ended, in steps. `squared` is the squared distance between the two models before
@@ -85,16 +85,16 @@ def read_events(run: Path, worker: int, max_bytes: float = math.inf) -> Iterator
     yield from journal.read(files.trace, "trace", Event, max_bytes)
 
 
-def find_exchanges(trace: Iterable[Event]) -> Iterator[Exchange]:
+def find_exchanges(trace: Iterable[Event]) -> Iterator[TracedExchange]:
     """Yield the exchanges that a worker has started. It has at most one at a time with a peer."""
-    latest: dict[int, Exchange] = {}  # by peer
+    latest: dict[int, TracedExchange] = {}  # by peer
     for event in trace:
         exchange = latest.get(event.peer)
         if event.event == "request":
             if exchange is None or exchange.seq != event.seq:
                 if exchange is not None:
                     yield exchange
-                exchange = Exchange(event.peer, event.seq, event.s, event.s)
+                exchange = TracedExchange(event.peer, event.seq, event.s, event.s)
                 latest[event.peer] = exchange
             exchange.unanswered.add(event.chunk)
         elif (

@@ -42,7 +42,7 @@ MOST_LOSS = 1.25
 SETTINGS = {"schedule.scale_lr": False, "work.shared": False}
 
 
-class Trial(NamedTuple):
+class TrialResult(NamedTuple):
     """One worker's result of the short training that tests averaging on a device.
 
     `lag` and `error` are the relative errors of a test parameter with a known average, before and
@@ -64,7 +64,7 @@ class Trial(NamedTuple):
         return has_learned and self.lag <= MOST_LAG and self.error <= MOST_ERROR
 
 
-def try_devices(devices: Sequence[str]) -> list[Trial]:
+def try_devices(devices: Sequence[str]) -> list[TrialResult]:
     """Train a test model with two workers on each device, and return each worker's result. Raises
     RuntimeFault if one fails."""
     workers = 2 * len(devices)
@@ -76,10 +76,10 @@ def try_devices(devices: Sequence[str]) -> list[Trial]:
             faults = result.summary["faults"]
             raise RuntimeFault(faults[0]["what"] if faults else "the run has failed")
         files = [Path(folder, str(me)) for me in range(workers)]
-        return [Trial(*json.loads(each.read_text("ascii"))) for each in files]
+        return [TrialResult(*json.loads(each.read_text("ascii"))) for each in files]
 
 
-class Model(nn.Module):
+class TrialModel(nn.Module):
     """A small regression network, plus a test parameter, `probe`, whose true average is known."""
 
     def __init__(self) -> None:
@@ -106,12 +106,12 @@ def _batch(step: int, worker: int) -> Tensor:
 
 
 @torch.no_grad()
-def _held_out_loss(model: Model) -> float:
+def _held_out_loss(model: TrialModel) -> float:
     return float(model(torch.cat([_batch(STEPS + each, 0) for each in range(8)])))
 
 
 def _train_on_cpu(workers: int) -> float:
-    model = Model()
+    model = TrialModel()
     optimizer = torch.optim.SGD(model.net.parameters(), RATE)
     for step in range(STEPS):
         optimizer.zero_grad()
@@ -121,7 +121,7 @@ def _train_on_cpu(workers: int) -> float:
 
 
 def _time_step(
-    model: Model, optimizer: torch.optim.Optimizer, step: int, gossip: Gossip | None = None
+    model: TrialModel, optimizer: torch.optim.Optimizer, step: int, gossip: Gossip | None = None
 ) -> float:
     """Run one training step, and return its duration in seconds."""
     me = here().me
@@ -137,11 +137,11 @@ def _time_step(
     return time.perf_counter() - start_s
 
 
-def _run_worker(device: str, workers: int) -> Trial:
-    model = Model().to(device)
+def _run_worker(device: str, workers: int) -> TrialResult:
+    model = TrialModel().to(device)
     optimizer = torch.optim.SGD(model.parameters(), RATE)
     alone_s = median(_time_step(model, optimizer, step) for step in range(20))
-    model.load_state_dict(Model().state_dict())
+    model.load_state_dict(TrialModel().state_dict())
     times_s = []
     with Gossip(model, optimizer, steps=STEPS) as gossip:
         for step in range(STEPS):
@@ -151,7 +151,7 @@ def _run_worker(device: str, workers: int) -> Trial:
         gossip.merge(samples=1)
     losses = _held_out_loss(model), _train_on_cpu(workers)
     added_s = max(0.0, median(times_s) - alone_s)
-    return Trial(device, *losses, lag, model.probe_error(workers), added_s)
+    return TrialResult(device, *losses, lag, model.probe_error(workers), added_s)
 
 
 if __name__ == "__main__":

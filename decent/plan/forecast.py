@@ -42,7 +42,7 @@ TRIPS = 2 * PARTS
 """messages that follow each other in a mean: four for each part, and two parts at a time"""
 
 
-class Measured(NamedTuple):
+class StepMeasurements(NamedTuple):
     """Measurements from a few steps of one worker."""
 
     parameters: int
@@ -56,7 +56,7 @@ def forecast(
     config: Config,
     topology: Topology,
     step_s: float | None = None,
-    measured: Measured | None = None,
+    measured: StepMeasurements | None = None,
 ) -> dict[str, Any]:
     """Estimate a run's needs: sizes in bytes, times in seconds, and rates per local step.
 
@@ -164,7 +164,7 @@ def _forecast_continuous(
         "bits": bits if bits < math.inf else None,
         "sent_bits": per_round * peers / steps,
         "steps": steps,
-        "share": sparse.share_for(per_round),
+        "share": sparse.density_for_bits(per_round),
     }
 
 
@@ -183,14 +183,14 @@ def _forecast_edge(rate: float, link: Link, seconds: float, step_s: float) -> di
     }
 
 
-def _measure_steps(config: Config, topology: Topology) -> Measured:
+def _measure_steps(config: Config, topology: Topology) -> StepMeasurements:
     """Train the task for a few steps, and return its model size, step time and memory use."""
     before_mb = peak_mb()
     trainer = Trainer.of(config, 0, topology.n)
     layout = Layout.of(trainer.model)
     step_s = _measure_step_s(trainer)
     used_bytes = round((peak_mb() - before_mb) * 2**20)
-    return Measured(layout.numel, layout.dtype, step_s, used_bytes)
+    return StepMeasurements(layout.numel, layout.dtype, step_s, used_bytes)
 
 
 def _measure_step_s(trainer: Trainer) -> float:

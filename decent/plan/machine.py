@@ -21,10 +21,10 @@ from decent.config import Config
 from decent.errors import ConfigError, InputError, InputWarning, RuntimeFault, TaskError
 from decent.files.outputs import check_folder
 from decent.launcher import capacity
-from decent.launcher.rendezvous import OTHER_MACHINE, own_address, route
+from decent.launcher.rendezvous import OTHER_MACHINE, own_address, own_address_towards
 from decent.model.devices import AUTO, best_device, describe_accelerators, find_devices
 from decent.observe.formatting import format_count
-from decent.plan.device_trial import PROBE, Trial, try_devices
+from decent.plan.device_trial import PROBE, TrialResult, try_devices
 from decent.plan.forecast import forecast
 from decent.system import FAST_PATHS, resources
 from decent.topology import Topology
@@ -157,7 +157,7 @@ def _check_averaging(config: Config) -> MachineFinding:
     return MachineFinding("averaging", found, remedy, True)
 
 
-def _describe_trial(trial: Trial) -> str:
+def _describe_trial(trial: TrialResult) -> str:
     return (
         f"{'right' if trial.is_right else 'wrong'} on {trial.device}, with two workers\n"
         f"loss {trial.loss:.4f}, on the CPU {trial.cpu_loss:.4f}\n"
@@ -236,14 +236,14 @@ def _check_address(
 ) -> MachineFinding:
     """Check that the workers can listen at their addresses."""
     try:
-        address = host or route(OTHER_MACHINE)
+        address = host or own_address_towards(OTHER_MACHINE)
     except OSError as error:
         found = f"this machine has no address for others: {error.strerror}"
         return MachineFinding("address", found, "give --interface", distributed)
     runtime = msgspec.structs.replace(config.runtime, host=address)
     config = msgspec.structs.replace(config, runtime=runtime)
     try:
-        for each in {configured.address_of(config, topology, me) for me in workers}:
+        for each in {configured.listening_address(config, topology, me) for me in workers}:
             ZeroMQ("machine check", each, 1).close(0)
     except ConfigError as error:
         return MachineFinding("address", error.message, error.remedy, True)

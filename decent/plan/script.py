@@ -13,7 +13,7 @@ from decent.config import Config
 from decent.errors import ConfigError
 from decent.files.records import Status
 from decent.launcher import launch
-from decent.plan.forecast import Measured
+from decent.plan.forecast import StepMeasurements
 
 MEASURING_S = 5.0
 """how long steps are measured, at least"""
@@ -25,7 +25,7 @@ class _MeasurementDone(Exception):
     """Stops the trial run once enough steps have been timed."""
 
 
-def measure_script(config: Config) -> tuple[Measured, int | None]:
+def measure_script(config: Config) -> tuple[StepMeasurements, int | None]:
     """Run the script briefly; return its step time and model size, and its planned steps.
 
     Raises ConfigError if it ends before, or does not use decent.Gossip.
@@ -52,4 +52,4 @@ def measure_script(config: Config) -> tuple[Measured, int | None]:
         )
     (start_s, first), (end_s, last) = seen[0], seen[-1]
     step_s = (end_s - start_s) / (last - first)
-    return Measured(model["parameters"], model["dtype"], step_s), model.get("steps")
+    return StepMeasurements(model["parameters"], model["dtype"], step_s), model.get("steps")

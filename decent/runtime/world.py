@@ -21,11 +21,11 @@ from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.merge import Merge, are_workers_independent
 from decent.runtime.data.readers import Readers
-from decent.runtime.shared.processes import Stop
+from decent.runtime.shared.processes import StopSignalHandler
 from decent.schedule import Schedule
 from decent.system.locks import FamilyLock
 from decent.topology import Topology
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 RENDEZVOUS = "DECENT_RENDEZVOUS"
 """the environment variable that tells `decent worker` where the others meet"""
@@ -57,7 +57,7 @@ class World:
     """waits until all workers can begin"""
     origin_s: float = field(default_factory=time.perf_counter)
     """the monotonic time that is 0 in traces"""
-    span: Span | None = None
+    span: CheckpointSpan | None = None
     """the checkpoint from which this worker resumes"""
     rejoins: bool = False
     """whether it was started again while the other workers continue"""
@@ -65,7 +65,7 @@ class World:
     """whether it will be started again if it fails"""
     here: tuple[int, ...] = ()
     """the workers that use the same folder; empty: all"""
-    stop: Stop = field(default_factory=Stop)
+    stop: StopSignalHandler = field(default_factory=StopSignalHandler)
     phase: int = 1
     """the number of the script's training to which this belongs"""
     phases: list[Phase] = field(default_factory=list)

@@ -24,7 +24,7 @@ import numpy as np
 
 from decent.errors import ScheduleError, did_you_mean
 from decent.inputs import finder
-from decent.inputs.trust import is_reference
+from decent.inputs.trust import is_import_path
 from decent.schedule.base import (
     Clock,
     Contact,
@@ -157,7 +157,7 @@ def normalise_intensity(intensity: Intensity, keep_budget: bool = False) -> Any:
     Raise ScheduleError if it is invalid.
     """
     if isinstance(intensity, str):
-        if is_reference(intensity):
+        if is_import_path(intensity):
             intensity = finder.load_object(intensity, ScheduleError, "intensity")
         elif intensity in SHAPES:
             cells = (np.arange(CELLS) + 0.5) / CELLS

@@ -22,9 +22,9 @@ from decent.config import Config
 from decent.errors import DecentError
 from decent.schedule import stream
 from decent.simulation.network import Network
-from decent.worker import Packet, Reduction, Span, Tree, Worker, consistent_cut
-from decent.worker.deferred import Busy
-from decent.worker.progress import Follower
+from decent.worker import CheckpointSpan, Packet, Tree, TreeAllReduce, Worker, consistent_cut
+from decent.worker.deferred import ParametersLocked
+from decent.worker.progress import CatchUpPolicy
 from decent.worker.slots import Array
 from decent.worker.wire import frames
 from decent.worker.wire import messages as m
@@ -70,7 +70,7 @@ class Pace:
             yield float(self.draw(rng, 1)[0])
 
 
-def paces(config: Config, n: int, *, unit: bool = False) -> list[Pace]:
+def step_durations(config: Config, n: int, *, unit: bool = False) -> list[Pace]:
     """Return the distribution of step durations for each of n simulated workers.
 
     With `unit`, the expected duration of a step is 1. The durations of different workers vary by
@@ -124,7 +124,7 @@ class Cluster:
         shares_progress: bool = False,
     ) -> None:
         self._shares_progress = shares_progress
-        self._followers: dict[int, Follower] = {}
+        self._followers: dict[int, CatchUpPolicy] = {}
         self.workers = {worker.me: worker for worker in workers}
         self._make = make
         self.network = network
@@ -136,7 +136,7 @@ class Cluster:
         self.died_s: dict[int, float] = {}
         self.paused: set[int] = set()
         self.slowdown: dict[int, float] = {}  # worker → factor of its steps' durations
-        self.merges: dict[int, Reduction] = {}
+        self.merges: dict[int, TreeAllReduce] = {}
         self.saved: dict[int, list[Tree]] = {me: [] for me in self.workers}  # checkpoints
         self._generation = 0  # increases when all processes are killed
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
@@ -151,7 +151,7 @@ class Cluster:
             self._start_worker(worker)
 
     def _start_worker(self, worker: Worker) -> None:
-        self._followers[worker.me] = Follower()
+        self._followers[worker.me] = CatchUpPolicy()
         worker.start(self.now_s)
         self._after_event(worker)
         self._schedule_next_step(worker)
@@ -195,14 +195,14 @@ class Cluster:
         self._replace_worker(me, self.workers[me].context.epoch + 1)
         self._start_worker(self.workers[me])
 
-    def resume_all(self) -> dict[int, Span]:
+    def resume_all(self) -> dict[int, CheckpointSpan]:
         """Kill all processes, and resume them from the latest consistent checkpoints.
 
         Messages under way are lost. Returns the checkpoints. If a worker has none that is
         consistent with the others', nothing happens and the result is empty.
         """
         spans = {
-            me: [Span(tree["since"], tree["cut"]) for tree in trees]
+            me: [CheckpointSpan(tree["since"], tree["cut"]) for tree in trees]
             for me, trees in self.saved.items()
         }
         chosen = consistent_cut(spans)
@@ -251,7 +251,7 @@ class Cluster:
         """Return the sum of all live workers' current states, [vectors, d], in float64."""
         for me in self.alive:
             self.workers[me].refresh(self.now_s)
-        states = [self.workers[me].slots.plain().astype(float) for me in self.alive]
+        states = [self.workers[me].slots.in_original_basis().astype(float) for me in self.alive]
         return np.asarray(np.sum(states, axis=0))
 
     def close(self) -> None:
@@ -265,7 +265,9 @@ class Cluster:
         progress = worker.run_progress
         if self._shares_progress and not worker.joining:
             follower = self._followers[worker.me]
-            step = follower.next_step(progress.step, planned, progress.lead(), self.now_s)
+            step = follower.next_step(
+                progress.step, planned, progress.leader_progress(), self.now_s
+            )
             progress.training = replace(progress.training, ahead=step - worker.context.clock.steps)
         if worker.joining:  # it has no parameters yet
             self.at(
@@ -285,7 +287,7 @@ class Cluster:
         assert self.learner is not None
         try:
             worker.refresh(self.now_s)
-        except Busy:  # the previous step has not finished
+        except ParametersLocked:  # the previous step has not finished
             self.at(self.now_s + RETRY_S, lambda: self._act_if_alive(worker, self._take_step))
             return
         with worker.measured_step():
@@ -350,4 +352,4 @@ class Cluster:
         slots = self.workers[look.src].slots
         if look.src in self.down or look.chunk >= slots.chunks:
             return None
-        return slots.array[0, slots.span(look.chunk)].view(np.uint8)
+        return slots.array[0, slots.slice_of(look.chunk)].view(np.uint8)

@@ -21,21 +21,21 @@ from decent.learning.fingerprint import declared_fingerprint
 from decent.learning.held_out import compares_models, held_out_table
 from decent.learning.optimizer import check_step_size
 from decent.learning.result import ResultWriter
-from decent.learning.scaled_rates import ScaledRates, power_for
+from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
 from decent.merge import average, check_live, sets
-from decent.model.buffers import Replica
+from decent.model.buffers import WeightedModel
 from decent.model.frozen import FrozenParameters
 from decent.model.run_adapters import merge_adapters
 from decent.model.vector import (
     Layout,
     Vector,
     add_residual,
-    bind,
-    learnable,
+    bind_to_vector,
+    learnable_parameters,
     load_vector,
     to_vector,
 )
-from decent.simulation.cluster import Cluster, paces
+from decent.simulation.cluster import Cluster, step_durations
 from decent.simulation.network import Network
 from decent.simulation.stacked_run import Watch
 from decent.topology import Link
@@ -78,7 +78,7 @@ class NetworkRun:
                 me,
                 out,
                 config.steps,
-                parameters=[*learnable(trainer.model).values()],
+                parameters=[*learnable_parameters(trainer.model).values()],
                 frozen=FrozenParameters(trainer.model),
             )
             for me, trainer in enumerate(self.trainers)
@@ -90,7 +90,7 @@ class NetworkRun:
             [self._make_worker(me) for me in range(n)],
             self._make_network(),
             learner=self._train_step,
-            paces=paces(config, n),
+            paces=step_durations(config, n),
             weights=self.weights,
             seed=config.seed,
             shares_progress=config.shares_progress,
@@ -114,7 +114,7 @@ class NetworkRun:
         config = self.config
         trainer = self.trainers[me]
         vector = self.dynamics.initial(to_vector(trainer.model))
-        layout = bind(trainer.model, vector[0])
+        layout = bind_to_vector(trainer.model, vector[0])
         links_modelled = (
             self.topology.links is not None or config.simulation.bandwidth_mbps is not None
         )
@@ -129,7 +129,7 @@ class NetworkRun:
             configured.run_settings(config, layout.numel, vector.dtype.itemsize, links_modelled),
             run="simulation",
             digest=layout.digest,
-            lr_power=power_for(config.make_schedule(), [trainer.optimizer]),
+            lr_power=joint_lr_scaling_power(config.make_schedule(), [trainer.optimizer]),
             follow=config.simulation.momentum == "achieved",
         )
         worker = Worker(
@@ -148,7 +148,7 @@ class NetworkRun:
         if worker.slots.system.residual.any():
             trainer.optimizer.register_step_pre_hook(
                 lambda *_: add_residual(
-                    learnable(trainer.model).values(),
+                    learnable_parameters(trainer.model).values(),
                     layout.parts(vector),
                     worker.slots.system.relative.residual.tolist(),
                 )
@@ -221,10 +221,10 @@ class NetworkRun:
             writer.save_own_model(trainer.model, trainer.steps)
         else:
             writer.begin_merge(trainer.model, trainer.steps)
-        writer.measure(**trainer.evaluate())
+        writer.record_current_metrics(**trainer.evaluate())
         if reduction is not None and reduction.result is not None:
             writer.set_merged(list(reduction.among))
-        writer.note(parameters=worker.slots.values, stats=worker.context.stats.as_dict())
+        writer.add_fields(parameters=worker.slots.values, stats=worker.context.stats.as_dict())
         own_steps = worker.context.clock.steps
         return writer.write(
             steps=worker.run_progress.step, own_steps=own_steps, loss=self.losses[me]
@@ -244,7 +244,7 @@ class NetworkRun:
             result = merged if me in among else merges[me].result
             self.cluster.workers[me].slots.array[0] = result
         replicas = [
-            Replica(trainer.model, merges[me].weight, trainer.batches(32), trainer.task.loss)
+            WeightedModel(trainer.model, merges[me].weight, trainer.batches(32), trainer.task.loss)
             for me, trainer in enumerate(self.trainers)
             if me in among
         ]

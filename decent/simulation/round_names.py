@@ -40,7 +40,7 @@ def graph_of_method(config: Config) -> str | None:
     return None
 
 
-def names_of(config: Config) -> MethodNames:
+def method_labels(config: Config) -> MethodNames:
     """Return the labels of a round-based method for the summary: averaging, graph and so on."""
     return {
         "averaging": "all" if config.method.name in WITH_MEANS else "pairs",

@@ -16,7 +16,7 @@ from decent.config import Config, DynamicsTable, ScheduleTable
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.records import Outcome
 from decent.inputs import finder
-from decent.inputs.trust import is_reference
+from decent.inputs.trust import is_import_path
 from decent.learning import Trainer
 from decent.learning.held_out import own_losses
 from decent.learning.task import complete_config
@@ -88,7 +88,7 @@ def _without_averaging(config: Config) -> Config:
 def _simulation_class(config: Config) -> Callable[..., NetworkRun | StackedRun]:
     """Return the class that simulates `config.method`."""
     name = config.method.name
-    if is_reference(name):
+    if is_import_path(name):
         return RoundsRun
     known = {"network": lambda: NetworkRun, "ideal": lambda: IdealRun, **METHODS}
     found = finder.make_by_name("method", name, known, config.method.options, ConfigError)

@@ -33,7 +33,7 @@ from decent.learning.task import load
 from decent.learning.trainer import torch_seed
 from decent.merge import average
 from decent.merge.joint import Joint, merge_vectors
-from decent.model.buffers import Replica
+from decent.model.buffers import WeightedModel
 from decent.model.run_adapters import has_adapters, merge_adapters
 from decent.model.vector import Layout
 
@@ -52,7 +52,7 @@ def _evenly_spaced(workers: int, most: int) -> list[int]:
     return chosen
 
 
-def divergence(predictions: Sequence[Tensor]) -> float:
+def jensen_shannon_divergence(predictions: Sequence[Tensor]) -> float:
     """Return the Jensen–Shannon divergence of the models' probabilities, [samples, classes] each.
 
     This is H(mean p) − mean H(p) in nats, averaged over the samples.
@@ -182,7 +182,7 @@ class StackedRun(ABC):
         measures = {f"local_{name}": fmean(each[name] for each in by_model) for name in by_model[0]}
         if hasattr(self.task, "predictions"):
             predictions = [self.task.predictions(model) for model in models]
-            measures["divergence"] = divergence(predictions)
+            measures["divergence"] = jensen_shannon_divergence(predictions)
         return measures
 
     def status(self) -> Status:
@@ -251,7 +251,7 @@ class StackedRun(ABC):
         # Without buffers the merged model is the same at all workers, so that one is enough.
         workers = range(self.n if self.objective.state() else 1)
         replicas = [
-            Replica(
+            WeightedModel(
                 self.model(merged_point, me),
                 float(self.weights[me]),
                 self.objective.batches(me),

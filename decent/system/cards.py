@@ -26,26 +26,26 @@ def _visible_devices_variable() -> str:
     return VISIBLE_FOR_AMD if VISIBLE_FOR_AMD in os.environ else VISIBLE
 
 
-def are_chosen() -> bool:
+def are_visible_gpus_set() -> bool:
     """Return whether the user or a job scheduler has set which GPUs are visible."""
     return _visible_devices_variable() in os.environ
 
 
-def visible() -> list[str]:
+def visible_gpus() -> list[str]:
     """Return the GPUs that this process may use, as CUDA_VISIBLE_DEVICES names them."""
-    if not are_chosen():
+    if not are_visible_gpus_set():
         return [str(number) for number in range(_count_nvidia() or _count_amd())]
     names = (each.strip() for each in os.environ[_visible_devices_variable()].split(","))
     return [*takewhile(re.compile(r"\d+|(GPU|MIG)-.+").fullmatch, names)]  # as CUDA reads it
 
 
-def show_only(worker: int, count: int = 1) -> bool:
+def set_visible_gpus(worker: int, count: int = 1) -> bool:
     """Hide all GPUs from this process except the `count` that belong to `worker`.
 
     `worker` counts the workers of this machine from 0. Workers share GPUs if the machine has too
     few for all. If it has fewer than `count`, nothing is hidden, and the result is false.
     """
-    names = visible()
+    names = visible_gpus()
     groups = len(names) // count
     if groups:
         first = worker % groups * count

@@ -29,7 +29,7 @@ def wait(sources: Sequence[Any], timeout_s: float | None = None) -> list[Any]:
     return connection.wait(sources, timeout_s)
 
 
-def has_room(channel: connection.Connection) -> bool:
+def can_send_without_blocking(channel: connection.Connection) -> bool:
     """Return whether a short message can be sent without waiting for the receiver."""
     if sys.platform == "win32":
         return bool(select.select([], [channel], [], 0)[1])

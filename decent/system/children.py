@@ -12,14 +12,14 @@ from typing import Any
 
 from decent.system import FAST_PATHS
 from decent.system.fork_server import ForkedChild, worker_variables
-from decent.system.spawn import Spawned
+from decent.system.spawn import SpawnedProcess
 
 
 class SpawnedChild:
     """A child process in a new Python interpreter, with the same interface as `ForkedChild`."""
 
     def __init__(self, main: Callable[..., None], *arguments: Any) -> None:
-        spawned = Spawned(main, arguments, worker_variables(), own_group=True)
+        spawned = SpawnedProcess(main, arguments, worker_variables(), own_group=True)
         self._process = spawned.process
         self.pid = spawned.process.pid
         self.pipe: Connection = spawned.channel

@@ -21,7 +21,7 @@ from decent.system.channel import Channel, wait
 from decent.system.children import Parent
 from decent.system.fork import Fork
 from decent.system.locks import FamilyLock, PathLock
-from decent.system.spawn import Spawned
+from decent.system.spawn import SpawnedProcess
 
 Main = Callable[[Connection, int], None]
 """is called with the channel to the parent, and the descriptor of the shared memory"""
@@ -47,11 +47,11 @@ def fork_early(main: Main) -> None:
 def start(main: str, shared: int, lock: FamilyLock | None) -> tuple[Process, Connection]:
     """Start a helper process that calls `main`; return the process and a channel to it.
 
-    `main` is "module:function", and `shared` is a descriptor from `memory.create`.
+    `main` is "module:function", and `shared` is a descriptor from `memory.create_shared_memory`.
     """
     if not FAST_PATHS:
-        arguments = main, memory.name_of(shared), lock and lock.helper_path
-        spawned = Spawned(_open_and_run, arguments, ONE_THREAD, own_group=False)
+        arguments = main, memory.shared_memory_path(shared), lock and lock.helper_path
+        spawned = SpawnedProcess(_open_and_run, arguments, ONE_THREAD, own_group=False)
         spawned.control.close()
         return spawned.process, spawned.channel
     process, ours = _forks.pop(os.getpid(), None) or _new_interpreter(main)

@@ -28,7 +28,7 @@ _files: dict[int, Path] = {}
 """the file behind each descriptor of shared memory"""
 
 
-def create(size: int) -> int:
+def create_shared_memory(size: int) -> int:
     """Create `size` bytes of shared memory, and return its descriptor."""
     if FAST_PATHS:
         descriptor = _create_memfd()
@@ -53,7 +53,7 @@ def _create_memfd() -> int:
     return descriptor
 
 
-def name_of(descriptor: int) -> str:
+def shared_memory_path(descriptor: int) -> str:
     """Return the path by which another process opens this shared memory. A memfd has none."""
     return str(_files[descriptor])
 

@@ -145,7 +145,7 @@ def allow_many_open_files() -> None:
                 return
 
 
-def children(pid: int) -> list[int]:
+def child_processes(pid: int) -> list[int]:
     """Return the processes that a process has started and that have not ended."""
     with suppress(psutil.Error):
         return [child.pid for child in psutil.Process(pid).children()]

@@ -18,7 +18,7 @@ def quote(*words: str) -> str:
     return subprocess.list2cmdline(words) if WINDOWS else shlex.join(words)
 
 
-def continue_as(words: Sequence[str], variables: Mapping[str, str]) -> NoReturn:
+def exec_command(words: Sequence[str], variables: Mapping[str, str]) -> NoReturn:
     """Run a command in the place of this process, with further environment variables."""
     environment = {**os.environ, **variables}
     sys.stdout.flush()

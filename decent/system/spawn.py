@@ -41,7 +41,7 @@ FAILED, INTERRUPTED = 1, 130
 """exit codes"""
 
 
-class Spawned:
+class SpawnedProcess:
     """A new Python process that calls `main(*arguments, channel)`.
 
     `variables` are added to its environment. Ctrl-C in the terminal does not reach it. Raises

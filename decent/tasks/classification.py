@@ -46,7 +46,7 @@ Shard = Indices | slice
 """a worker's training samples; a slice shares their memory"""
 
 
-class Labelled(NamedTuple):
+class LabelledSamples(NamedTuple):
     """Samples and their labels."""
 
     X: Tensor
@@ -56,8 +56,8 @@ class Labelled(NamedTuple):
 class Classification(Options, ABC):
     """Base class of classification tasks; a task adds its model and its data."""
 
-    samples: Labelled
-    test: Labelled
+    samples: LabelledSamples
+    test: LabelledSamples
     lr: float
     weight_decay: float = 0.0
     adjust: float = 0.0
@@ -137,8 +137,8 @@ class Digits(Classification):
         super().__post_init__()
         X, y = _read_digits()
         order = torch.from_numpy(stream(self.seed, "digits").permutation(len(y)))
-        self.samples = Labelled(X[order[:TRAIN]], y[order[:TRAIN]])
-        self.test = Labelled(X[order[TRAIN:]], y[order[TRAIN:]])
+        self.samples = LabelledSamples(X[order[:TRAIN]], y[order[:TRAIN]])
+        self.test = LabelledSamples(X[order[TRAIN:]], y[order[TRAIN:]])
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(64, self.hidden), nn.ReLU(), nn.Linear(self.hidden, 10))
@@ -152,14 +152,14 @@ class Digits(Classification):
 
 
 @lru_cache(maxsize=1)
-def _read_digits() -> Labelled:
+def _read_digits() -> LabelledSamples:
     """Read the data of `sklearn.datasets.load_digits` without importing sklearn, which is slow."""
     package = find_spec("sklearn")
     assert package is not None
     file = Path(str(package.origin)).with_name("datasets") / "data/digits.csv.gz"
     rows = np.loadtxt(file, delimiter=",")
     X = torch.from_numpy(rows[:, :-1] / 8 - 1).float()  # pixels 0 … 16 to −1 … 1
-    return Labelled(X, torch.from_numpy(rows[:, -1]).long())
+    return LabelledSamples(X, torch.from_numpy(rows[:, -1]).long())
 
 
 # Fashion-MNIST
@@ -226,7 +226,7 @@ class FashionMNIST(Classification):
 
 
 @lru_cache(maxsize=4)
-def _read_fashion_mnist(folder: Path, part: str) -> Labelled:
+def _read_fashion_mnist(folder: Path, part: str) -> LabelledSamples:
     """Read the images X [n, 1, 14, 14] and labels y [n] of a `part`, "train" or "t10k"."""
     images = read_idx(find_data_file(folder, f"{part}-images-idx3-ubyte"), (28, 28))
     labels = read_idx(find_data_file(folder, f"{part}-labels-idx1-ubyte"), ())
@@ -238,7 +238,7 @@ def _read_fashion_mnist(folder: Path, part: str) -> Labelled:
         )
     parts = torch.split(torch.from_numpy(images)[:, None], 8192)
     pooled = torch.cat([avg_pool2d(part.float(), 2) for part in parts])
-    return Labelled((pooled / 255 - MEAN) / DEVIATION, torch.from_numpy(labels).long())
+    return LabelledSamples((pooled / 255 - MEAN) / DEVIATION, torch.from_numpy(labels).long())
 
 
 def find_data_file(folder: Path, name: str) -> Path:

@@ -31,7 +31,7 @@ QUEUE_S = 0.02
 """the delay that a transfer may add to its link. Updates tolerate more (see `uplink`)"""
 
 
-class Records:
+class EncryptedRecordSocket:
     """Sends and receives encrypted records over a blocking socket. Its methods raise OSError."""
 
     def __init__(self, connection: socket.socket, token: str) -> None:
@@ -81,7 +81,7 @@ def _cipher(token: str, salt: bytes) -> ChaCha20Poly1305:
     return ChaCha20Poly1305(HKDF(SHA256(), 32, salt, b"decent bulk").derive(token.encode()))
 
 
-class Window:
+class CongestionWindow:
     """A delay-based congestion window: how many `bytes` may be in flight."""
 
     def __init__(self) -> None:
@@ -108,9 +108,9 @@ class Window:
 class Writer:
     """Sends a stream of bytes to a `Reader`."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: EncryptedRecordSocket) -> None:
         self._records = records
-        self._window = Window()
+        self._window = CongestionWindow()
         self._buffer = bytearray()
         self._unanswered: deque[tuple[int, float]] = deque()  # sizes, and when they were sent
         self._bytes_in_flight = 0
@@ -150,7 +150,7 @@ class Writer:
 class Reader:
     """Receives the stream of a `Writer`."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: EncryptedRecordSocket) -> None:
         self._records = records
         self._rest = memoryview(b"")
 

@@ -93,7 +93,7 @@ def limits(config: Config, values: int, itemsize: int, remote: bool) -> Limits:
     )
 
 
-def address_of(config: Config, topology: Topology, worker: int, announced: str = "") -> str:
+def listening_address(config: Config, topology: Topology, worker: int, announced: str = "") -> str:
     """Return the address at which a worker listens. If the public address `announced` has a port,
     the worker listens on the same port, unless runtime.port is set."""
     runtime = config.runtime
@@ -143,7 +143,7 @@ def on_one_machine(config: Config, topology: Topology) -> bool:
     """Return whether all messages between the workers stay on this machine."""
     # without addresses in the topology, all workers have the same host
     workers = range(topology.n if topology.addresses else 1)
-    return all(is_local(address_of(config, topology, worker)) for worker in workers)
+    return all(is_local(listening_address(config, topology, worker)) for worker in workers)
 
 
 def uses_encryption(config: Config, topology: Topology) -> bool:

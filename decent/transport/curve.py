@@ -5,9 +5,9 @@ here which worker of the run a public key belongs to, as ZeroMQ's authentication
 ZeroMQ RFC 27). An unknown key is refused during the handshake, before any message is read. ZeroMQ
 adds the worker's number to every message of the others.
 
-ZeroMQ's socket monitors report why a handshake has failed (see `Handshakes`). If the other end only
-closes the connection, we may have the wrong key for it; but it may also be a tunnel to a worker
-that has not started yet. So this is reported only after it has happened `TIMES` times.
+ZeroMQ's socket monitors report why a handshake has failed (see `HandshakeMonitor`). If the other
+end only closes the connection, we may have the wrong key for it; but it may also be a tunnel to a
+worker that has not started yet. So this is reported only after it has happened `TIMES` times.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def read_key_pair(path: Path) -> Keys:
     return keys
 
 
-class Curve:
+class CurveEncryption:
     """Sets up encryption with one worker's keys, and checks the keys of others.
 
     `owner_of` returns the worker that owns a public key, or None. With `later` a key may become
@@ -89,7 +89,7 @@ class Curve:
         self._requests: list[tuple[float, list[bytes]]] = []  # unanswered, with their arrival time
         self._zap: zmq.Socket[bytes]
 
-    def serve(self, router: zmq.Socket[bytes], poller: zmq.Poller) -> None:
+    def secure_listener(self, router: zmq.Socket[bytes], poller: zmq.Poller) -> None:
         """Check the keys of all that connect to `router`. Call it before the router is bound."""
         self._zap = router.context.socket(zmq.ROUTER)  # can answer in any order
         self._zap.bind(ZAP)
@@ -99,7 +99,7 @@ class Curve:
         router.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
         router.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
-    def dial(self, dealer: zmq.Socket[Any], key: str) -> None:
+    def secure_client(self, dealer: zmq.Socket[Any], key: str) -> None:
         """Let `dealer` connect only to the owner of the public key `key`. Call it before the dealer
         is connected."""
         dealer.setsockopt(zmq.CURVE_SERVERKEY, key.encode())
@@ -137,7 +137,7 @@ class Curve:
 # handshakes that have failed
 
 
-def cause_of(event: int, value: int) -> Cause | None:
+def handshake_failure_cause(event: int, value: int) -> Cause | None:
     """Return why a handshake has failed, given a monitor's event and value; None if it has not."""
     if event == REFUSED:
         return "key"
@@ -162,7 +162,7 @@ def describe_cause(cause: Cause, own_key: str | None) -> str:
     return "closes the connection in every handshake: check its address, and whether it needs a key"
 
 
-class Handshakes:
+class HandshakeMonitor:
     """Monitors one worker's ZeroMQ sockets for failed handshakes.
 
     Each dealer is watched until it is connected, and the router (`None`) all the time. Keys that we
@@ -207,7 +207,7 @@ class Handshakes:
                 if event["event"] == CONNECTED:
                     self._connected.add(peer)
                     continue
-                cause = cause_of(event["event"], event["value"])
+                cause = handshake_failure_cause(event["event"], event["value"])
                 if cause is None:  # the handshake has succeeded
                     self._unwatch(peer)
                     continue

@@ -28,7 +28,7 @@ from cryptography.fernet import Fernet, InvalidToken
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 from decent.files.machines import NAME_LENGTH
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 
 QUICK_S = 5.0
 """how long each end waits for a line of the other"""
@@ -75,7 +75,7 @@ def _receive_line(connection: socket.socket, within_s: float = QUICK_S) -> str:
 
 
 @dataclass
-class Newcomer:
+class JoinRequest:
     """A machine at `host` that waits for approval to join, and shows the verification `number`."""
 
     name: str
@@ -90,7 +90,7 @@ class Newcomer:
         self._answered.set()
 
 
-class Door:
+class PairingServer:
     """A server on a free `port` for requests to join, from addresses that `may_ask` allows."""
 
     def __init__(self, may_ask: Callable[[str], bool]) -> None:
@@ -98,13 +98,13 @@ class Door:
         self._listener = socket.create_server(("", 0))
         self._listener.settimeout(POLL_S)
         self.port: int = self._listener.getsockname()[1]
-        self._asking: dict[str, Newcomer | None] = {}  # by address
+        self._asking: dict[str, JoinRequest | None] = {}  # by address
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._accept, name="door", daemon=True)
         self._thread.start()
 
     @property
-    def waiting(self) -> list[Newcomer]:
+    def waiting(self) -> list[JoinRequest]:
         """The machines whose request to join has not been answered yet."""
         asking = self._asking.copy().values()
         return [each for each in asking if each and not each._answered.is_set()]
@@ -133,7 +133,7 @@ class Door:
             key = _receive_line(connection)
             if _hash_of_key(key) == promised:
                 number, cipher = keys.agree(key)
-                newcomer = Newcomer(printable(name)[:NAME_LENGTH], host, number)
+                newcomer = JoinRequest(make_printable(name)[:NAME_LENGTH], host, number)
                 self._asking[host] = newcomer
                 if self._wait_for_answer(connection, newcomer):
                     connection.sendall(cipher.encrypt(newcomer._code.encode()) + b"\n")
@@ -141,7 +141,7 @@ class Door:
         self._closing.wait(AGAIN_S)
         del self._asking[host]
 
-    def _wait_for_answer(self, connection: socket.socket, newcomer: Newcomer) -> bool:
+    def _wait_for_answer(self, connection: socket.socket, newcomer: JoinRequest) -> bool:
         """Wait for the user to approve or reject a join request; return whether they did."""
         end_s = time.perf_counter() + PATIENCE_S
         connection.settimeout(POLL_S)
@@ -154,7 +154,7 @@ class Door:
         return True
 
 
-def knock(host: str, port: int, name: str, show: Callable[[str], None]) -> str:
+def request_to_join(host: str, port: int, name: str, show: Callable[[str], None]) -> str:
     """Ask a run for its join code as the machine `name`. `show` displays the verification number.
 
     Returns an empty text if the person says no. Raises OSError if there is no answer.
@@ -162,7 +162,7 @@ def knock(host: str, port: int, name: str, show: Callable[[str], None]) -> str:
     keys = _KeyExchange()
     with socket.create_connection((host, port), QUICK_S) as connection:
         try:
-            connection.sendall(f"{_hash_of_key(keys.public)} {printable(name)}\n".encode())
+            connection.sendall(f"{_hash_of_key(keys.public)} {make_printable(name)}\n".encode())
             number, cipher = keys.agree(_receive_line(connection))
             connection.sendall(f"{keys.public}\n".encode())
             show(number)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 
 if TYPE_CHECKING:
     from zeroconf import Zeroconf
@@ -119,7 +119,7 @@ class LocalNetwork:
             service = network.get_service_info(kind, name, ANSWER_MS)
             if service is not None:
                 texts = service.decoded_properties.items()
-                fields = {key: printable(text or "")[:TEXT_LENGTH] for key, text in texts}
+                fields = {key: make_printable(text or "")[:TEXT_LENGTH] for key, text in texts}
                 hosts = service.parsed_addresses(zeroconf.IPVersion.V4Only)
                 found = {**fields, "hosts": hosts}
                 self._found[name] = msgspec.convert(found, Announcement, strict=False)

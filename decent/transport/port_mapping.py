@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from decent.transport.routers import Declined, NatPmpRouter, NoAnswer, Router, UpnpRouter
+from decent.transport.routers import ForwardingDeclined, NatPmpRouter, NoAnswer, Router, UpnpRouter
 
 LEASE_S = 300
 RENEW_S = 60.0
@@ -36,13 +36,13 @@ class PortMapping:
 
     def _renew(self) -> None:
         while not self._closing.wait(min(RENEW_S, (self._router.lease_s or LEASE_S) / 2)):
-            with suppress(NoAnswer, Declined):
+            with suppress(NoAnswer, ForwardingDeclined):
                 self.outer = self._router.forward(self._port, self.outer[1], LEASE_S)
 
     def close(self) -> None:
         self._closing.set()
         self._thread.join()
-        with suppress(NoAnswer, Declined):
+        with suppress(NoAnswer, ForwardingDeclined):
             self._router.remove(self._port, self.outer[1])
 
 
@@ -61,11 +61,11 @@ def address_of_router(gateway: str, own: str) -> str:
 
 
 def _ask_router(gateway: str, own: str, ask: Callable[[Router], Answer]) -> Answer:
-    problem: NoAnswer | Declined = NoAnswer()
+    problem: NoAnswer | ForwardingDeclined = NoAnswer()
     for router in (NatPmpRouter(gateway), UpnpRouter(gateway, own)):
         try:
             return ask(router)
-        except Declined as error:
+        except ForwardingDeclined as error:
             problem = error
         except NoAnswer:
             continue

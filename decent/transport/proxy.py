@@ -83,7 +83,7 @@ class Proxy:
         _, dealer = self._dealers[direction.route]
         return send(dealer, frames)
 
-    def refresh(self) -> None:
+    def close_stale_connections(self) -> None:
         """Close connections to old addresses: a worker that restarts has a new one."""
         for route, (address, _) in list(self._dealers.items()):
             peer, _ = Direction(route, True).edge

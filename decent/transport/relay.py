@@ -64,7 +64,7 @@ CLIENTS, ALL_CLIENTS = 512, 2048
 """limits on clients of the rendezvous server: per address, and in total"""
 
 
-def prove(token: str, nonce: str, request: str, name: str) -> str:
+def sign_request(token: str, nonce: str, request: str, name: str) -> str:
     """Return the HMAC of a request, which proves that its sender knows `token`."""
     signed = f"{nonce} {request} {name}".encode()
     return hmac.new(token.encode(), signed, hashlib.sha256).hexdigest()
@@ -104,7 +104,7 @@ def connect(relay: tuple[str, int], token: str, name: str) -> socket.socket | No
 def _request_peer(connection: socket.socket, token: str, name: str) -> None:
     connection.sendall(GREETING + b"\n")
     nonce = _receive_line(connection).partition(" ")[0]
-    connection.sendall(f"to {name} {prove(token, nonce, 'to', name)}\n".encode())
+    connection.sendall(f"to {name} {sign_request(token, nonce, 'to', name)}\n".encode())
 
 
 def _receive_line(connection: socket.socket) -> str:
@@ -136,7 +136,7 @@ async def send_line(connection: socket.socket, line: str) -> None:
     await asyncio.get_running_loop().sock_sendall(connection, line.encode() + b"\n")
 
 
-class Limited:
+class ConnectionLimiter:
     """Limits open connections to `of_one` per address and `of_all` in total."""
 
     def __init__(self, of_one: int, of_all: int) -> None:
@@ -176,8 +176,10 @@ class Relay:
         self._behind = behind
         self._waiting: dict[str, list[socket.socket]] = defaultdict(list)  # by name, newest last
         self._arrived = asyncio.Condition()
-        self._strangers = Limited(STRANGERS, ALL_STRANGERS)  # have not shown what they want
-        self._clients = Limited(CLIENTS, ALL_CLIENTS)  # of the rendezvous server
+        self._strangers = ConnectionLimiter(
+            STRANGERS, ALL_STRANGERS
+        )  # have not shown what they want
+        self._clients = ConnectionLimiter(CLIENTS, ALL_CLIENTS)  # of the rendezvous server
         allow_many_open_files()
         listener.setblocking(False)
         self._thread = LoopThread("relay")
@@ -232,7 +234,7 @@ class Relay:
         if found is None:
             raise ConnectionError("the client sent a malformed request")
         request, name, proof = found.groups()
-        if not hmac.compare_digest(proof, prove(self._token, nonce, request, name)):
+        if not hmac.compare_digest(proof, sign_request(self._token, nonce, request, name)):
             raise ConnectionError("authentication failed: the client has the wrong token")
         return request, name
 

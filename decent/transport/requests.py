@@ -22,9 +22,9 @@ from decent.transport.curve import (
     OVERHEAD,
     PASSED,
     REFUSED,
-    Curve,
-    cause_of,
+    CurveEncryption,
     describe_cause,
+    handshake_failure_cause,
 )
 from decent.transport.zeromq import check_port, frame_contents, new_socket
 
@@ -56,7 +56,7 @@ class Connection:
         if key is not None:
             assert keys is not None
             self._own_key = keys.public
-            Curve(keys, lambda key: None).dial(self._dealer, key)
+            CurveEncryption(keys, lambda key: None).secure_client(self._dealer, key)
         self._monitor = self._dealer.get_monitor_socket(WATCHED)
         try:
             self._dealer.connect(check_port(address))
@@ -89,7 +89,7 @@ class Connection:
             yield self._describe_event(event["event"], event["value"])
 
     def _describe_event(self, event: int, value: int) -> Change:
-        cause = cause_of(event, value)
+        cause = handshake_failure_cause(event, value)
         if cause is not None:
             return describe_cause(cause, self._own_key), cause != "closed"
         if event == PASSED:

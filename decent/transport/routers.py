@@ -35,7 +35,7 @@ class NoAnswer(DecentError):
     """Raised when a router does not answer a port-mapping protocol (NAT-PMP or UPnP)."""
 
 
-class Declined(DecentError):
+class ForwardingDeclined(DecentError):
     """The router has answered, but forwards no port. The text says why."""
 
 
@@ -93,7 +93,7 @@ class NatPmpRouter:
                     if (version, answered) != (0, 128 + operation):
                         continue
                     if result:
-                        raise Declined(f"NAT-PMP error {result}")
+                        raise ForwardingDeclined(f"NAT-PMP error {result}")
                     return struct.unpack_from(f"!8x{answer_format}", answer)
         raise NoAnswer
 
@@ -134,7 +134,7 @@ class UpnpRouter:
                 await _call(service, "DeletePortMapping", outer)
                 if await self._add_mapping(service, port, outer, lease_s):
                     return address, outer
-        raise Declined("all requested public ports are in use")
+        raise ForwardingDeclined("all requested public ports are in use")
 
     async def _add_mapping(self, service: Any, port: int, outer: int, lease_s: int) -> bool:
         """Ask for a mapping. Return False if the outer port is in use."""
@@ -185,7 +185,7 @@ class UpnpRouter:
                     address = IPv4Address(answer["NewExternalIPAddress"])
                     if not address.is_unspecified:
                         return service, str(address)
-        raise Declined(NO_ADDRESS)
+        raise ForwardingDeclined(NO_ADDRESS)
 
     async def _search(self, kinds: Sequence[str]) -> str:
         """Return the URL of the router's description, if it is a device of one of these kinds."""
@@ -225,6 +225,6 @@ def _upnp_errors() -> Iterator[None]:
     try:
         yield
     except UpnpActionError as error:
-        raise Declined(f"UPnP error {error.error_code}") from None
+        raise ForwardingDeclined(f"UPnP error {error.error_code}") from None
     except (UpnpError, OSError, ValueError):
         raise NoAnswer from None

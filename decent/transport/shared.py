@@ -24,7 +24,7 @@ from typing import Annotated, Any
 import msgspec
 import numpy as np
 
-from decent.system.memory import create, machine_id, map_memory, map_own
+from decent.system.memory import create_shared_memory, machine_id, map_memory, map_own
 from decent.worker import LocalPeers
 
 DOUBTS = 8.0
@@ -85,7 +85,7 @@ class Arena:
         if not slots or not machine_id():
             return
         length = slots * (HEADER + size)
-        self._fd = create(length)
+        self._fd = create_shared_memory(length)
         self._generations, self._payloads = _slot_views(map_own(self._fd, length), slots, size)
         self.location = ArenaLocation(machine_id(), os.getpid(), self._fd, slots, size, values)
 

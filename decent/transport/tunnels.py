@@ -20,9 +20,9 @@ from decent.transport.loop_thread import LoopThread
 from decent.transport.relay import (
     GREETING,
     MEET_S,
-    prove,
     read_line,
     send_line,
+    sign_request,
 )
 
 WAITING = 2
@@ -120,7 +120,7 @@ class Tunnels:
             nonce, _, outside = (await read_line(connection)).partition(" ")
             self.outside = f"[{outside}]" if ":" in outside else outside
             await send_line(
-                connection, f"{request} {name} {prove(self._token, nonce, request, name)}"
+                connection, f"{request} {name} {sign_request(self._token, nonce, request, name)}"
             )
         except BaseException:
             connection.close()

@@ -9,7 +9,7 @@ from time import perf_counter
 
 import msgspec
 
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 from decent.version import VERSION
 
 PROTOCOL = 14_372253
@@ -26,7 +26,7 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     protocol: int
 
     def __str__(self) -> str:
-        name = f"decent {printable(self.decent)[:32]}"
+        name = f"decent {make_printable(self.decent)[:32]}"
         return name if self == EARLIER else f"{name} (protocol {self.protocol})"
 
 
@@ -35,7 +35,7 @@ EARLIER = Version("0.4.0 or earlier", 11)
 """stands for the releases whose requests do not say their version"""
 
 
-def remedy_for(other: Version) -> str:
+def version_mismatch_remedy(other: Version) -> str:
     """Return advice for the user when another machine runs an incompatible version."""
     own_number = OWN.protocol // 10**6
     other_number = other.protocol // 10**6

@@ -23,7 +23,7 @@ import zmq
 
 from decent.errors import ConfigError
 from decent.transport import tcp
-from decent.transport.curve import OVERHEAD, Curve, Handshakes, describe_cause
+from decent.transport.curve import OVERHEAD, CurveEncryption, HandshakeMonitor, describe_cause
 
 Socket = TypeVar("Socket", bound=zmq.Socket[Any])
 HIGH_WATER = 256
@@ -37,7 +37,7 @@ Link = tuple[int, bool]
 """a connection: its peer, and whether it is the one for heartbeats and receipts"""
 
 
-class Arrival(NamedTuple):
+class ReceivedMessage(NamedTuple):
     """A message that has arrived, with what is known of its sender."""
 
     dialled: int | None
@@ -70,7 +70,7 @@ def parse_route(route: bytes) -> list[bytes]:
     return (b"///" + route.removesuffix(BEATS)).rsplit(b"/", 3)
 
 
-class Refusal(NamedTuple):
+class FailedHandshake(NamedTuple):
     """A failed handshake. `by` is the peer that we connected to, or None for an incoming
     connection. If it is not `final`, ZeroMQ retries."""
 
@@ -92,7 +92,7 @@ class ZeroMQ:
         name: str,
         address: str,
         frame_bytes: int,
-        curve: Curve | None = None,
+        curve: CurveEncryption | None = None,
         high_water: int = HIGH_WATER,
     ) -> None:
         self._context = zmq.Context(io_threads=1)
@@ -100,11 +100,11 @@ class ZeroMQ:
         self._curve = curve
         self._frame_bytes = frame_bytes + (OVERHEAD if curve is not None else 0)
         self.poller = zmq.Poller()
-        self._handshakes = Handshakes(self.poller)
+        self._handshakes = HandshakeMonitor(self.poller)
         self._router = new_router(self._context, self._frame_bytes)
         self._router.set_hwm(high_water)
         if curve is not None:
-            curve.serve(self._router, self.poller)
+            curve.secure_listener(self._router, self.poller)
             self._handshakes.watch(self._router, None)
         try:
             descriptor = tcp.bind(check_port(address))
@@ -174,7 +174,7 @@ class ZeroMQ:
         try:
             if self._curve is not None:
                 assert key is not None
-                self._curve.dial(dealer, key)
+                self._curve.secure_client(dealer, key)
                 name = secrets.token_hex(16).encode() + b"/" + name
             dealer.setsockopt(zmq.ROUTING_ID, name)
             if control:
@@ -191,11 +191,11 @@ class ZeroMQ:
         self.poller.register(dealer, zmq.POLLIN)
         return dealer
 
-    def knows(self, peer: int) -> bool:
+    def has_route_to(self, peer: int) -> bool:
         """Return whether there is a connection to `peer`, made by either end."""
         return peer in self._endpoints or (peer, False) in self._routes
 
-    def learn(self, peer: int, route: bytes) -> None:
+    def remember_route(self, peer: int, route: bytes) -> None:
         """Remember the incoming connection `route` of `peer`, and send to that peer over it."""
         self._routes[peer, route.endswith(BEATS)] = route
         self._answering.add(peer)
@@ -222,30 +222,34 @@ class ZeroMQ:
         """Send a message over the connection `route` that a peer has made."""
         return send(self._router, [route, *frames])
 
-    def receive(self, at_most: int) -> Iterator[Arrival]:
+    def receive(self, at_most: int) -> Iterator[ReceivedMessage]:
         """Yield the messages that have arrived, up to `at_most` from each connection. Heartbeat
         connections come first."""
         for frames in receive_messages(self._router, at_most):
             owner = int(frames[-1].get("User-Id")) if self._curve is not None else None
-            yield Arrival(None, frames[0].bytes, frame_contents(frames[1:]), owner, frames[-1])
+            yield ReceivedMessage(
+                None, frames[0].bytes, frame_contents(frames[1:]), owner, frames[-1]
+            )
         for (peer, _), dealer in sorted(self._dealers.items(), key=lambda each: not each[0][1]):
             for frames in receive_messages(dealer, at_most):
                 self._answering.discard(peer)
-                yield Arrival(peer, b"", frame_contents(frames))
+                yield ReceivedMessage(peer, b"", frame_contents(frames))
 
-    def refusals(self) -> Iterator[Refusal]:
+    def refusals(self) -> Iterator[FailedHandshake]:
         """Check the keys of peers that connect to us; yield the handshakes that have failed."""
         if self._curve is not None:
             for why in self._curve.check_keys():
-                yield Refusal(None, why)
+                yield FailedHandshake(None, why)
         for peer, cause in self._handshakes.failures():
             if peer is None:
-                yield Refusal(None, "a peer has connected without a key, or with a wrong one")
+                yield FailedHandshake(
+                    None, "a peer has connected without a key, or with a wrong one"
+                )
             else:
                 own_key = self._curve.public if self._curve is not None else None
                 address = self._endpoints[peer][0]
                 why = f"worker {peer} at {address} {describe_cause(cause, own_key)}"
-                yield Refusal(peer, why, final=cause != "closed")
+                yield FailedHandshake(peer, why, final=cause != "closed")
 
     def close(self, linger_ms: int = 1000) -> None:
         self._context.destroy(linger=linger_ms)

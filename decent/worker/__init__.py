@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from decent.worker.checkpoint import Span, Tree, consistent_cut
+from decent.worker.checkpoint import CheckpointSpan, Tree, consistent_cut
 from decent.worker.codecs import Codec
 from decent.worker.context import Limits, LocalPeers
 from decent.worker.instrument import Instrument
 from decent.worker.ledger.ledger import Ledger
-from decent.worker.means.reduction import Reduction, spanning_tree, spanning_trees
+from decent.worker.means.reduction import TreeAllReduce, spanning_tree, spanning_trees
 from decent.worker.pace import RateMeter, StepClock, UniformClock
 from decent.worker.setup import Driver, RunSettings
 from decent.worker.slots import Slots
@@ -15,6 +15,7 @@ from decent.worker.wire.messages import Packet
 from decent.worker.worker import Worker
 
 __all__ = [
+    "CheckpointSpan",
     "Codec",
     "Driver",
     "Instrument",
@@ -23,12 +24,11 @@ __all__ = [
     "LocalPeers",
     "Packet",
     "RateMeter",
-    "Reduction",
     "RunSettings",
     "Slots",
-    "Span",
     "StepClock",
     "Tree",
+    "TreeAllReduce",
     "UniformClock",
     "Worker",
     "consistent_cut",

@@ -46,7 +46,7 @@ ARRAY = 1
 Tree = dict[str, Any]
 
 
-class Part(Protocol):
+class CheckpointedComponent(Protocol):
     """A component of a worker that is saved in checkpoints. Its `state` need not copy arrays."""
 
     def state(self) -> Any: ...
@@ -54,7 +54,7 @@ class Part(Protocol):
     def restore(self, state: Any) -> None: ...
 
 
-class Span(NamedTuple):
+class CheckpointSpan(NamedTuple):
     """The global checkpoint numbers (`since`, `cut`] for which one local checkpoint is valid."""
 
     since: int
@@ -72,7 +72,7 @@ class CheckpointCoordinator:
 
     context: Context
     whose: dict[str, Any]
-    parts: dict[str, Part]
+    parts: dict[str, CheckpointedComponent]
     every: int = 0
     since: int = 0  # index before the latest checkpoint
     wanted: int = 0  # highest index that a peer has sent
@@ -157,16 +157,16 @@ class CheckpointCoordinator:
         self.step = self.context.clock.steps
 
 
-def consistent_cut(spans: Mapping[int, Iterable[Span]]) -> dict[int, Span]:
+def consistent_cut(spans: Mapping[int, Iterable[CheckpointSpan]]) -> dict[int, CheckpointSpan]:
     """Return one checkpoint for each worker, so that all are consistent with each other.
 
     `spans` has the checkpoints of each worker. The result is the newest of the cuts that have a
     checkpoint of the most workers.
     """
     own = {worker: list(each) for worker, each in spans.items()}
-    best: dict[int, Span] = {}
+    best: dict[int, CheckpointSpan] = {}
     for index in sorted({span.cut for each in own.values() for span in each}):
-        cut: dict[int, Span] = {}
+        cut: dict[int, CheckpointSpan] = {}
         for worker, each in own.items():
             for span in each:
                 if span.since < index <= span.cut:

@@ -13,7 +13,7 @@ import numpy as np
 from decent.errors import RuntimeFault
 from decent.worker.bandwidth import TokenBucket
 from decent.worker.deferred import DeferredWork
-from decent.worker.handover import Handover
+from decent.worker.handover import ModelCopyLag
 from decent.worker.instrument import Instrument
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
@@ -179,7 +179,7 @@ class Context:
     take_written: Callable[[range], bool] = lambda chunks: False
     """returns whether a script has written to these chunks, apart from optimizer steps, since the
     last call"""
-    handover: Handover = field(default_factory=Handover)
+    handover: ModelCopyLag = field(default_factory=ModelCopyLag)
     set_lr_factor: Callable[[float], None] = lambda factor: None
     """is called inside the guard of the state, with the factor for the optimizer's learning rate"""
 

@@ -1,10 +1,10 @@
 """A queue for work that has to wait while the optimizer holds the lock on the parameters.
 
-Such work runs inside the guard of the state. If the guard raises `Busy`, the work waits in this
-queue, and the driver tries again: first soon, then less often, and at once when a local step has
-ended. Other work does not wait: heartbeats, greetings and the merge. A packet in the queue is like
-one that is still in the network. If too many packets wait, further ones are dropped, and their
-senders repeat them. The worker's own work is never dropped.
+Such work runs inside the guard of the state. If the guard raises `ParametersLocked`, the work waits
+in this queue, and the driver tries again: first soon, then less often, and at once when a local
+step has ended. Other work does not wait: heartbeats, greetings and the merge. A packet in the queue
+is like one that is still in the network. If too many packets wait, further ones are dropped, and
+their senders repeat them. The worker's own work is never dropped.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MAX_QUEUED = 64
 Action = Callable[[], None]
 
 
-class Busy(Exception):
+class ParametersLocked(Exception):
     """Raised when the optimizer holds the lock on the worker's parameters."""
 
 
@@ -77,6 +77,6 @@ class DeferredWork:
         try:
             with self.guard:
                 action()
-        except Busy:
+        except ParametersLocked:
             return False
         return True

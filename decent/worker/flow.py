@@ -82,7 +82,7 @@ class RoundTrip:
 
 
 @dataclass
-class Window:
+class SendWindow:
     """The number of chunks that may be in flight to one peer, over all exchanges with it.
 
     If `fixed` is true, no link lies between the two, and the window is always `limits.window`.
@@ -110,14 +110,14 @@ class Window:
         half = min(limits.window, max(MIN_WINDOW, whole // 2))
         return min(whole, half + answered)
 
-    def full(self, in_flight: int, limits: Limits) -> bool:
+    def is_full(self, in_flight: int, limits: Limits) -> bool:
         """Return whether the chunks in flight fill the congestion window.
 
         Only then do replies adjust its size.
         """
         return not self.fixed and in_flight >= self._size_in_chunks(limits)
 
-    def measure(
+    def on_round_trip(
         self, position: int, full: bool, took_s: float, deviation_s: float, limits: Limits
     ) -> None:
         """Adjust the window's size to the round-trip time of a reply.
@@ -141,7 +141,7 @@ class Window:
 
 
 @dataclass
-class Flight:
+class ChunkInFlight:
     """A chunk that was sent and is not answered yet. `sent` is its content in an exchange."""
 
     sent: EncodedChunk | None
@@ -153,14 +153,14 @@ class Flight:
 
 
 @dataclass
-class Stream:
+class ChunkStream:
     """A flow-controlled queue of chunks to send to one peer, with retransmission."""
 
     context: Context
     round_trip: RoundTrip
-    window: Window
+    window: SendWindow
     queue: deque[int] = field(default_factory=deque)
-    in_flight: dict[int, Flight] = field(default_factory=dict)  # oldest first
+    in_flight: dict[int, ChunkInFlight] = field(default_factory=dict)  # oldest first
     answered: int = 0
     _latest_sent_s: float = -math.inf  # when the latest of the answered chunks was sent
     _latest_reply_s: float = -math.inf
@@ -174,9 +174,9 @@ class Stream:
         room = self.window.open(self.answered, self.context.limits) - len(self.in_flight)
         return bool(self.queue) and room > 0
 
-    def due(self) -> Iterator[int]:
+    def chunks_to_send(self) -> Iterator[int]:
         """Yield the chunks to send now, and count them as sent."""
-        yield from self.overdue()
+        yield from self.overdue_chunks()
         while self.open:
             chunk = self.queue.popleft()
             self.on_sent(chunk)
@@ -192,11 +192,11 @@ class Stream:
         limits = self.context.limits
         position = len(self.in_flight) + 1
         timeout_s = self.round_trip.timeout_s(limits, cold=not self.answered)
-        full = self.window.full(position, limits)
-        flight = Flight(sent, now_s, now_s + timeout_s, timeout_s, position, full)
+        full = self.window.is_full(position, limits)
+        flight = ChunkInFlight(sent, now_s, now_s + timeout_s, timeout_s, position, full)
         self.in_flight[chunk] = flight
 
-    def overdue(self) -> Iterator[int]:
+    def overdue_chunks(self) -> Iterator[int]:
         """Yield the chunks to send again. The timeout doubles each time, up to a limit."""
         now_s = self.context.now_s
         for chunk in [chunk for chunk, due_s in self._chunks_to_resend() if due_s <= now_s]:
@@ -215,7 +215,7 @@ class Stream:
             elif position == 0:
                 yield chunk, max(flight.retry_at_s, self._latest_reply_s + flight.timeout_s)
 
-    def on_reply(self, chunk: int, asked_s: float) -> Flight | None:
+    def on_reply(self, chunk: int, asked_s: float) -> ChunkInFlight | None:
         """Note the reply to the request for `chunk` that was sent at `asked_s`. Return None if the
         chunk was answered before."""
         flight = self.in_flight.pop(chunk, None)
@@ -224,7 +224,7 @@ class Stream:
             took_s = self.context.now_s - asked_s
             self.round_trip.measure(took_s)
             deviation_s = self.round_trip.deviation_s
-            self.window.measure(flight.position, flight.full, took_s, deviation_s, limits)
+            self.window.on_round_trip(flight.position, flight.full, took_s, deviation_s, limits)
             self.answered += 1
             self._latest_sent_s = max(self._latest_sent_s, asked_s)
             self._latest_reply_s = self.context.now_s

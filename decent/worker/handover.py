@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 
-class Handover:
+class ModelCopyLag:
     """Reports how stale the communicator's copy of the model is. This default has no lag.
 
     In a real run, training has a model of its own, which is copied to the worker later.
-    `communicator.demand.Demand` overrides these methods for that.
+    `communicator.demand.ParameterCopyRequests` overrides these methods for that.
     """
 
     @property

@@ -123,11 +123,11 @@ class RateMeter(Checkpointed):
         self._decay_counts(time)
         self._seen += amount
 
-    def completed(self, duration: float) -> None:
+    def record_duration(self, duration: float) -> None:
         """Note the duration of an exchange, in local time."""
         self.delay += 0.2 * (duration - self.delay)
 
-    def ratio(self, time: float) -> float:
+    def achieved_over_planned(self, time: float) -> float:
         """Return the achieved rate divided by the planned one."""
         self._decay_counts(time)
         return min(self.ceiling, (self._seen + self.prior) / (self._expected + self.prior))
@@ -158,7 +158,7 @@ def check_system(name: str, system: System, isolated: bool) -> None:
 
 
 @dataclass
-class Momentum(Checkpointed):
+class AdaptiveMomentum(Checkpointed):
     """Adapts the gossip momentum of `slots` to the exchange rate that `meter` measures.
 
     An exchange mixes a `share` of the values. If `follows` is false, the pace stays the nominal
@@ -176,13 +176,15 @@ class Momentum(Checkpointed):
     def __post_init__(self) -> None:
         self.pace = self.share
 
-    def follow(self, time: float) -> None:
+    def adapt_to_rate(self, time: float) -> None:
         """Recompute the momentum's coefficients if the exchange rate has changed enough."""
         if not self.follows or not getattr(self.dynamics, "uses_chi", True):
             return
         intensity = self.meter.moment.intensity(time)
         late = min(1.0, self.meter.delay * self.meter.nominal * intensity / 2)
-        pace = self.share * max(MIN_PACE, intensity * self.meter.ratio(time) / (1 + late))
+        pace = self.share * max(
+            MIN_PACE, intensity * self.meter.achieved_over_planned(time) / (1 + late)
+        )
         if abs(pace - self.pace) > MIN_CHANGE * self.pace:
             self.pace = pace
             self.slots.system = system_on(self.dynamics, self.topology, pace)

@@ -33,7 +33,7 @@ SLACK_SHARE = 0.01
 """a worker may lag by this time, or by this share of its training's time, without skipping"""
 
 
-class Progress:
+class ProgressTracker:
     """Tracks the step counts and speeds of one worker and of its `peers`.
 
     The driver keeps `training` up to date.
@@ -103,17 +103,20 @@ class Progress:
         self.reports[peer] = report
         self.finish |= report.finish
 
-    def living(self) -> Iterator[tuple[int, m.Progress]]:
+    def live_peer_reports(self) -> Iterator[tuple[int, m.Progress]]:
         """Yield the peers that are not dead, with their reports."""
         return (each for each in self.reports.items() if self._peers[each[0]].state != "dead")
 
     @property
     def data_differ(self) -> bool:
         """Whether some of the living workers are known to have different data."""
-        fingerprints = {self.training.data, *(each.training.data for _, each in self.living())}
+        fingerprints = {
+            self.training.data,
+            *(each.training.data for _, each in self.live_peer_reports()),
+        }
         return len(fingerprints - {0}) > 1
 
-    def lead(self) -> float:
+    def leader_progress(self) -> float:
         """Return the fraction of its planned steps that the most advanced peer has done.
 
         Peers with a smaller plan do not count, or they would end this worker's training early.
@@ -122,7 +125,7 @@ class Progress:
         own = self.training
         shares = [
             each.step / each.training.planned
-            for _, each in self.living()
+            for _, each in self.live_peer_reports()
             if _plans_as_much_training(each.training, own)
             and not _share_data_epochs(each.training, own)
         ]
@@ -134,13 +137,13 @@ class Progress:
         It is 0 until the script has said how it reads its data, because skipping could lose its
         samples.
         """
-        return 0.0 if self.training.reading is None else self.lead()
+        return 0.0 if self.training.reading is None else self.leader_progress()
 
     def step_to_join_at(self) -> int:
         """Return the global step at which to continue after downloading a peer's model."""
         planned = self.training.planned
-        others = [each.training for _, each in self.living()]
-        step = round(self.lead() * planned)
+        others = [each.training for _, each in self.live_peer_reports()]
+        step = round(self.leader_progress() * planned)
         if not step or all(each.planned == planned and each.ahead >= 0 for each in others):
             return max(step, self._clock.steps)  # which is newer than the reports
         return step
@@ -149,7 +152,7 @@ class Progress:
         """Return the time that each peer which still trains needs for its planned steps; inf if
         that is not known."""
         left = {}
-        for peer, each in self.living():
+        for peer, each in self.live_peer_reports():
             if not each.ended:
                 steps = each.training.planned - each.step
                 left[peer] = steps * each.step_s if steps >= 0 and each.step_s else math.inf
@@ -177,7 +180,7 @@ def _share_data_epochs(peer: m.Training, own: m.Training) -> bool:
     return bool(own.reading and own.reading.epochs) and peer.data == own.data
 
 
-class Follower:
+class CatchUpPolicy:
     """Decides whether a slow worker skips steps to catch up with the most advanced one.
 
     It does if making up for the steps that it lacks would take too long. So workers of about equal

@@ -47,7 +47,7 @@ class Driver:
     clock: StepClock = field(default_factory=StepClock)
     record: Record = lambda event: None
     guard: AbstractContextManager[object] = field(default_factory=nullcontext)
-    """gives access to the state, and raises `Busy` while the optimizer uses it"""
+    """gives access to the state, and raises `ParametersLocked` while the optimizer uses it"""
     ledger: Ledger | None = None
     """records every change of the state for an audit"""
     local_peers: LocalPeers = field(default_factory=LocalPeers)

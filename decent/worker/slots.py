@@ -79,7 +79,7 @@ class Slots:
         self._resting = [not array[1:].any()] * self.chunks
         self._frozen = False
 
-    def span(self, chunk: int) -> slice:
+    def slice_of(self, chunk: int) -> slice:
         """Return the slice of the flat parameter vector that `chunk` covers."""
         return slice(chunk * self.chunk, min(self.values, (chunk + 1) * self.chunk))
 
@@ -87,7 +87,7 @@ class Slots:
         """Return the number of values in `chunk`."""
         return min(self.chunk, self.values - chunk * self.chunk)
 
-    def stale(self, time: float, age: float) -> list[int]:
+    def stale_chunks(self, time: float, age: float) -> list[int]:
         """Return the chunks whose lazily applied momentum or outer step is overdue at `time`.
 
         Momentum is overdue when it is `age` or more behind, an outer step as soon as it is pending.
@@ -140,7 +140,7 @@ class Slots:
         """Return a copy of the values that an exchange sends for `chunk` at `time`. Use `out` if
         possible."""
         self.drift(chunk, time)
-        rows = self.array[:, self.span(chunk)]
+        rows = self.array[:, self.slice_of(chunk)]
         if out is not None and self.sends_parameters:
             np.copyto(out, rows[0])
             return out
@@ -160,7 +160,7 @@ class Slots:
         if not self.sends_parameters:
             return self.snapshot(chunk, time)
         self.drift(chunk, time)
-        return self.array[0, self.span(chunk)]
+        return self.array[0, self.slice_of(chunk)]
 
     def add(
         self,
@@ -185,7 +185,7 @@ class Slots:
         self.drift(chunk, time)
         coefficients = self.system.basis @ mix
         max_size = self._max_norm / max(1.0, float(np.abs(coefficients).max()))
-        rows = self.array[:, self.span(chunk)]
+        rows = self.array[:, self.slice_of(chunk)]
         multiples = _ScaledRowAdder(coefficients)
         squared = 0.0
         added = 0  # values
@@ -218,7 +218,7 @@ class Slots:
         self.drift(chunk, time)
         outer = self.system.relative.outer
         assert outer is not None
-        rows = self.array[:, self.span(chunk)]
+        rows = self.array[:, self.slice_of(chunk)]
         difference = mean - sent
         size = float(np.linalg.norm(difference))
         if not size < self._max_norm:
@@ -243,7 +243,7 @@ class Slots:
     def read(self, chunk: int, slot: str) -> Array:
         """Return `chunk` of the state vector named `slot`, without a copy if possible."""
         number = self.system.slots.index(slot)
-        rows = self.array[:, self.span(chunk)]
+        rows = self.array[:, self.slice_of(chunk)]
         coefficients = self.systems[chunk].inverse[number]
         if np.array_equal(coefficients, np.eye(len(rows))[number]):
             values: Array = rows[number]
@@ -261,7 +261,7 @@ class Slots:
         if number == 0:
             self.before_change(chunk, True)
         _ScaledRowAdder(self.system.basis[:, number]).add(
-            1.0, difference, self.array[:, self.span(chunk)]
+            1.0, difference, self.array[:, self.slice_of(chunk)]
         )
         self._resting[chunk] = False
 
@@ -270,12 +270,12 @@ class Slots:
 
         There must be no other slot.
         """
-        for chunk, part in self.split(positions):
+        for chunk, part in self.group_by_chunk(positions):
             self.before_sparse_change(chunk, positions[part])
             self.instrument.on_sparse(chunk, positions[part], values[part])
         self.array[0][positions] += values
 
-    def split(self, positions: Array) -> Iterator[tuple[int, slice]]:
+    def group_by_chunk(self, positions: Array) -> Iterator[tuple[int, slice]]:
         """Group ascending parameter indices by chunk: yield (chunk, slice of `positions`)."""
         chunks = range(positions[0] // self.chunk, positions[-1] // self.chunk + 1)
         edges = np.searchsorted(positions, np.arange(chunks.start, chunks.stop + 1) * self.chunk)
@@ -288,20 +288,20 @@ class Slots:
 
         There must be no other slot.
         """
-        start = self.span(chunks[0]).start
+        start = self.slice_of(chunks[0]).start
         for chunk in chunks:
-            span = self.span(chunk)
+            span = self.slice_of(chunk)
             new = values[span.start - start : span.stop - start]
             self.instrument.on_overwrite(chunk, 0, new - self.array[0, span])
             self.before_change(chunk, True)
             self.array[0, span] = new
 
-    def plain(self) -> Array:
+    def in_original_basis(self) -> Array:
         """Return a copy of the state vectors, converted from the storage basis to the original."""
         result = self.array.copy()
         for chunk, system in enumerate(self.systems):
-            rows = self.array[:, self.span(chunk)]
-            result[:, self.span(chunk)] = system.inverse.astype(rows.dtype) @ rows
+            rows = self.array[:, self.slice_of(chunk)]
+            result[:, self.slice_of(chunk)] = system.inverse.astype(rows.dtype) @ rows
         return result
 
     def reset(self, state: Array, time: float) -> None:
@@ -345,7 +345,7 @@ class Slots:
         """Compute rows += change @ rows, but write only the rows that change."""
         self.instrument.before_drift(chunk, change)
         self.before_change(chunk, False)
-        rows = self.array[:, self.span(chunk)]
+        rows = self.array[:, self.slice_of(chunk)]
         sums = [_combine_rows(coefficients, rows) for coefficients in change]
         for row, added in zip(rows, sums, strict=True):
             if added is not None:

@@ -21,23 +21,23 @@ from functools import partial
 from decent.dynamics import Dynamics, check_continuous, system_on, with_schedule
 from decent.schedule import EVERYONE, Agenda, Continuous, Never, Schedule, View, takes_means
 from decent.topology import Topology
-from decent.worker.checkpoint import CheckpointCoordinator, Part, Tree
+from decent.worker.checkpoint import CheckpointCoordinator, CheckpointedComponent, Tree
 from decent.worker.context import Context
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.deferred import DeferredWork
-from decent.worker.means.intervals import Means
-from decent.worker.means.merges import Merges
-from decent.worker.means.reduction import Reduction
+from decent.worker.means.intervals import PeriodicAveraging
+from decent.worker.means.merges import FinalAllReduces
+from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.means.reductions import FIRST_MEAN
 from decent.worker.means.uncalled_means import UncalledMeans
-from decent.worker.pace import Momentum, RateMeter, check_system
+from decent.worker.pace import AdaptiveMomentum, RateMeter, check_system
 from decent.worker.pairs.exchanges import Exchanges
-from decent.worker.pairs.mixing import Mixing
+from decent.worker.pairs.mixing import ChunkMixer
 from decent.worker.peers.departure import LEFT, Departure
-from decent.worker.peers.download import Download, send_parameters
+from decent.worker.peers.download import ParameterDownload, send_parameters
 from decent.worker.peers.membership import Membership
 from decent.worker.peers.peer import Peer, Peers
-from decent.worker.progress import Progress
+from decent.worker.progress import ProgressTracker
 from decent.worker.setup import Driver, RunSettings
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
@@ -71,7 +71,7 @@ class Worker:
         self.dynamics = dynamics
         self.steps = settings.steps
         self.ledger = driver.ledger
-        self.download: Download | None = None
+        self.download: ParameterDownload | None = None
         self.deferred = DeferredWork(driver.guard)
         self.context = context = Context(
             me,
@@ -92,7 +92,7 @@ class Worker:
         view = View.of(topology, me, settings.seed, settings.steps)
         self.agenda = Agenda(contacts, view, means=True)
         meter = RateMeter(sum(rates.values()) * codec.mixed_share, self.agenda.moment)
-        self.momentum = Momentum(
+        self.momentum = AdaptiveMomentum(
             dynamics, topology, slots, meter, codec.mixed_share, settings.follow
         )
 
@@ -105,9 +105,9 @@ class Worker:
             "codec": codec.title,
         }
         self.peers = Peers({peer: Peer(peer, 0.0) for peer in rates})
-        self.exchanges = Exchanges(context, Mixing(context, slots, meter, codec), self.peers)
-        self.run_progress = Progress(clock, self.peers, settings.steps)
-        self.means: Means | ContinuousMeans
+        self.exchanges = Exchanges(context, ChunkMixer(context, slots, meter, codec), self.peers)
+        self.run_progress = ProgressTracker(clock, self.peers, settings.steps)
+        self.means: PeriodicAveraging | ContinuousMeans
         tree_neighbours: dict[int, Peer] = {}
         if isinstance(schedule, Continuous):
             check_continuous(topology, dynamics)
@@ -122,12 +122,12 @@ class Worker:
                 settings.first_step,
             )
         else:
-            kind = Means if context.limits.calls_to_means else UncalledMeans
+            kind = PeriodicAveraging if context.limits.calls_to_means else UncalledMeans
             self.means = kind(context, topology, self.peers, slots.freeze, codec=codec, slots=slots)
             tree_neighbours = self.means.tree_neighbours
             if takes_means(schedule) and context.limits.screens:
                 self.means.begin_reporting()
-        self.reductions = Merges(
+        self.reductions = FinalAllReduces(
             context,
             topology,
             self.peers,
@@ -140,7 +140,7 @@ class Worker:
         )
         self.departure = Departure(context, self.exchanges)
 
-        parts: dict[str, Part] = {
+        parts: dict[str, CheckpointedComponent] = {
             "clock": clock,
             "slots": slots,
             "agenda": self.agenda,
@@ -191,9 +191,9 @@ class Worker:
         if self.joining:
             return False
         peers = self.peers.values()
-        if self.reductions.returned and any(peer.met for peer in peers):
+        if self.reductions.returned and any(peer.is_handshake_complete for peer in peers):
             return True
-        return all(peer.met or peer.state == "dead" for peer in peers)
+        return all(peer.is_handshake_complete or peer.state == "dead" for peer in peers)
 
     @property
     def joining(self) -> bool:
@@ -311,7 +311,7 @@ class Worker:
         elif isinstance(message, m.Hello):
             self.membership.on_hello(message)
         elif peer is None:
-            self.reductions.tree_neighbours[message.src].hear(now_s)
+            self.reductions.tree_neighbours[message.src].mark_alive(now_s)
         elif self.membership.is_stale(peer, message):
             self.membership.greet(peer)
         else:
@@ -325,7 +325,7 @@ class Worker:
         if isinstance(packet.message, m.ReduceMessage):
             if packet.message.round < FIRST_MEAN:
                 self.reductions.receive(packet.message, packet.payload)
-            elif isinstance(self.means, Means):
+            elif isinstance(self.means, PeriodicAveraging):
                 self.means.receive(packet.message, packet.payload)
         elif isinstance(packet.message, USES_STATE):
             action = partial(self._handle_packet, packet)
@@ -338,7 +338,7 @@ class Worker:
         peer = self.peers[packet.message.src]
         if not self.membership.is_stale(peer, packet.message):
             self._dispatch(peer, packet)
-            self.momentum.follow(self.context.time)
+            self.momentum.adapt_to_rate(self.context.time)
 
     def _dispatch(self, peer: Peer, packet: m.Packet) -> None:
         message = packet.message
@@ -380,7 +380,7 @@ class Worker:
         for peer in self.agenda.due(self.context.time, self.progress, self.peers.suspended):
             if peer != EVERYONE:
                 self.exchanges.start(self.peers[peer])
-            elif isinstance(self.means, Means):
+            elif isinstance(self.means, PeriodicAveraging):
                 self.means.request()
 
     def refresh(self, now_s: float) -> None:
@@ -433,8 +433,10 @@ class Worker:
     def start_download(self) -> None:
         """Read the parameters from a neighbour that has some. Call this before `start`."""
         self.means.begin_download()
-        if isinstance(self.means, Means):
-            self.download = Download(self.slots, self.context, self.peers, self._on_downloaded)
+        if isinstance(self.means, PeriodicAveraging):
+            self.download = ParameterDownload(
+                self.slots, self.context, self.peers, self._on_downloaded
+            )
 
     def _on_downloaded(self, vector: Array, steps: int) -> None:
         """Continue with the parameters downloaded from a neighbour, and reset the momentum."""
@@ -477,7 +479,7 @@ class Worker:
             self.means.leave()
             self.departure.begin(within_s, self.means.received_by)
         else:
-            is_refused = self.means.changes is not None and self.means.changes.refused
+            is_refused = self.means.changes is not None and self.means.changes.was_rejected
             self.departure.begin(0.0 if is_refused else within_s)  # it would spoil its neighbours
         self.poll(now_s)
 
@@ -486,12 +488,12 @@ class Worker:
         if self.departure.began:
             reason = LEFT
         for peer in self.peers.values():
-            if peer.greeted:
+            if peer.has_sent_hello:
                 self.context.send(peer.id, m.Gone, reason=reason)
 
     # the global merge
 
-    def reduce(self, round: int, vector: Array, weight: float, now_s: float) -> Reduction:
+    def reduce(self, round: int, vector: Array, weight: float, now_s: float) -> TreeAllReduce:
         """Join an all-reduce that computes the weighted mean of every worker's `vector`.
 
         All vectors must have the same length. Round 0 is the merge of the parameters. After this

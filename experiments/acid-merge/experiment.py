@@ -93,7 +93,7 @@ def _run(config: Config) -> Figures:
     workers = config.make_topology().n
     run = NetworkRun(complete_config(config, workers), None)
     run.cluster.run()
-    states = np.stack([worker.slots.plain() for worker in run.cluster.workers.values()])
+    states = np.stack([worker.slots.in_original_basis() for worker in run.cluster.workers.values()])
     run.close()
     x = states[:, 0].mean(0)
     mean = states.mean((0, 1))

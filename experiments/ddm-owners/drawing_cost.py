@@ -30,10 +30,10 @@ def by_base(folder: Path, steps: int) -> Callable[[], object]:
 
 def by_experts(folder: Path, steps: int) -> Callable[[], object]:
     from decent.experts.owners import drawing, ensemble
-    from decent.experts.owners.base import Base
+    from decent.experts.owners.base import BasePipeline
     from decent.experts.owners.mixture import STRATEGY
 
-    mixture = ensemble.open_mixture(folder, Base(ensemble.name_of_base(folder)))
+    mixture = ensemble.open_mixture(folder, BasePipeline(ensemble.name_of_base(folder)))
     given = (mixture, STRATEGY, PICTURES, PICTURES, 0, lambda message: None)
     return lambda: [*drawing.draw_batches(*given, steps=steps, ddim=True)]
 

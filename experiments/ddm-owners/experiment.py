@@ -110,7 +110,9 @@ def _cost(trial: Trial) -> Figures:
             for k in (1, 2)
         ]
         # An untrained router spreads the pictures over all experts, which costs the most.
-        ensemble.combine(folder, trial.new_base(), copies, (), ensemble.RouterLesson(1, 1, 1))
+        ensemble.combine_experts(
+            folder, trial.new_base(), copies, (), ensemble.RouterTrainingOptions(1, 1, 1)
+        )
 
     def run(what: str) -> float:
         words = [sys.executable, Path(__file__).with_name("drawing_cost.py"), folder, "2", what]

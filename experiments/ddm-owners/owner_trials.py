@@ -23,8 +23,8 @@ import decent
 from decent.experts.data import sources
 from decent.experts.model.strategy import Trajectories
 from decent.experts.owners import adapters, ensemble
-from decent.experts.owners.base import Base
-from decent.experts.owners.learning import Lesson, learn
+from decent.experts.owners.base import BasePipeline
+from decent.experts.owners.learning import LoraTrainingOptions, train_lora_expert
 from decent.experts.owners.mixture import STRATEGY, Mixture
 from decent.merge_files.file_merge import merge_models
 
@@ -60,8 +60,8 @@ class Trial:
     def folder(self) -> Path:
         return self.home / f"{self.seed}-{self.rate}"
 
-    def new_base(self) -> Base:
-        return Base(self.settings["base"], precision=self.settings["precision"])
+    def new_base(self) -> BasePipeline:
+        return BasePipeline(self.settings["base"], precision=self.settings["precision"])
 
     def write_pictures(self) -> None:
         """Write each owner's pictures to a folder."""
@@ -89,12 +89,14 @@ class Trial:
         settings = self.settings
         seed = 10 * self.seed + [*OWNERS, *SINGLE].index(name)
         steps = settings["steps" if self.seed else "search_steps"]
-        lesson = Lesson(steps, settings["batch_size"], self.rate, seed=seed)
+        lesson = LoraTrainingOptions(steps, settings["batch_size"], self.rate, seed=seed)
         pictures = self.home / "pictures"
         if name in OWNERS:
-            learn(str(pictures / name), self.new_base(), out, lesson)
+            train_lora_expert(str(pictures / name), self.new_base(), out, lesson)
         elif name == "pooled":
-            learn(str(pictures), self.new_base(), out, replace(lesson, steps=4 * lesson.steps))
+            train_lora_expert(
+                str(pictures), self.new_base(), out, replace(lesson, steps=4 * lesson.steps)
+            )
         elif name == "merged":
             experts = [self.train(each) for each in OWNERS]
             merge_models([each / adapters.WEIGHTS for each in experts], out / adapters.WEIGHTS)
@@ -121,8 +123,10 @@ class Trial:
             return ensemble.open_mixture(self.train(name), base)
         if (self.folder / name / ensemble.FILE).exists():
             return ensemble.open_mixture(self.folder / name, base)
-        lesson = ensemble.RouterLesson(**self.settings["router"])
-        return ensemble.combine(self.folder / name, base, [*map(self.train, OWNERS)], (), lesson)
+        lesson = ensemble.RouterTrainingOptions(**self.settings["router"])
+        return ensemble.combine_experts(
+            self.folder / name, base, [*map(self.train, OWNERS)], (), lesson
+        )
 
     # measuring
 

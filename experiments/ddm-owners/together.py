@@ -5,9 +5,14 @@ import sys
 from pathlib import Path
 
 import decent
-from decent.experts.owners.base import Base
-from decent.experts.owners.learning import Lesson, learn
+from decent.experts.owners.base import BasePipeline
+from decent.experts.owners.learning import LoraTrainingOptions, train_lora_expert
 
 base, precision, lesson, out, *folders = sys.argv[1:]
 own = folders[decent.world().me]
-learn(own, Base(base, precision=precision), Path(out), Lesson(**json.loads(lesson)))
+train_lora_expert(
+    own,
+    BasePipeline(base, precision=precision),
+    Path(out),
+    LoraTrainingOptions(**json.loads(lesson)),
+)

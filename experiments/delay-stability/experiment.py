@@ -120,7 +120,11 @@ class Descent(Problem):
         self.curvatures = np.where(np.arange(n) % 2, KAPPA, 1.0)
         self.centres = stream(0, "centres").standard_normal((n, SIZE))
         self.optimum = self.curvatures @ self.centres / self.curvatures.sum()
-        self.options = {"learner": self.learn, "paces": [Pace(poisson=True)] * n, "steps": 10**9}
+        self.options = {
+            "learner": self.learn,
+            "paces": [Pace(poisson=True)] * n,
+            "steps": 10**9,
+        }
 
     def learn(self, worker: Worker) -> None:
         """Make a local step: x ← x − γ (∇f_i(x) + residual)."""

@@ -19,8 +19,8 @@ sys.path.append(str(Path(__file__).parents[1]))
 import virtual_workers
 from parties import CLASSES, OPTIMIZERS, images
 
-from decent.files.machines import Member
-from decent.model.vector import bind, to_vector
+from decent.files.machines import MembershipRecord
+from decent.model.vector import bind_to_vector, to_vector
 from decent.observe import harm
 
 STEPS = 300
@@ -39,7 +39,7 @@ class Site:
         torch.manual_seed(seed)
         self._model = nn.Sequential(nn.Linear(49, 64), nn.ReLU(), nn.Linear(64, CLASSES))
         self.vector = to_vector(self._model)
-        bind(self._model, self.vector)
+        bind_to_vector(self._model, self.vector)
         self.optimizer = OPTIMIZERS[optimizer](self._model.parameters(), RATES[optimizer])
         self.done = 0
         self.curve: list[tuple[int, float]] = []
@@ -77,7 +77,9 @@ def named_in(case: str, workers: int, optimizer: str, seed: int) -> set[str]:
     named = set()
     for points in range(1, 1 + len(sites[0].curve)):
         curves = {str(me): site.curve[:points] for me, site in enumerate(sites)}
-        if found := harm.find([Member(name=me, id=me, losses=curves[me]) for me in curves]):
+        if found := harm.find_harmful_machine(
+            [MembershipRecord(name=me, id=me, losses=curves[me]) for me in curves]
+        ):
             named.add(found.machine.name)
     return named
 

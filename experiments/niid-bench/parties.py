@@ -14,7 +14,7 @@ import virtual_workers
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from decent.model.vector import bind, to_vector
+from decent.model.vector import bind_to_vector, to_vector
 from decent.schedule import stream
 from decent.tasks.classification import DEBIAN, find_data_file, read_idx
 from decent.worker.slots import Array
@@ -95,7 +95,7 @@ class Party:
             nn.Linear(84, CLASSES),
         )
         self.vector = to_vector(self.model)
-        bind(self.model, self.vector)
+        bind_to_vector(self.model, self.vector)
         self.optimizer = OPTIMIZERS[run.optimizer](
             self.model.parameters(), run.lr, weight_decay=1e-5, fused=True
         )

@@ -25,7 +25,7 @@ from decent import merge
 from decent.dev.reproduce import Progress, style
 from decent.merge.joint import Joint, merge_vectors
 from decent.merge_files import data_merge
-from decent.model.vector import learnable
+from decent.model.vector import learnable_parameters
 from decent.simulation.ideal.run import IdealRun
 from decent.topology import one_peer_exponential
 
@@ -129,7 +129,9 @@ def _regmean(run: IdealRun) -> Rows:
     """Return the merge by RegMean."""
     replicas = _replicas(run)
     grams = [data_merge.gram_matrices(model, batches, run.task.loss) for model, batches in replicas]
-    merged = data_merge.regression_mean([learnable(model) for model, _ in replicas], grams)
+    merged = data_merge.regression_mean(
+        [learnable_parameters(model) for model, _ in replicas], grams
+    )
     return torch.cat([each.detach().reshape(-1) for each in merged.values()]).numpy()
 
 

@@ -203,7 +203,7 @@ def sparse_pairs(run: Run) -> Result:
     learners = run.learners()
     public = np.stack([each.vector for each in learners])
     far = round(math.sqrt(run.workers))
-    share = sparse.share_for(0.9 * run.bits / 4)
+    share = sparse.density_for_bits(0.9 * run.bits / 4)
     for _ in range(run.steps):
         around = sum(np.roll(public, by, axis=0) for by in (1, -1, far, -far)) / 4
         for learner, own, target in zip(learners, public, around, strict=True):

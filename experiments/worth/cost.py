@@ -41,7 +41,7 @@ def measure(bits: float) -> dict[str, float]:
 
     def encode(piece: int) -> None:
         difference, _ = common.difference(piece)
-        encoded[piece] = sparse.encode(difference, sparse.share_for(bits), UNIT)
+        encoded[piece] = sparse.encode(difference, sparse.density_for_bits(bits), UNIT)
 
     def apply(piece: int) -> None:
         _, layers, payload = encoded[piece]

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from decent.learning.optimizer import Muon
-from decent.model.vector import bind, to_vector
+from decent.model.vector import bind_to_vector, to_vector
 from decent.schedule import stream
 from decent.tasks.classification import FashionMNIST
 from decent.tasks.gpt import GPT
@@ -67,7 +67,7 @@ class Learner:
         self.problem = problem
         self.model = problem.model()
         self.vector = to_vector(self.model)
-        bind(self.model, self.vector)
+        bind_to_vector(self.model, self.vector)
         self.optimizer = problem.optimizer(self.model, lr)
         self.done = 0
         self._lr = lr

@@ -223,9 +223,9 @@ def test_a_command_may_start_its_script_through_a_launcher(project: Project, lau
 
 
 PART_FROM = """
-from decent.runtime.attached.parts import Parts
-claim = Parts.claim
-Parts.claim = lambda self, weight, step=None: claim(self, weight, {step})
+from decent.runtime.attached.parts import BatchSplitter
+claim = BatchSplitter.announce_share
+BatchSplitter.announce_share = lambda self, weight, step=None: claim(self, weight, {step})
 """
 FRIENDS = {
     "takes a part": PLAIN,

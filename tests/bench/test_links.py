@@ -19,13 +19,13 @@ from decent.topology import Link, family, load
 
 SSH = """
 import os, sys
-from decent.dev.testbed.hosts import on_host
+from decent.dev.testbed.hosts import command_on_host
 
 if sys.argv[1] == "-G":
     print("hostname", os.environ[sys.argv[2]].split()[1])
 else:
     host, command = sys.argv[-2:]
-    command = on_host(os.environ[host].split()[0], ["sh", "-c", command])
+    command = command_on_host(os.environ[host].split()[0], ["sh", "-c", command])
     os.execvp(command[0], command)
 """
 

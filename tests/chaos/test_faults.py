@@ -11,7 +11,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent.dev.chaos import faults as f
-from decent.dev.chaos.faults import KINDS, Fault, FaultSettings, Kind, parse_kinds, plan_faults
+from decent.dev.chaos.faults import (
+    KINDS,
+    FaultSettings,
+    Kind,
+    PlannedFault,
+    parse_kinds,
+    plan_faults,
+)
 from decent.errors import ConfigError
 from decent.testing import graphs
 from decent.topology import Topology, family
@@ -30,12 +37,12 @@ def plan(
     duration_s: float,
     topology: Topology,
     dead_s: float = DEAD_S,
-) -> list[Fault]:
+) -> list[PlannedFault]:
     settings = FaultSettings(tuple(kinds), rate, duration_s, tail_s=0.0)
     return plan_faults(seed, settings, topology, dead_s=dead_s)
 
 
-def survivors(topology: Topology, faults: Sequence[Fault]) -> list[int]:
+def survivors(topology: Topology, faults: Sequence[PlannedFault]) -> list[int]:
     killed = {fault.worker for fault in faults if fault.kind == "kill"}
     return [worker for worker in range(topology.n) if worker not in killed]
 
@@ -71,7 +78,7 @@ def test_at_least_two_thirds_survive_and_are_connected(
             killed.add(fault.worker)
 
 
-def silences(edge: tuple[int, int], faults: Sequence[Fault]) -> list[float]:
+def silences(edge: tuple[int, int], faults: Sequence[PlannedFault]) -> list[float]:
     """Return the seconds for which an edge is silent. Pauses too short for a heartbeat count."""
     lengths_s: list[float] = []
     start_s = math.nan

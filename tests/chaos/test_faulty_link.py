@@ -8,14 +8,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.dev.chaos.faults import KINDS, Fault, Kind
+from decent.dev.chaos.faults import KINDS, Kind, PlannedFault
 from decent.dev.chaos.faulty_link import MAX_HELD_S, MAX_WAITING, FaultyLink, Frames
 
 EDGE_KINDS = [kind for kind in KINDS if kind not in ("kill", "pause")]
 
 
-def fault(kind: Kind, span_s: float, amount: float = 0.0, index: int = 0, **more: str) -> Fault:
-    return Fault(index, 0.0, kind, edge=(0, 1), span_s=span_s, amount=amount, **more)
+def fault(
+    kind: Kind, span_s: float, amount: float = 0.0, index: int = 0, **more: str
+) -> PlannedFault:
+    return PlannedFault(index, 0.0, kind, edge=(0, 1), span_s=span_s, amount=amount, **more)
 
 
 def message(number: int) -> Frames:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from decent import config as configs
 from decent.compat import add_format_number
 from decent.config import Config
-from decent.dev.chaos import FaultSettings, plan, prepare, run_chaos
+from decent.dev.chaos import FaultSettings, chaos_config, faults_for_run, run_chaos
 from decent.dev.chaos.faults import KINDS, RARE, SILENCING
 from decent.dev.chaos.run import undisturbed_loss
 from decent.dev.chaos.verdict import NOT_FINITE
@@ -72,7 +72,7 @@ def test_a_run_survives_faults_of_links_and_processes(
 ) -> None:
     kinds = tuple(kind for kind in KINDS if kind not in RARE)
     settings = FaultSettings(kinds, rate=6.0, duration_s=5.0, tail_s=2.0)
-    prepared = prepare(config("seed=7", f"averaging={averaging}"), settings)
+    prepared = chaos_config(config("seed=7", f"averaging={averaging}"), settings)
     found = run_chaos(prepared, settings, tmp_path, on_status=watcher)
     assert found["ok"], found["findings"]
     assert len(found["killed"]) == 1
@@ -81,7 +81,7 @@ def test_a_run_survives_faults_of_links_and_processes(
     assert found["means"] if averaging == "all" else found["exchanges"]["completed"]
     assert found["faults"]["kinds"].keys() == {*kinds}
     assert add_format_number(found) == json.loads((tmp_path / "chaos.json").read_text())
-    planned = plan(prepared, settings)
+    planned = faults_for_run(prepared, settings)
     assert found["faults"]["injected"] + found["faults"]["missed"] == len(planned)
     injected = faults_of(tmp_path)
     assert len(injected) == found["faults"]["injected"] >= 20
@@ -101,7 +101,7 @@ def test_a_run_survives_faults_of_links_and_processes(
 def test_means_survive_nan_and_huge_updates(tmp_path: Path, watcher: Watcher) -> None:
     """So short a run has a noisy loss. One huge update that counts multiplies it by thousands."""
     settings = FaultSettings(rate=1.5, duration_s=15.0, tail_s=1.0)
-    prepared = prepare(config("seed=44", "workers=5", "simulation.step_s=0.05"), settings)
+    prepared = chaos_config(config("seed=44", "workers=5", "simulation.step_s=0.05"), settings)
     found = run_chaos(prepared, settings, tmp_path, loss_within=1.0, on_status=watcher)
     assert found["ok"], found["findings"]
     assert found["averaging"] == "all"
@@ -114,23 +114,29 @@ def test_means_survive_nan_and_huge_updates(tmp_path: Path, watcher: Watcher) ->
 
 
 def test_the_undisturbed_run_trains_the_same_task() -> None:
-    prepared = prepare(config("task.hidden=8"), FaultSettings(duration_s=2.0))
+    prepared = chaos_config(config("task.hidden=8"), FaultSettings(duration_s=2.0))
     plain = config("task.hidden=8", "steps=20")
     assert undisturbed_loss(prepared) == simulate(plain)["merged"]["loss"]
 
 
 def test_the_faults_follow_from_the_seed_of_the_run() -> None:
-    one, other = (prepare(config(f"seed={seed}"), FaultSettings()) for seed in (3, 4))
-    assert plan(one, FaultSettings()) == plan(one, FaultSettings()) != plan(other, FaultSettings())
-    assert plan(one, FaultSettings()) == plan(replace(one, steps=7), FaultSettings())
+    one, other = (chaos_config(config(f"seed={seed}"), FaultSettings()) for seed in (3, 4))
+    assert (
+        faults_for_run(one, FaultSettings())
+        == faults_for_run(one, FaultSettings())
+        != faults_for_run(other, FaultSettings())
+    )
+    assert faults_for_run(one, FaultSettings()) == faults_for_run(
+        replace(one, steps=7), FaultSettings()
+    )
 
 
 def test_the_configuration_is_prepared() -> None:
-    made = prepare(config("task.hidden=8"), FaultSettings(duration_s=3.0))
+    made = chaos_config(config("task.hidden=8"), FaultSettings(duration_s=3.0))
     assert made.steps == 30
     assert made.runtime.ledger is True
     assert not made.runtime.shared_memory
-    assert prepare(made, FaultSettings(duration_s=3.0)) == made
+    assert chaos_config(made, FaultSettings(duration_s=3.0)) == made
 
 
 @pytest.mark.parametrize(
@@ -144,7 +150,7 @@ def test_the_configuration_is_prepared() -> None:
 def test_runs_that_cannot_have_a_proxy_are_refused(settings: list[str], words: str) -> None:
     given = configs.load(None, ["workers=4", *settings])
     with pytest.raises(ConfigError, match=words):
-        prepare(given, FaultSettings())
+        chaos_config(given, FaultSettings())
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from decent.dev.chaos.faults import Fault
-from decent.dev.chaos.render import headline
-from decent.dev.chaos.verdict import LossLimit, judge
+from decent.dev.chaos.faults import PlannedFault
+from decent.dev.chaos.render import describe_verdict
+from decent.dev.chaos.verdict import LossLimit, judge_run
 from decent.dynamics import Gossip
 from decent.schedule import Poisson
 from decent.testing import cluster, kill
@@ -29,7 +29,7 @@ def no_step(worker: Worker) -> None:
     pass
 
 
-def injector(*killed: int, injected: Sequence[Fault] = ()) -> Any:
+def injector(*killed: int, injected: Sequence[PlannedFault] = ()) -> Any:
     """Return a stand-in for the injector that has killed these workers."""
     return SimpleNamespace(killed=[*killed], injected=injected, missed=[], links={})
 
@@ -55,20 +55,20 @@ def run(folder: Path, *killed: int) -> dict[str, Any]:
 
 
 def test_a_run_in_order_passes(tmp_path: Path) -> None:
-    found = judge(tmp_path, N, injector(2), run(tmp_path, 2))
+    found = judge_run(tmp_path, N, injector(2), run(tmp_path, 2))
     assert found["ok"], found["findings"]
     assert found["survivors"] == found["merged_among"] == [0, 1, 3]
-    assert "all survivors were merged" in headline(found)
+    assert "all survivors were merged" in describe_verdict(found)
 
 
 def findings(found: dict[str, Any]) -> str:
     assert not found["ok"]
-    assert headline(found).startswith("failed")
+    assert describe_verdict(found).startswith("failed")
     return " · ".join(found["findings"])
 
 
 def test_a_worker_that_ended_without_a_fault(tmp_path: Path) -> None:
-    text = findings(judge(tmp_path, N, injector(), run(tmp_path, 2)))
+    text = findings(judge_run(tmp_path, N, injector(), run(tmp_path, 2)))
     assert "worker 2 ended after 8.0 s, but no fault had killed it: gone" in text
     assert "worker 2 survived, but its ledger is incomplete" in text
 
@@ -91,8 +91,8 @@ def test_each_end_of_a_worker_needs_a_fault_that_explains_it(
     outcome = run(tmp_path, 2)
     *restarts, death = ({"worker": 2, "at_s": 8.0, "what": what} for what in ends)
     outcome |= {"restarts": restarts, "faults": [death]}
-    injected = [Fault(0, 0.0, kind, worker=2) for kind in kinds]
-    found = judge(tmp_path, N, injector(injected=injected), outcome)
+    injected = [PlannedFault(0, 0.0, kind, worker=2) for kind in kinds]
+    found = judge_run(tmp_path, N, injector(injected=injected), outcome)
     assert found["ok"] == explained, found["findings"]
 
 
@@ -110,24 +110,24 @@ def test_the_loss_is_compared_with_that_of_an_undisturbed_run(
     tmp_path: Path, loss: float | None, finding: str
 ) -> None:
     outcome = run(tmp_path) | {"merged": {"loss": loss}}
-    found = judge(tmp_path, N, injector(), outcome, limit=LossLimit(2.0, 0.05))
+    found = judge_run(tmp_path, N, injector(), outcome, limit=LossLimit(2.0, 0.05))
     assert found["ok"] == (not finding)
     assert finding in " ".join(found["findings"])
 
 
 def test_a_hang(tmp_path: Path) -> None:
-    assert "hang: x" in findings(judge(tmp_path, N, injector(2), run(tmp_path, 2), "hang: x"))
+    assert "hang: x" in findings(judge_run(tmp_path, N, injector(2), run(tmp_path, 2), "hang: x"))
 
 
 def test_a_missing_ledger(tmp_path: Path) -> None:
-    assert "no ledger" in findings(judge(tmp_path, N, injector(), {}, "hang"))
+    assert "no ledger" in findings(judge_run(tmp_path, N, injector(), {}, "hang"))
 
 
 @pytest.mark.parametrize("among", [[0, 1], []])
 def test_survivors_that_were_not_merged_with_all_others(tmp_path: Path, among: list[int]) -> None:
     outcome = run(tmp_path, 2)
     outcome["results"][0]["merged_among"] = among
-    text = findings(judge(tmp_path, N, injector(2), outcome))
+    text = findings(judge_run(tmp_path, N, injector(2), outcome))
     assert "the merged model of worker 0 is without worker" in text
     assert "the survivors have different merged models" in text
 
@@ -141,4 +141,4 @@ def test_a_ledger_that_does_not_balance(tmp_path: Path) -> None:
         lost = event["event"] == "exchange" and event["peer"] == 0 and not gone
         (gone if lost else kept).append(line)
     ledger.write_text("\n".join(kept) + "\n")
-    assert "edge 0–1" in findings(judge(tmp_path, N, injector(2), outcome))
+    assert "edge 0–1" in findings(judge_run(tmp_path, N, injector(2), outcome))

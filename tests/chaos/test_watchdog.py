@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from decent.dev.chaos.watchdog import Hang, Watchdog, describe_unfinished
+from decent.dev.chaos.watchdog import RunStalled, Watchdog, describe_unfinished
 
 
 def status(worker: int, state: str, step: int = 0) -> dict[str, Any]:
@@ -28,7 +28,7 @@ def test_workers_that_make_steps_do_not_hang() -> None:
 
 def test_a_worker_that_makes_no_step_hangs() -> None:
     watchdog = Watchdog(10.0, 1000.0)
-    with pytest.raises(Hang, match="worker 1 has made no step for 11 s"):
+    with pytest.raises(RunStalled, match="worker 1 has made no step for 11 s"):
         watch(watchdog, lambda s: [status(0, "training", s), status(1, "training", 7)])
 
 
@@ -39,7 +39,7 @@ def test_a_worker_may_wait_for_others_at_the_merge() -> None:
 
 def test_a_merge_without_progress_hangs() -> None:
     watchdog = Watchdog(10.0, 1000.0)
-    with pytest.raises(Hang, match="no worker has made progress"):
+    with pytest.raises(RunStalled, match="no worker has made progress"):
         watch(
             watchdog,
             lambda s: [status(0, "merging", 9), status(1, "merging", 9), status(2, "dead")],
@@ -53,7 +53,7 @@ def test_workers_that_have_ended_do_not_hang() -> None:
 
 def test_a_run_that_takes_too_long_hangs() -> None:
     watchdog = Watchdog(10.0, 50.0)
-    with pytest.raises(Hang, match="not ended after 51 s"):
+    with pytest.raises(RunStalled, match="not ended after 51 s"):
         watch(watchdog, lambda s: [status(0, "training", s)])
 
 

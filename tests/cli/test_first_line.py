@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 
 from decent import execution, observe
-from decent.cli.run import Title
+from decent.cli.run import RunTitle
 from decent.files.records import MethodNames
 from decent.inputs.script import Script
 
@@ -38,11 +38,11 @@ BY_DEFAULT = "8 workers (graph: complete) · averaging over all workers (continu
 CHOSEN = "8 workers (graph: line) · averaging in pairs (gossip, poisson)"
 
 
-def title_in_a_log(script: Script) -> tuple[Title, io.StringIO]:
+def title_in_a_log(script: Script) -> tuple[RunTitle, io.StringIO]:
     plan = execution.make_plan(None, [], script)
     log = io.StringIO()
     console = Console(file=log, force_terminal=False)
-    return Title(plan, observe.View(console, plan.title), console), log
+    return RunTitle(plan, observe.LiveView(console, plan.title), console), log
 
 
 def test_the_line_of_a_task_is_printed_at_once() -> None:

@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 from decent import config as configs
 from decent.cli import main
 from decent.errors import ConfigError
-from decent.files.text_files import printable
-from decent.launcher.agreement import Terms
+from decent.files.text_files import make_printable
+from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import join
-from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.invited import Participant
 
-CODE = str(Code(("10.0.0.1:29400",), "run", "secret"))
+CODE = str(InvitationCode(("10.0.0.1:29400",), "run", "secret"))
 TEXT = "import decent, helper\n# \x1b[2Jprint('hidden')\n" + "x = 1\n" * 20
 
 
@@ -34,7 +34,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mock:
     (tmp_path / "helper.py").write_text("second = 'file'")
     words = ["--epochs", "3"]
     config = configs.load({"workers": 3, "script": {"file": str(script), "arguments": words}})
-    found = join.FoundRun(Terms.of(config, [0]), Offer.of(config))
+    found = join.FoundRun(LaunchSettings.of(config, [0]), OfferedRun.of(config))
     launch = Mock(side_effect=ConfigError("no place"))
     monkeypatch.setattr(Participant, "launch", launch)
     monkeypatch.setattr(join, "find_run", lambda *_: found)
@@ -78,7 +78,7 @@ def test_the_user_is_asked(
 
 @given(st.text())
 def test_shown_lines_cannot_control_the_terminal(text: str) -> None:
-    assert all(each.isprintable() or each == "\t" for each in printable(text))
+    assert all(each.isprintable() or each == "\t" for each in make_printable(text))
 
 
 @pytest.mark.parametrize("words", [[], ["--", "--data", "photos"], ["--", CODE]])

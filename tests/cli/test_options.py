@@ -10,13 +10,13 @@ import msgspec
 import pytest
 
 from decent.cli import main, options
-from decent.cli.declarations import settings
+from decent.cli.declarations import all_settings
 from decent.cli.dev.chaos import chaos
 from decent.config import Config, Optimizer, load
 from decent.errors import ConfigError
 from decent.experts.model.settings import Settings
 
-EVERY = [(root, key) for root in ("Config", "Settings") for key in settings(root)]
+EVERY = [(root, key) for root in ("Config", "Settings") for key in all_settings(root)]
 
 
 def flat(tables: dict[str, Any]) -> dict[str, Any]:
@@ -41,13 +41,13 @@ def test_declarations_are_what_the_configuration_has(kind: type[Config | Setting
     named = {key.removesuffix(".name") for key in expected if key.endswith(".name")}
     for table in named:
         expected.pop(f"{table}.options")
-    assert {key: setting.default for key, setting in settings(root).items()} == expected
+    assert {key: setting.default for key, setting in all_settings(root).items()} == expected
 
 
 @pytest.mark.parametrize(("root", "key"), EVERY)
 def test_a_description_is_complete(root: str, key: str) -> None:
     """It consists of sentences, and names each value that can be chosen."""
-    setting = settings(root)[key]
+    setting = all_settings(root)[key]
     assert re.match(r'[A-Z"].{8,}\.$', setting.description)
     choices = re.findall(r"'(\w+)'", setting.type)
     assert [each for each in choices if f'"{each}"' not in setting.description] == []
@@ -65,7 +65,7 @@ def option(key: str) -> click.Option:
 @pytest.mark.parametrize("key", options.KEYS)
 def test_an_option_has_the_description_of_its_key(key: str) -> None:
     help = option(key).help or ""
-    assert help.startswith(settings()[key].description)
+    assert help.startswith(all_settings()[key].description)
     assert key in help
 
 

@@ -22,12 +22,12 @@ from decent import config as configs
 from decent.config import Config
 from decent.errors import InputError, UntrustedCode
 from decent.experts.folder import store
-from decent.experts.folder.store import Record
+from decent.experts.folder.store import NetworkRecord
 from decent.experts.model import networks
 from decent.files import digests
 from decent.files.writing import write_json
 from decent.inputs import toml, trust
-from decent.launcher.resume import Run, folder_identity
+from decent.launcher.resume import RunRecord, folder_identity
 from decent.runtime.shared import checkpoint_files
 
 CANARY = "canary_of_folders"
@@ -142,7 +142,7 @@ def test_ensembles_run_no_untrusted_code(
 
 def test_custom_networks_need_trust(tmp_path: Path, canary: Callable[[], bool]) -> None:
     name, folder = f"{tmp_path / CANARY}.py:Thing", tmp_path / "expert_0"
-    store.save(folder, nn.Linear(6, 6), Record(network=name, shape=(6,)))
+    store.save(folder, nn.Linear(6, 6), NetworkRecord(network=name, shape=(6,)))
     with pytest.raises(UntrustedCode, match=r"would run .*canary.*--trust .*:Thing"):
         store.load(folder)
     assert not canary()
@@ -157,7 +157,7 @@ def test_code_that_this_process_has_imported_by_name_is_trusted(
     name, folder = f"{tmp_path / CANARY}.py:Thing", tmp_path / "expert_0"
     module = networks.build_network(name, (6,))
     assert canary()
-    store.save(folder, module, Record(network=name, shape=(6,)))
+    store.save(folder, module, NetworkRecord(network=name, shape=(6,)))
     assert torch.equal(store.load(folder)[0].weight, module.weight)
 
 
@@ -175,7 +175,7 @@ def begun(folder: Path, *settings: str) -> Config:
         config = configs.from_dict({"workers": 2, "script": {"file": "x.py", "arguments": ["-f"]}})
     folder.mkdir()
     configs.write_config(config, folder)
-    Run(id="ab", workers=2, location=PLACE).write(folder)
+    RunRecord(id="ab", workers=2, location=PLACE).write(folder)
     for me in range(2):
         home = folder / "workers" / str(me) / "checkpoints"
         tree = {"me": me, "since": 0, "cut": 1, "s": 1.0, "files": {"trace": 0, "books": 0}}
@@ -221,7 +221,7 @@ def test_code_of_the_current_configuration_needs_no_flag(
 ) -> None:
     folder = tmp_path / "run"
     config = begun(folder)
-    Run(id="ab", workers=2, location=folder_identity(folder)).write(folder)
+    RunRecord(id="ab", workers=2, location=folder_identity(folder)).write(folder)
     name = f"{tmp_path / CANARY}.py:Thing"
     (folder / "config.toml").write_text(config.to_toml().replace('"digits"', f'"{name}"'))
     from decent.launcher import prepare_resume

@@ -34,6 +34,6 @@ def ensemble(
         with torch.no_grad():
             for parameter in module.parameters():
                 parameter.normal_(0, 0.2)
-        record = store.Record(network, shape, classes, outputs, options)
+        record = store.NetworkRecord(network, shape, classes, outputs, options)
         store.save(folder / name, module, record)
     return folder

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from decent.experts.encoding import texts
-from decent.experts.model.captions import Encoded, Sizes
+from decent.experts.model.captions import EmbeddingSizes, EncodedCaptions
 
 WORDS = ["[PAD]", "[UNK]", "[EOS]", "a", "red", "blue", "shoe"]
 SPECIAL = {"pad_token": "[PAD]", "unk_token": "[UNK]", "eos_token": "[EOS]"}
@@ -85,18 +85,18 @@ class Fake(texts.Encoder):
     """FAKE: a text encoder that is there at once. A word's token follows from its length, and the
     pooled vector from the length of the text."""
 
-    sizes = Sizes(tokens=3, width=4, pooled=8)
+    sizes = EmbeddingSizes(tokens=3, width=4, pooled=8)
 
     def __init__(self, path: str = "", device: str | None = None) -> None:
         assert not path or Path(path).is_dir()
         self.asked: list[str] = []
 
-    def encode(self, given: Sequence[str]) -> Encoded:
+    def encode(self, given: Sequence[str]) -> EncodedCaptions:
         self.asked += given
         words = [torch.tensor([[float(len(word))] for word in text.split()]) for text in given]
         lengths = torch.tensor([[float(len(text))] for text in given])
         tokens = [(own * torch.arange(1, 5)).cos() for own in words]
-        return Encoded(tokens, (lengths * torch.arange(1, 9)).sin())
+        return EncodedCaptions(tokens, (lengths * torch.arange(1, 9)).sin())
 
     def save(self, folder: Path) -> str:
         folder.mkdir(exist_ok=True)

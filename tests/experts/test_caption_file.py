@@ -15,10 +15,10 @@ from decent.experts.data import cache
 from decent.experts.data.decoding import ignore_message
 from decent.experts.encoding import caption_file
 from decent.experts.encoding.caption_file import (
-    Captions,
+    CaptionEmbeddings,
     CaptionsRecord,
-    remark_long_captions,
     split_captions,
+    warn_of_long_captions,
     write_captions,
 )
 from experts.encoders import Fake
@@ -43,7 +43,7 @@ def test_each_sample_has_its_caption(
     write(folder, texts, encoder, as_bytes)
     distinct = {caption for text in texts for caption in split_captions(text)}
     assert sorted(encoder.asked) == sorted(distinct - {""})
-    found = Captions(folder, "encoder")
+    found = CaptionEmbeddings(folder, "encoder")
     assert found.sizes == (max(1, *(len(each.split()) for each in distinct)), 4, 8)
     encoder.sizes = found.sizes
     expected = encoder([split_captions(text)[0] for text in texts])
@@ -55,7 +55,7 @@ def test_each_sample_has_its_caption(
 def test_one_of_several_captions_is_drawn(tmp_path: Path) -> None:
     encoder = Fake()
     write(tmp_path, ["one\n\n three \n", "three"], encoder)
-    found = Captions(tmp_path, "encoder")
+    found = CaptionEmbeddings(tmp_path, "encoder")
     one, three = Fake()(["one", "three"])[:, :2]
     torch.manual_seed(0)
     drawn = found.read(np.zeros(200, np.int64), draw=True)
@@ -82,13 +82,13 @@ def test_interrupted_encoding_continues(tmp_path: Path, monkeypatch: pytest.Monk
     with pytest.raises(KeyboardInterrupt):
         write(tmp_path, texts, first)
     with pytest.raises(TaskError):
-        Captions(tmp_path, "encoder")
+        CaptionEmbeddings(tmp_path, "encoder")
     second = Fake()
     write(tmp_path, texts, second)
     assert first.asked + second.asked == whole.asked
     rows = np.arange(100)
-    expected = Captions(tmp_path / "whole", "encoder").read(rows)
-    assert torch.equal(Captions(tmp_path, "encoder").read(rows), expected)
+    expected = CaptionEmbeddings(tmp_path / "whole", "encoder").read(rows)
+    assert torch.equal(CaptionEmbeddings(tmp_path, "encoder").read(rows), expected)
     third = Fake()
     write(tmp_path, texts, third)
     assert third.asked == []
@@ -101,7 +101,7 @@ def test_captions_of_other_data_are_encoded_again(tmp_path: Path) -> None:
     write_captions(tmp_path, np.array(["two"]), other.encode, record, ignore_message)
     assert other.asked == ["two"]
     with pytest.raises(TaskError):
-        Captions(tmp_path, "another encoder")
+        CaptionEmbeddings(tmp_path, "another encoder")
 
 
 def test_files_have_equal_captions_once(tmp_path: Path) -> None:
@@ -124,6 +124,6 @@ def test_files_have_equal_captions_once(tmp_path: Path) -> None:
 )
 def test_long_captions_are_remarked(lengths: list[int], said: list[str]) -> None:
     remarks = list[str]()
-    remark_long_captions(np.array(lengths), 99, lambda text, lasting: remarks.append(text))
+    warn_of_long_captions(np.array(lengths), 99, lambda text, lasting: remarks.append(text))
     assert len(remarks) == len(said)
     assert all(part in remark for part, remark in zip(said, remarks, strict=True))

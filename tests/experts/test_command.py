@@ -26,7 +26,9 @@ def test_an_ensemble_is_partitioned_shown_and_trained(tmp_path: Path) -> None:
         "manifest.json", "partition.safetensors", "settings.toml",
     }  # fmt: skip
     module = networks.build_network("mlp", (6,), width=4)
-    record = store.Record(network="mlp", shape=(6,), options={"width": 4}, steps=1234, loss=0.25)
+    record = store.NetworkRecord(
+        network="mlp", shape=(6,), options={"width": 4}, steps=1234, loss=0.25
+    )
     digest = store.save(out / "expert_1", module, record).digest
     shown = decent("experts", "show", out).stdout
     assert "1,234" in shown

@@ -61,7 +61,7 @@ def test_a_transformer_is_stored_and_loaded(
     assert answer.shape == x.shape
     torch.testing.assert_close(expert(x[3:4], t[3:4]), answer[3:4], atol=1e-5, rtol=1e-4)
     assert not torch.allclose(expert(x, t), answer)
-    record = store.Record(
+    record = store.NetworkRecord(
         network="diffusers", shape=(4, 8, 8), classes=3, options={"model": model, "config": config}
     )
     store.save(tmp_path / "expert_0", expert, record)

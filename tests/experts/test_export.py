@@ -20,7 +20,7 @@ from safetensors.torch import load_file, save_file
 
 from decent.experts import open_pipeline, sample
 from decent.experts.export import merge_adapters
-from decent.experts.export.source import in_one_file
+from decent.experts.export.source import bundle_source
 from decent.experts.folder import store
 from decent.experts.model import networks
 from decent.experts.model.flow import Prediction
@@ -125,7 +125,7 @@ def test_exported_ensembles_give_the_same_samples_without_decent(
 
 
 def test_the_exported_code_does_not_import_decent() -> None:
-    text = in_one_file("decent.experts.export.mixture", networks.BUILT_IN.values())
+    text = bundle_source("decent.experts.export.mixture", networks.BUILT_IN.values())
     body = ast.parse(text).body
     names = [node.name for node in body if isinstance(node, ast.ClassDef | ast.FunctionDef)]
     assert len(names) == len({*names}) > 30

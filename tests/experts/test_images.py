@@ -319,4 +319,4 @@ def test_the_commands_of_the_documentation_work(here: Path) -> None:
     [(" a shoe ", ["a shoe"]), (["a shoe", "red\nshoe "], ["a shoe", "red shoe"]), (None, [])],
 )
 def test_a_table_may_have_several_captions_for_an_image(value: Any, lines: list[str]) -> None:
-    assert metadata.caption(value).splitlines() == lines
+    assert metadata.cell_as_caption(value).splitlines() == lines

@@ -61,7 +61,7 @@ def digests(folder: Path) -> dict[str, str]:
     return {name: record.digest for name, record in store.trained_networks(folder, 3).items()}
 
 
-def alone(folder: Path, name: str, **options: int) -> store.Record:
+def alone(folder: Path, name: str, **options: int) -> store.NetworkRecord:
     """Trained in this process."""
     config = task.training_config(folder, name, **options)
     trainer = Trainer.of(config, 0, 1)

@@ -7,13 +7,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.errors import TaskError
-from decent.experts.data.layout import describe
+from decent.experts.data.layout import annotate_images
 
 NAMES = st.text("abcxyz", min_size=1, max_size=4).map(lambda name: f"class-{name}")
 
 
 def labels(*paths: str, shards: bool = False) -> dict[str, tuple[str, bool]]:
-    found = describe(paths, {}, shards)
+    found = annotate_images(paths, {}, shards)
     return {each.path: (each.label, each.test) for each in found.images}
 
 
@@ -72,7 +72,7 @@ def test_files_of_systems_and_masks_are_no_images() -> None:
 
 
 def test_ignored_files_are_counted_by_kind() -> None:
-    found = describe(["1.jpg", "a.json", "b.json", "old.tar"], {})
+    found = annotate_images(["1.jpg", "a.json", "b.json", "old.tar"], {})
     assert ["2 .json" in remark and "1 .tar" in remark for remark in found.remarks] == [True]
 
 
@@ -104,22 +104,22 @@ def test_shards_tell_the_part() -> None:
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_captions(name: str, content: str, caption: str, encoding: str) -> None:
-    found = describe(["a/1.jpg", name], {name: content.encode(encoding)})
+    found = annotate_images(["a/1.jpg", name], {name: content.encode(encoding)})
     assert [each.text for each in found.images] == [caption]
     assert found.remarks == ([] if caption else ["ignored these columns of the metadata: objects"])
 
 
 def test_labels_in_files_come_before_folders() -> None:
     texts = {"a/1.cls": b"3", "metadata.jsonl": b'{"file_name": "b/2.jpg", "label": 10}'}
-    found = describe(["a/1.jpg", "b/2.jpg", *texts], texts)
+    found = annotate_images(["a/1.jpg", "b/2.jpg", *texts], texts)
     assert [each.label for each in found.images] == ["3", "10"]
 
 
 def test_metadata_must_be_readable_and_images_there() -> None:
     with pytest.raises(TaskError, match=r"metadata\.jsonl"):
-        describe(["1.jpg", "metadata.jsonl"], {"metadata.jsonl": b'{"text": "a shoe"}'})
+        annotate_images(["1.jpg", "metadata.jsonl"], {"metadata.jsonl": b'{"text": "a shoe"}'})
     gone = {"metadata.jsonl": b'{"file_name": "gone.jpg", "text": "a shoe"}'}
-    assert "gone.jpg" in " ".join(describe(["1.jpg", *gone], gone).remarks)
+    assert "gone.jpg" in " ".join(annotate_images(["1.jpg", *gone], gone).remarks)
 
 
 @pytest.mark.parametrize(
@@ -146,6 +146,6 @@ def test_captions_have_many_columns_and_others_are_named(column: str, file: str)
         "metadata.jsonl": f'{{"{file}": "1.jpg", "{column}": "a shoe", "owner": "me"}}',
     }
     for name, content in tables.items():
-        found = describe(["1.jpg", name], {name: content.encode()})
+        found = annotate_images(["1.jpg", name], {name: content.encode()})
         assert found.images[0].text == "a shoe"
         assert found.remarks == ["ignored these columns of the metadata: owner"]

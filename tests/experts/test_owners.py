@@ -25,16 +25,16 @@ from decent.cli import main
 from decent.errors import ConfigError, InputWarning, ModelError
 from decent.experts.model.strategy import Trajectories
 from decent.experts.owners import adapters, ensemble, unfinished
-from decent.experts.owners.base import Base, Size, join_inputs
-from decent.experts.owners.learning import Lesson, learn
+from decent.experts.owners.base import BasePipeline, PictureSize, join_inputs
+from decent.experts.owners.learning import LoraTrainingOptions, train_lora_expert
 from decent.experts.owners.mixture import Mixture, adapter_name
 from decent.experts.owners.pictures import bucket_sizes, nearest_size, read_pictures
 from decent.system import files
 from experts import small_pipelines
 
 KINDS = [*small_pipelines.MAKERS]
-SIZE = Size(16, 16)
-QUICK = ensemble.RouterLesson(examples=4, drawing_steps=2, steps=3)
+SIZE = PictureSize(16, 16)
+QUICK = ensemble.RouterTrainingOptions(examples=4, drawing_steps=2, steps=3)
 Saved = Callable[[str], str]
 
 
@@ -75,7 +75,7 @@ def by_diffusers(pipeline: Any, **options: Any) -> torch.Tensor:
 
 
 def by_decent(folder: str, base: str, how: str = "full") -> torch.Tensor:
-    mixture = ensemble.open_mixture(Path(folder), Base(base))
+    mixture = ensemble.open_mixture(Path(folder), BasePipeline(base))
     denoise = mixture.denoiser(Trajectories.of(0, range(2)), how)
     generator = torch.Generator().manual_seed(5)
     return mixture.base.draw(denoise, 2, "a cat", SIZE, steps=3, generator=generator)
@@ -88,12 +88,14 @@ def assert_alike(one: torch.Tensor, other: torch.Tensor) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_before_any_training_experts_draw_what_the_pipeline_draws(saved: Saved, kind: str) -> None:
     for name in ("anna", "ben"):
-        base = Base(saved(kind))
-        adapters.add_new(base, 2)
-        adapters.save_trained(base, Path(name), adapters.Card(base.name, base.fingerprint))
-    base = Base(saved(kind))
+        base = BasePipeline(saved(kind))
+        adapters.add_new_adapter(base, 2)
+        adapters.save_trained_adapter(
+            base, Path(name), adapters.ExpertCard(base.name, base.fingerprint)
+        )
+    base = BasePipeline(saved(kind))
     base.pipeline.default_sample_size = 8 if base.has_text else None  # Flux would draw 256 pixels
-    ensemble.combine(Path("both"), base, [Path("anna"), Path("ben")], lesson=QUICK)
+    ensemble.combine_experts(Path("both"), base, [Path("anna"), Path("ben")], lesson=QUICK)
     expected = by_diffusers(small_pipelines.make(kind))
     for how in ("full", "sample:1"):
         assert_alike(by_decent("both", saved(kind), how), expected)
@@ -104,7 +106,7 @@ def test_a_denoiser_that_meets_the_targets_of_training_draws_the_picture(
     saved: Saved, kind: str
 ) -> None:
     """So noise, timesteps, targets and the scale of latents are those of the pipeline."""
-    base = Base(saved(kind))
+    base = BasePipeline(saved(kind))
     picture = torch.rand(1, 3, 16, 16) - 0.5
     latent = base.encode(picture)
 
@@ -127,8 +129,10 @@ def test_a_denoiser_that_meets_the_targets_of_training_draws_the_picture(
 def test_diffusers_loads_an_expert_and_draws_the_same(saved: Saved, kind: str) -> None:
     source = photos("photos", "red", ((20, 20), (40, 20), (41, 20), (20, 33)))
     Path("photos/0.txt").write_text("a red\nso red")
-    base = Base(saved(kind))
-    learn(source, base, Path("anna"), Lesson(4, 2, 0.3, side=24, captions=("red",)))
+    base = BasePipeline(saved(kind))
+    train_lora_expert(
+        source, base, Path("anna"), LoraTrainingOptions(4, 2, 0.3, side=24, captions=("red",))
+    )
     assert (base.pipeline.vae, base.pipeline.text_encoder) == (None, None)
     pipeline = small_pipelines.make(kind)
     before = by_diffusers(pipeline)
@@ -206,15 +210,17 @@ def test_a_dora_of_kohya_draws_what_its_merged_weights_draw(
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_expert_of_a_base_in_4_bits_fits_the_whole_base(saved: Saved, kind: str) -> None:
-    base = Base(saved(kind), precision="4bit")
+    base = BasePipeline(saved(kind), precision="4bit")
     assert torch.uint8 in {each.dtype for each in base.denoiser.parameters()}
-    learn(photos("photos", "red"), base, Path("anna"), Lesson(3, 2, 0.1, side=16))
+    train_lora_expert(
+        photos("photos", "red"), base, Path("anna"), LoraTrainingOptions(3, 2, 0.1, side=16)
+    )
     mixtures = [
-        ensemble.open_mixture(Path("anna"), Base(saved(kind), precision=precision))
+        ensemble.open_mixture(Path("anna"), BasePipeline(saved(kind), precision=precision))
         for precision in ("4bit", "float32")
     ]
     x = mixtures[1].base.encode(torch.rand(1, 3, 16, 16))
-    inputs = mixtures[1].base.inputs_for("a cat", SIZE)
+    inputs = mixtures[1].base.conditioning_inputs("a cat", SIZE)
     with torch.no_grad():
         small, whole = (each.denoise_with(0, x, torch.tensor([500.0]), inputs) for each in mixtures)
     assert (small - whole).norm() < 0.2 * whole.norm()
@@ -225,8 +231,10 @@ def test_float16_learns_what_float32_learns_from_tiny_gradients(saved: Saved) ->
     source = photos("photos", "red")
     learned = []
     for precision in ("float32", "float16"):
-        base = Base(saved("ddpm"), precision=precision)
-        learn(source, base, Path(precision), Lesson(steps=3, batch_size=4096))
+        base = BasePipeline(saved("ddpm"), precision=precision)
+        train_lora_expert(
+            source, base, Path(precision), LoraTrainingOptions(steps=3, batch_size=4096)
+        )
         tensors = load_file(Path(precision, adapters.WEIGHTS))
         learned.append(torch.cat([each.flatten() for k, each in tensors.items() if "_B" in k]))
     assert (learned[1] - learned[0]).norm() < 0.1 * learned[0].norm()
@@ -237,15 +245,17 @@ def test_the_base_may_be_one_file(saved: Saved) -> None:
     pipeline = small_pipelines.make("flux")
     pipeline.transformer = small_pipelines.make("flux", seed=1).transformer
     save_file(pipeline.transformer.state_dict(), "tuned.safetensors")
-    base = Base("tuned.safetensors")
-    adapters.add_new(base, 2)
-    adapters.save_trained(base, Path("anna"), adapters.Card(base.name, base.fingerprint))
+    base = BasePipeline("tuned.safetensors")
+    adapters.add_new_adapter(base, 2)
+    adapters.save_trained_adapter(
+        base, Path("anna"), adapters.ExpertCard(base.name, base.fingerprint)
+    )
     assert_alike(by_decent("anna", ensemble.name_of_base(Path("anna"))), by_diffusers(pipeline))
 
     for name, message in {"a.ckpt": "opens no pickles", "a.safetensors": "Download it"}.items():
         Path(name).write_text("<html>")
         with pytest.raises(ConfigError, match=message):
-            Base(name)
+            BasePipeline(name)
 
 
 @pytest.mark.parametrize("channels", [1, 3])
@@ -258,7 +268,7 @@ def test_pictures_and_models_may_be_grey(channels: int, mode: str) -> None:
     picture = Image.new("RGB", (16, 16), "blue").convert(mode)
     Path("photos").mkdir()
     picture.save("photos/0.png")
-    [bucket] = read_pictures("photos", Base("base"), 16, "", lambda *_, **__: None)
+    [bucket] = read_pictures("photos", BasePipeline("base"), 16, "", lambda *_, **__: None)
     expected = np.atleast_1d(picture.convert("L" if channels == 1 else "RGB").getpixel((0, 0)))
     np.testing.assert_allclose(bucket.latents[0][:, 0, 0], expected / 127.5 - 1, atol=0.01)
     decent("learn", "photos", "--base", "base", "-o", "anna", "--steps", "1")
@@ -269,10 +279,10 @@ def test_pictures_and_models_may_be_grey(channels: int, mode: str) -> None:
 
 def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Saved) -> None:
     def write_expert(name: str, pictures: int) -> Path:
-        base = Base(saved("ddpm"))
-        adapters.add_new(base, 2)
-        adapters.save_trained(
-            base, Path(name), adapters.Card(base.name, base.fingerprint, pictures)
+        base = BasePipeline(saved("ddpm"))
+        adapters.add_new_adapter(base, 2)
+        adapters.save_trained_adapter(
+            base, Path(name), adapters.ExpertCard(base.name, base.fingerprint, pictures)
         )
         return Path(name)
 
@@ -286,7 +296,7 @@ def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Sa
         return call
 
     old = [write_expert("anna", 1), write_expert("ben", 1)]
-    ensemble.combine(Path("old"), Base(saved("ddpm")), old, lesson=QUICK)
+    ensemble.combine_experts(Path("old"), BasePipeline(saved("ddpm")), old, lesson=QUICK)
     new = [write_expert("anna", 3), write_expert("carl", 1)]
     found = []
     for number in count(1):
@@ -295,8 +305,8 @@ def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Sa
         with pytest.MonkeyPatch.context() as patch, suppress(KeyboardInterrupt):
             for module, name in ((files, "replace"), (shutil, "rmtree")):
                 patch.setattr(module, name, failing_at(number, calls, getattr(module, name)))
-            ensemble.combine(folder, Base(saved("ddpm")), new, ["ben"], QUICK)
-        mixture = ensemble.open_mixture(folder, Base(saved("ddpm")))
+            ensemble.combine_experts(folder, BasePipeline(saved("ddpm")), new, ["ben"], QUICK)
+        mixture = ensemble.open_mixture(folder, BasePipeline(saved("ddpm")))
         found.append((*mixture.names, *mixture.shares.tolist()))
         if len(calls) < number:
             break
@@ -309,7 +319,7 @@ def test_an_interrupted_combine_leaves_the_old_ensemble_or_the_new_one(saved: Sa
 def test_in_one_batch_each_row_gets_what_peft_computes_for_its_adapter(
     saved: Saved, kind: str
 ) -> None:
-    base = Base(saved(kind))
+    base = BasePipeline(saved(kind))
     configs = [
         peft.LoraConfig(r=2, lora_alpha=6, target_modules=["to_q", "conv1"]),
         peft.LoraConfig(r=3, target_modules=["to_q", "to_v", "linear_1"], lora_dropout=0.5),
@@ -322,7 +332,9 @@ def test_in_one_batch_each_row_gets_what_peft_computes_for_its_adapter(
     mixture = Mixture(base, ["a", "b", "c"], torch.tensor([0.2, 0.3, 0.5]), None)
     x = base.encode(torch.rand(4, 3, 16, 16) - 0.5)
     timesteps = torch.tensor([10.0, 300.0, 600.0, 900.0])
-    inputs = join_inputs([base.inputs_for(each, SIZE) for each in ("a", "cat", "a cat", "")])
+    inputs = join_inputs(
+        [base.conditioning_inputs(each, SIZE) for each in ("a", "cat", "a cat", "")]
+    )
     answers = []
     chosen = []
     with torch.no_grad():
@@ -340,7 +352,7 @@ def test_in_one_batch_each_row_gets_what_peft_computes_for_its_adapter(
 
 
 def test_experts_that_the_router_cannot_tell_apart_draw_their_shares(saved: Saved) -> None:
-    mixture = Mixture(Base(saved("ddpm")), ["a", "b"], torch.tensor([0.7, 0.3]), None)
+    mixture = Mixture(BasePipeline(saved("ddpm")), ["a", "b"], torch.tensor([0.7, 0.3]), None)
     chosen = []
     denoise = mixture.denoiser(Trajectories.of(0, range(200)), on_step=chosen.append)
     for timestep in (990.0, 100.0):
@@ -358,10 +370,10 @@ def test_an_interrupted_training_resumes_to_the_same_expert(
 
     monkeypatch.setattr(unfinished, "EVERY_S", 0)
     source = photos("photos", "red", ((20, 20), (40, 20), (41, 20)))
-    lesson = Lesson(steps=6, batch_size=2, lr=0.003)
-    learn(source, Base(saved("ddpm")), Path("whole"), lesson)
+    lesson = LoraTrainingOptions(steps=6, batch_size=2, lr=0.003)
+    train_lora_expert(source, BasePipeline(saved("ddpm")), Path("whole"), lesson)
     with pytest.raises(KeyboardInterrupt):
-        learn(source, Base(saved("ddpm")), Path("anna"), lesson, interrupt)
+        train_lora_expert(source, BasePipeline(saved("ddpm")), Path("anna"), lesson, interrupt)
     command = "learn", source, "--base", saved("ddpm"), "-o", "anna", "--batch-size", "2"
     assert "begun with steps 6, not 7" in decent(*command, "--steps", "7", code=2)
     assert "resuming after step 3" in decent(*command, "--steps", "6")
@@ -398,7 +410,9 @@ def test_owners_come_and_go_and_pictures_are_like_those_of_their_expert(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pretrain_on_colours("base")
-    monkeypatch.setattr(ensemble, "RouterLesson", partial(ensemble.RouterLesson, steps=150))
+    monkeypatch.setattr(
+        ensemble, "RouterTrainingOptions", partial(ensemble.RouterTrainingOptions, steps=150)
+    )
     colours = {"anna": "red", "ben": "lime", "carl": "blue"}
     for name, colour in colours.items():
         options = "--steps", "40", "--lr", "0.03", "--base", "base", "-o", name
@@ -454,7 +468,7 @@ def test_an_unknown_pipeline_is_refused_and_no_code_of_it_runs(
     index.write_text(json.dumps(json.loads(index.read_text()) | change))
     Path("base/unet/own.py").write_text("open('ran', 'w')")
     with pytest.raises(ConfigError, match=message):
-        Base("base")
+        BasePipeline("base")
     assert not Path("ran").exists()
 
 
@@ -470,10 +484,12 @@ def test_a_bucket_keeps_most_of_a_picture(width: int, height: int, model: tuple[
 def test_an_untrained_expert_of_a_real_model_draws_what_its_pipeline_draws() -> None:
     name = "google/ddpm-cifar10-32"
     try:
-        base = Base(name)
+        base = BasePipeline(name)
     except ConfigError as error:
         pytest.skip(f"{name} cannot be downloaded: {error}")
     expected = by_diffusers(base.pipeline)
-    adapters.add_new(base, 8)
-    adapters.save_trained(base, Path("anna"), adapters.Card(base.name, base.fingerprint))
+    adapters.add_new_adapter(base, 8)
+    adapters.save_trained_adapter(
+        base, Path("anna"), adapters.ExpertCard(base.name, base.fingerprint)
+    )
     assert_alike(by_decent("anna", name), expected)

@@ -17,7 +17,7 @@ from decent.experts import open_pipeline, sample
 from decent.experts.folder import partition, start, store
 from decent.experts.model import settings
 from decent.experts.model.pretrained import find_model, is_pretrained, read_schedule
-from decent.experts.owners.base import Base, Size
+from decent.experts.owners.base import BasePipeline, PictureSize
 from decent.experts.task import Expert
 from decent.learning import Trainer
 from experts import small_pipelines
@@ -317,5 +317,7 @@ def test_an_expert_has_the_shift_and_the_empty_caption_of_its_pipeline(
     model = opened.experts[0].model  # type: ignore[union-attr]
     model.register_forward_pre_hook(lambda _, __, given: seen.append(given), with_kwargs=True)
     opened.experts[0](torch.randn(1, 4, 8, 8), torch.tensor([0.5]), None)
-    expected = Base(str(tmp_path / "base")).inputs_for("", Size(16, 16))["encoder_hidden_states"]
+    expected = BasePipeline(str(tmp_path / "base")).conditioning_inputs("", PictureSize(16, 16))[
+        "encoder_hidden_states"
+    ]
     torch.testing.assert_close(seen[0]["encoder_hidden_states"], expected, atol=0.01, rtol=0)

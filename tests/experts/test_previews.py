@@ -154,7 +154,7 @@ def test_the_page_shows_every_network_and_the_ensemble(partitioned: Partitioned)
     assert "There are no samples yet" in page.read_text()
     for k, grey in enumerate((-1.0, 1.0)):
         for step in (100, 200):
-            png = picture_grid.png(torch.full((16, 1, 8, 8), grey))
+            png = picture_grid.grid_as_png(torch.full((16, 1, 8, 8), grey))
             preview_page.save_preview(folder, f"expert_{k}", step, png)
     preview_page.update_page(folder)
     shown = re.findall(r'src="(expert_\d/\d+\.png)"', page.read_text())

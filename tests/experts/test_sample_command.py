@@ -96,7 +96,7 @@ def test_single_images_are_continued(home: Path, tmp_path: Path) -> None:
         assert np.abs(pixels - expected[9 * number : 9 * number + 8]).max() <= 1
     rows = [json.loads(line) for line in (out / "metadata.jsonl").read_text().splitlines()]
     assert rows[11] == {"file_name": "00011.png", "label": "1"}
-    found = layout.describe(
+    found = layout.annotate_images(
         [*names, "metadata.jsonl"], {"metadata.jsonl": (out / "metadata.jsonl").read_bytes()}
     )
     assert [image.label for image in found.images] == [str(k % 10) for k in range(12)]

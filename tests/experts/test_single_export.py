@@ -87,7 +87,7 @@ def add(
     with torch.no_grad():
         for parameter in module.parameters():
             parameter.normal_(0, size)
-    store.save(home / name, module, store.Record(network, (1, 8, 8), 10, options=options))
+    store.save(home / name, module, store.NetworkRecord(network, (1, 8, 8), 10, options=options))
     return module.eval()
 
 
@@ -173,7 +173,9 @@ def test_adapters_are_merged(home: Path, tmp_path: Path, draw_alone: Draw) -> No
     }
     (home / store.PRETRAINED).mkdir()
     save_file(base, home / store.PRETRAINED / store.WEIGHTS)
-    store.save(home / "dense", module, store.Record("diffusers", (1, 8, 8), 10, options=options))
+    store.save(
+        home / "dense", module, store.NetworkRecord("diffusers", (1, 8, 8), 10, options=options)
+    )
     done = decent("experts", "export", home, "--dense", "-o", tmp_path / "out")
     assert done.exit_code == 0, done.output
     noise = torch.randn(4, 1, 8, 8, generator=torch.Generator().manual_seed(1))

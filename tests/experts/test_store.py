@@ -11,17 +11,17 @@ import torch
 
 from decent.errors import DamagedFile, ModelError, TaskError
 from decent.experts.folder import manifest, partition, store
-from decent.experts.folder.store import Record
+from decent.experts.folder.store import NetworkRecord
 from decent.experts.model import settings
 from decent.experts.model.flow import AsVelocity, Prediction
 from decent.files import digests
 
 OPTIONS = {"width": 8, "depth": 1}
-EXPERT = Record(network="mlp", shape=(6,), options=OPTIONS, steps=10, seed=3, loss=0.5)
-ROUTER = Record(network="mlp", shape=(6,), options=OPTIONS, outputs=3)
+EXPERT = NetworkRecord(network="mlp", shape=(6,), options=OPTIONS, steps=10, seed=3, loss=0.5)
+ROUTER = NetworkRecord(network="mlp", shape=(6,), options=OPTIONS, outputs=3)
 
 
-def put(folder: Path, record: Record, seed: int = 0) -> Record:
+def put(folder: Path, record: NetworkRecord, seed: int = 0) -> NetworkRecord:
     """An untrained module of that kind, its weights drawn."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)

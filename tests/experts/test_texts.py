@@ -13,7 +13,7 @@ import torch
 
 from decent.errors import ConfigError
 from decent.experts.encoding import texts
-from decent.experts.model.captions import Encoded, join_captions
+from decent.experts.model.captions import EncodedCaptions, join_captions
 from experts import encoders
 
 MODELS: dict[str, Callable[[], Any]] = {"clip": lambda: encoders.clip(8), "t5": encoders.t5}
@@ -82,12 +82,12 @@ def test_unknown_encoders_are_refused(name: str) -> None:
 
 def test_rows_have_the_larger_width() -> None:
     tokens = [torch.ones(2, 3), torch.ones(1, 3)]
-    encoded = Encoded(tokens, torch.full((2, 5), 2.0))
+    encoded = EncodedCaptions(tokens, torch.full((2, 5), 2.0))
     assert encoded.sizes() == (2, 3, 5)
     batch = join_captions(encoded.rows(), encoded.sizes())
     padded = [1.0, 1.0, 1.0, 0.0, 0.0]
     assert batch.tolist() == [[[2.0] * 5, padded, padded], [[2.0] * 5, padded, [-1.0] * 5]]
-    mean = Encoded([torch.tensor([[1.0], [3.0]])], None).rows()
+    mean = EncodedCaptions([torch.tensor([[1.0], [3.0]])], None).rows()
     assert mean[0].tolist() == [[2.0], [1.0], [3.0]]
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from decent.errors import ConfigError
-from decent.experts.encoding.variation import VERSIONS, vary, versions
+from decent.experts.encoding.variation import VERSIONS, augment_images, fixed_augmentations
 from decent.experts.folder.partition import Partition, open_partition, partition
 from decent.experts.model import settings
 from decent.experts.model.settings import DataTable
@@ -25,10 +25,10 @@ def images(count: int = 40, side: int = 8) -> Tensor:
 
 def test_mirrored_images_are_exact() -> None:
     x = images()
-    stored = versions(x, DataTable(flip=True))
+    stored = fixed_augmentations(x, DataTable(flip=True))
     torch.testing.assert_close(stored[:, 0], x)
     torch.testing.assert_close(stored[:, 1], x.flip(3))
-    is_mirrored = (vary(x, DataTable(flip=True)) - x).abs().amax((1, 2, 3)) > 0.1
+    is_mirrored = (augment_images(x, DataTable(flip=True)) - x).abs().amax((1, 2, 3)) > 0.1
     assert 5 < int(is_mirrored.sum()) < 35
 
 
@@ -37,7 +37,7 @@ def test_a_crop_is_a_part_of_the_image(crop: float, seed: int) -> None:
     """In a ramp, the values of a crop say where it was cut out."""
     torch.manual_seed(seed)
     ramp = torch.linspace(-1, 1, 64).expand(5, 1, 64, 64)
-    across, down = (vary(x, DataTable(crop=crop)) for x in (ramp, ramp.mT))
+    across, down = (augment_images(x, DataTable(crop=crop)) for x in (ramp, ramp.mT))
     for cut in (across, down):
         spans = cut.amax((1, 2, 3)) - cut.amin((1, 2, 3))
         assert (spans >= 2 * crop - 0.1).all()

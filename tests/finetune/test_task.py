@@ -17,7 +17,7 @@ from decent.errors import InputWarning, MissingExtra, TaskError
 from decent.learning import Trainer
 from decent.learning.task import built_in_tasks, load
 from decent.model.devices import find_devices
-from decent.model.vector import learnable
+from decent.model.vector import learnable_parameters
 from decent.runtime import world
 from decent.runtime.world import World
 from decent.tasks.finetune import packing
@@ -58,7 +58,7 @@ def test_only_the_adapter_learns(base: Path, texts: Path) -> None:
     task = make(base, texts, lora={"rank": 3}, lr=0.01)
     trainer = Trainer(task, 0, 2, 0, 4)
     frozen = {n: p.clone() for n, p in trainer.model.named_parameters() if not p.requires_grad}
-    parameters = learnable(trainer.model)
+    parameters = learnable_parameters(trainer.model)
     assert all("lora_" in name for name in parameters)
     assert {min(each.shape) for each in parameters.values()} == {3}
     before = trainer.evaluate()["loss"]

@@ -16,7 +16,7 @@ from trl import SFTConfig, SFTTrainer
 from trl.chat_template_utils import get_training_chat_template
 
 from decent.tasks.finetune import templates
-from decent.tasks.finetune.columns import samples_of
+from decent.tasks.finetune.columns import samples_in_row
 from decent.tasks.finetune.tokens import Tokens, tokenize
 
 FOLDER = Path(str(files("trl"))) / "chat_templates"
@@ -89,7 +89,7 @@ def test_a_text_begins_and_ends_with_one_special_token(text: str, added: str) ->
 
 def tokens_of(row: dict[str, Any], tokenizer: Any) -> tuple[Tokens | None, Counter[str]]:
     problems: Counter[str] = Counter()
-    found = [tokens for _, tokens in tokenize(samples_of(row), tokenizer, problems)]
+    found = [tokens for _, tokens in tokenize(samples_in_row(row), tokenizer, problems)]
     return next(iter(found), None), problems
 
 

@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.errors import InputWarning, TaskError
-from decent.tasks.finetune.columns import PIECE, Message, Sample, cut_text, samples_of
+from decent.tasks.finetune.columns import PIECE, ChatMessage, Sample, cut_text, samples_in_row
 from decent.tasks.finetune.packing import pack
 from decent.tasks.finetune.samples import is_held_out, read_samples
 from decent.tasks.finetune.templates import format_conversation
 from decent.tasks.finetune.tokens import Tokens, tokenize
 
-ASKED = (Message("user", "2 + 2?"), Message("assistant", "4"))
+ASKED = (ChatMessage("user", "2 + 2?"), ChatMessage("assistant", "4"))
 WORDS = st.text("ab \n\u00e9", min_size=1).filter(lambda text: bool(text.strip()))
 TEMPLATES = {
     "ChatML": None,
@@ -54,16 +54,16 @@ TEMPLATES = {
     ids=lambda row: "-".join(row),
 )
 def test_conversations_have_many_shapes(row: dict[str, Any]) -> None:
-    assert [*samples_of(row)] == [Sample("", messages=ASKED)]
+    assert [*samples_in_row(row)] == [Sample("", messages=ASKED)]
 
 
 def test_an_instruction_may_have_an_input_and_a_system_message() -> None:
     row = {"system": "Be brief.", "instruction": "Add.", "input": "2, 2", "output": "4"}
-    [sample] = samples_of(row)
+    [sample] = samples_in_row(row)
     assert sample.messages == (
-        Message("system", "Be brief."),
-        Message("user", "Add.\n\n2, 2"),
-        Message("assistant", "4"),
+        ChatMessage("system", "Be brief."),
+        ChatMessage("user", "Add.\n\n2, 2"),
+        ChatMessage("assistant", "4"),
     )
 
 
@@ -156,7 +156,7 @@ def test_the_loss_counts_answers_only(
         own.chat_template = TEMPLATES[template] or None
     contents = contents[: len(contents) // 2 * 2]
     messages = tuple(
-        Message(("user", "assistant")[k % 2], content) for k, content in enumerate(contents)
+        ChatMessage(("user", "assistant")[k % 2], content) for k, content in enumerate(contents)
     )
     formatted = format_conversation(messages, own)
     answers = [content.strip() for content in contents[1::2] if content.strip()]

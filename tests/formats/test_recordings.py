@@ -18,7 +18,7 @@ from decent import compat
 from decent.compat import tape
 from decent.files import digests
 from decent.model.arithmetic import arithmetic_environment
-from decent.runtime.replay.replay import recorded_on
+from decent.runtime.replay.replay import recorded_environments
 from decent.worker.wire import frames
 from formats import RELEASES, archives
 from formats.conftest import Stored
@@ -54,7 +54,7 @@ def test_a_recording_is_repeated(stored: Stored, release: str, name: str) -> Non
     assert done.exit_code == 0, done.stderr
     workers = len(list(run.glob("workers/*")))
     assert f"of {workers} workers, and {workers} final models" in done.stdout
-    if recorded_on(run) == [arithmetic_environment()]:
+    if recorded_environments(run) == [arithmetic_environment()]:
         assert done.stdout.startswith("the same to the bit")
 
 

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 
 from decent.experts.folder.store import WEIGHTS
 from decent.files import digests
-from decent.launcher.friends.invitation import Code
+from decent.launcher.friends.invitation import InvitationCode
 from decent.observe.summary import read_summary
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from formats.conftest import Stored, relocate, replace_text
@@ -34,7 +34,10 @@ def test_an_interrupted_run_resumes(release: str, stored: Stored) -> None:
     run = stored(release, "broken-run")
     replace_text([run / "config.toml", run / "run.json"], " 4000", " 600")  # steps, to save time
     spans = [Checkpoints(run, me, 2).spans()[-1] for me in (0, 1)]
-    began = [Checkpoints(run, me, 2).tree(spans[me])["clock"]["steps"] for me in (0, 1)]
+    began = [
+        Checkpoints(run, me, 2).load_communicator_state(spans[me])["clock"]["steps"]
+        for me in (0, 1)
+    ]
     done = decent("launch", "--resume", run, "--json")
     assert done.exit_code == 0, done.output
     summary = json.loads(done.stdout)
@@ -136,7 +139,7 @@ def test_an_invited_run_continues_when_its_command_is_repeated(stored: Stored) -
     relocate(run)
     for port in (29490, 29491):  # the folder names them, so nothing else may listen there
         socket.create_server(("", port)).close()
-    before = Code.parse((run / "invitation.txt").read_text())
+    before = InvitationCode.parse((run / "invitation.txt").read_text())
     command = "launch --invite 1 --announce 127.0.0.1 --name pc --set runtime.chunk_kib=128"
     done = decent(*command.split(), "-o", run, "train.py")
     assert done.exit_code == 0, done.output
@@ -145,7 +148,7 @@ def test_an_invited_run_continues_when_its_command_is_repeated(stored: Stored) -
     assert summary["merged_among"] == [0]
     assert summary["merged"]["accuracy"] > 0.9
     assert [machine["name"] for machine in summary["machines"]] == ["pc", "laptop"]
-    assert Code.parse((run / "invitation.txt").read_text()).run == before.run
+    assert InvitationCode.parse((run / "invitation.txt").read_text()).run == before.run
 
 
 def test_interrupted_experts_resume(stored: Stored) -> None:

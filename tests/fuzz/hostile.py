@@ -105,7 +105,7 @@ class Liar:
         means = self.victim.means
         mark = m.Mark(1, 0, (0,) * n, (0,) * n)
         if isinstance(means, ContinuousMeans):
-            mark = means.replica.history.mark
+            mark = means.replica.history.model_version
 
         def counts() -> tuple[int, ...]:
             near = tuple(self._near(count, 0.9) for count in mark.counts)
@@ -257,7 +257,7 @@ class Liar:
     def coded(self, chunk: int) -> np.ndarray[Any, Any]:
         """Return a chunk as a codec may have encoded it, or any bytes."""
         slots, draw = self.victim.slots, self.random.random()
-        span = slots.span(min(chunk, slots.chunks - 1))
+        span = slots.slice_of(min(chunk, slots.chunks - 1))
         values = self.values(span.stop - span.start)
         if draw < 0.6:
             codec, agreed = self.victim.exchanges.mixing.codec, np.zeros_like(values)

@@ -194,7 +194,7 @@ def test_an_invalid_file_counts_as_missing(tmp_path: Path) -> None:
             tally.count("dialled")
             continue
         tally.count("ConfigError")
-        assert not transport.knows(0)
+        assert not transport.has_route_to(0)
     file.write_bytes(b"\xff\xfe")
     assert endpoints.find(0) == Endpoint()
     file.unlink()

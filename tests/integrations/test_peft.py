@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 import decent
-from decent.model.low_rank import Change, cut_to_rank, factor_pairs, mean_change, norm
+from decent.model.low_rank import LowRankUpdate, cut_to_rank, factor_pairs, mean_change, norm
 
 peft = pytest.importorskip("peft")
 transformers = pytest.importorskip("transformers")
@@ -80,7 +80,7 @@ def test_the_adapter_is_the_mean_of_what_the_workers_have_learnt(
     model = peft.PeftModel.from_pretrained(model, run)
     merged = dict(model.named_parameters())
     for a, b in pairs.items():
-        changes = [Change(each[b].double(), each[a].double()) for each in own]
+        changes = [LowRankUpdate(each[b].double(), each[a].double()) for each in own]
         exact = mean_change(changes, [1.0, 1.0])
         best = cut_to_rank(exact, 4)
         found = (merged[b] @ merged[a]).detach().double()

@@ -15,7 +15,7 @@ from decent.cli import declarations
 from decent.config import Config
 from decent.errors import ConfigError, InputWarning
 from decent.files.run_folder import RunFolder
-from decent.launcher.agreement import MAY_DIFFER, Agreement, Terms
+from decent.launcher.agreement import MAY_DIFFER, LaunchSettings, SettingsMatchCheck
 
 SHARED = {
     "seed": (0, 1),
@@ -48,9 +48,9 @@ def config(settings: dict[str, object]) -> Config:
     return configs.load(None, ["workers=5", *(f"{key}={each}" for key, each in settings.items())])
 
 
-def received(terms: Terms) -> Terms:
+def received(terms: LaunchSettings) -> LaunchSettings:
     """Return the terms as another machine reads them."""
-    return msgspec.convert(json.loads(json.dumps(msgspec.to_builtins(terms))), Terms)
+    return msgspec.convert(json.loads(json.dumps(msgspec.to_builtins(terms))), LaunchSettings)
 
 
 @given(choices(SHARED), choices(SHARED), choices(OWN), choices(OWN))
@@ -60,8 +60,8 @@ def test_only_shared_settings_have_to_be_equal(
     own: dict[str, object],
     others: dict[str, object],
 ) -> None:
-    ours = Terms.of(config(here | own), [0])
-    theirs = received(Terms.of(config(there | others), [1]))
+    ours = LaunchSettings.of(config(here | own), [0])
+    theirs = received(LaunchSettings.of(config(there | others), [1]))
     if here == there:
         ours.check(theirs, "the other")
         return
@@ -71,7 +71,7 @@ def test_only_shared_settings_have_to_be_equal(
 
 
 def test_settings_that_may_differ_exist() -> None:
-    known = {*declarations.settings("Config")}
+    known = {*declarations.all_settings("Config")}
     tables = {key.partition(".")[0] for key in known}
     assert {*MAY_DIFFER} <= known | tables
 
@@ -81,7 +81,7 @@ def test_settings_that_may_differ_exist() -> None:
     [({"protocol": 0}, False), ({"format": 99}, False), ({"decent": "0.0.9"}, True)],
 )
 def test_other_versions(change: dict[str, object], possible: bool) -> None:
-    terms = Terms.of(config({}), [0])
+    terms = LaunchSettings.of(config({}), [0])
     other = msgspec.structs.replace(terms, **change)
     if possible:
         terms.check(other, "the other")
@@ -97,7 +97,7 @@ def test_scripts_are_compared_by_their_text_whatever_its_line_endings(tmp_path: 
         script.parent.mkdir()
         script.write_text(text)
         with_script = configs.load({"workers": 2, "script": {"file": str(script)}})
-        terms.append(Terms.of(with_script, [0]))
+        terms.append(LaunchSettings.of(with_script, [0]))
     terms[0].check(terms[1], "the other")
     with pytest.raises(ConfigError):
         terms[0].check(terms[2], "the other")
@@ -112,7 +112,9 @@ def test_imported_modules_are_compared_too(tmp_path: Path) -> None:
         script.write_text("import helper")
         if text:
             script.with_name("helper.py").write_text(text)
-        terms.append(Terms.of(configs.load({"workers": 2, "script": {"file": str(script)}}), [0]))
+        terms.append(
+            LaunchSettings.of(configs.load({"workers": 2, "script": {"file": str(script)}}), [0])
+        )
     terms[0].check(terms[1], "the other")
     terms[0].check(terms[3], "the other")
     with pytest.raises(ConfigError, match="helper"):
@@ -121,7 +123,7 @@ def test_imported_modules_are_compared_too(tmp_path: Path) -> None:
 
 def test_the_machine_that_came_later_leaves(tmp_path: Path) -> None:
     """It is the one with the higher worker, or the one that does not train yet."""
-    machines = [Agreement(config({"seed": me}), tmp_path, [me]) for me in range(2)]
+    machines = [SettingsMatchCheck(config({"seed": me}), tmp_path, [me]) for me in range(2)]
     for machine in machines:
         machine.publish()
     machines[0].check()
@@ -133,7 +135,7 @@ def test_the_machine_that_came_later_leaves(tmp_path: Path) -> None:
 
 
 def test_another_version_is_a_warning(tmp_path: Path) -> None:
-    first, second = (Agreement(config({}), tmp_path, [me]) for me in range(2))
+    first, second = (SettingsMatchCheck(config({}), tmp_path, [me]) for me in range(2))
     first.publish()
     path = RunFolder(tmp_path).worker(0).terms
     path.write_text(json.dumps(json.loads(path.read_text()) | {"decent": "0.0.9"}))

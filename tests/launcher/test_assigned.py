@@ -16,7 +16,7 @@ import pytest
 from decent.errors import ConfigError
 from decent.files.run_folder import MERGED, RunFolder
 from decent.inputs.script import Script
-from decent.launcher.assigned import Share, default_rendezvous
+from decent.launcher.assigned import AssignedWorkers, default_rendezvous
 from decent.launcher.rendezvous import RendezvousAddress
 from decent.launcher.supervisor import combine_results
 from launcher.averaging import both_ways, check_outcome, config_with
@@ -76,7 +76,7 @@ class Machines:
     def start(
         self, name: str, workers: tuple[int, ...], act: Callable[[Statuses], None] = lambda s: None
     ) -> Future[dict[str, Any]]:
-        share = Share(workers, self._place, may_start_over=True)
+        share = AssignedWorkers(workers, self._place, may_start_over=True)
         return self._threads.submit(share.launch, self._config, self.home / name, on_status=act)
 
     def enough(self, statuses: Statuses) -> None:

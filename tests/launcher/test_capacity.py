@@ -11,7 +11,7 @@ from cli.conftest import decent
 
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.launcher.capacity import check_capacity, memory_mb, open_files, starting_s
+from decent.launcher.capacity import check_capacity, memory_mb, open_files, startup_time_s
 from decent.runtime.process.reports import send_status
 from decent.system import resources
 from decent.topology import family
@@ -57,8 +57,8 @@ def test_looking_at_thousands_of_workers_is_quick(monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_last_of_many_workers_has_more_time_to_start() -> None:
-    assert starting_s(1) == 0
-    assert starting_s(64) > starting_s(8) > 0
+    assert startup_time_s(1) == 0
+    assert startup_time_s(64) > startup_time_s(8) > 0
 
 
 def test_a_worker_that_is_ready_waits_until_the_supervisor_reads() -> None:

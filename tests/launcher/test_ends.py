@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from decent.launcher.resume import Run
+from decent.launcher.resume import RunRecord
 from decent.launcher.supervisor import Supervisor
 from decent.observe import describe_faults, summarise
 from launcher.jobs import SCRIPT, Job, alive, config
@@ -91,7 +91,7 @@ def test_a_worker_that_saves_its_model_is_not_ended(
 ) -> None:
     """However long that takes, even if the others are merged without it."""
     settings = config(2)
-    supervisor = Supervisor(settings, tmp_path, Run.new(settings, tmp_path), 0.0)
+    supervisor = Supervisor(settings, tmp_path, RunRecord.new(settings, tmp_path), 0.0)
     for process in supervisor.processes:
         process.child = Silent()  # type: ignore[assignment]
         process.reported_s = -math.inf

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from decent.launcher.friends import entrance
-from decent.launcher.friends.entrance import Entrance
+from decent.launcher.friends.entrance import ReachableRendezvous
 from decent.system import sockets
 
 USELESS = [("lo", "127.0.0.1"), ("lo", "::1"), ("eth1", "169.254.3.4"), ("docker0", "172.17.0.1")]
@@ -38,7 +38,7 @@ def test_the_addresses_of_a_machine(
     """The first interface leads to the internet. Nothing connects to these addresses."""
     monkeypatch.setattr(sockets, "all_addresses", lambda: [*USELESS, *reversed(interfaces)])
     monkeypatch.setattr(entrance, "outer_address", lambda: interfaces[0][1])
-    with closing(Entrance("secret", announced=announced, maps_port=True)) as opened:
+    with closing(ReachableRendezvous("secret", announced=announced, maps_port=True)) as opened:
         assert opened.addresses == [f"{host}:{opened.server.port}" for host in hosts]
         assert problem in opened.describe_problem()
         assert bool(problem) == bool(opened.describe_problem())

@@ -14,13 +14,13 @@ from click.testing import CliRunner
 from decent.cli import main
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.files.machines import Member, State, write_machines
+from decent.files.machines import MembershipRecord, State, write_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_stored
 from decent.launcher.friends import folders
-from decent.launcher.friends.invitation import Code
+from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.friends.invited import Participant
-from decent.launcher.resume import Run
+from decent.launcher.resume import RunRecord
 from launcher.jobs import locked_elsewhere
 
 INVITE = "launch --invite 2 train.py --lr 1"
@@ -40,17 +40,19 @@ class Commands:
         assert "would train" in self.output, self.output
         return self._launch.call_args.args
 
-    def interrupted(self, command: str, state: State = "stopped") -> Code:
+    def interrupted(self, command: str, state: State = "stopped") -> InvitationCode:
         """Leave the folder EARLIER as this command does if it is interrupted."""
         participant, config, _ = self(command)
         EARLIER.mkdir(parents=True)
-        Run.new(config, EARLIER).prepare_folder(EARLIER, config, [0])
+        RunRecord.new(config, EARLIER).prepare_folder(EARLIER, config, [0])
         files = RunFolder(EARLIER)
-        files.invitation.write_text(str(participant.line))
+        files.invitation.write_text(str(participant.invitation_code))
         write_stored(files.offer, msgspec.to_builtins(participant.offer))
-        friend = Member(name="b", id="b", workers=[1], state=state)
-        write_machines(EARLIER, [Member(name="a", id="a", workers=[0], here=True), friend])
-        return participant.line
+        friend = MembershipRecord(name="b", id="b", workers=[1], state=state)
+        write_machines(
+            EARLIER, [MembershipRecord(name="a", id="a", workers=[0], here=True), friend]
+        )
+        return participant.invitation_code
 
 
 @pytest.fixture
@@ -125,9 +127,14 @@ def test_the_command_of_a_release_continues_with_its_method(commands: Commands) 
 
 
 def test_a_friend_continues_from_the_folder_that_got_furthest(commands: Commands) -> None:
-    ours, other = Code(("a:1",), "run", "secret"), Code(("a:1",), "run", "other")
+    ours, other = (
+        InvitationCode(("a:1",), "run", "secret"),
+        InvitationCode(("a:1",), "run", "other"),
+    )
     for name, code, step in (("far", ours, 90), ("runs/near", ours, 10), ("other", other, 500)):
-        write_machines(Path(name), [Member(name="b", id="b", workers=[1], here=True, step=step)])
+        write_machines(
+            Path(name), [MembershipRecord(name="b", id="b", workers=[1], here=True, step=step)]
+        )
         RunFolder(Path(name)).invitation.write_text(str(code))
     assert folders.folders_of_friend(ours.run) == [Path("far"), Path("runs/near")]
     shutil.rmtree("other")

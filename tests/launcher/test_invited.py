@@ -18,8 +18,8 @@ from decent.errors import ConfigError, RuntimeFault
 from decent.files.machines import read_machines
 from decent.inputs.script import Script
 from decent.launcher.friends import join, removal
-from decent.launcher.friends.entrance import Entrance
-from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.entrance import ReachableRendezvous
+from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.invited import Participant
 from decent.launcher.machine import places
 from decent.launcher.rendezvous import RendezvousAddress
@@ -118,7 +118,7 @@ class Run:
 
     def __init__(self, home: Path, place: RendezvousAddress) -> None:
         self.home = home
-        self.code = Code((f"{place.host}:{place.port}",), "ours", "secret")
+        self.code = InvitationCode((f"{place.host}:{place.port}",), "ours", "secret")
         self.machines: list[Machine] = []
         self._threads = ThreadPoolExecutor()
         (home / "script.py").write_text(SCRIPT)
@@ -128,7 +128,7 @@ class Run:
         script = Script(file=str(self.home / "script.py"), arguments=(str(self.home / "enough"),))
         settings |= {"topology__name": "complete", "runtime__min_workers": 1}
         self.config = config_with(averaging, 1 + places, **settings).running(script)
-        self._offer = msgspec.structs.replace(Offer.of(self.config), has_relay=True)
+        self._offer = msgspec.structs.replace(OfferedRun.of(self.config), has_relay=True)
 
     def start(self, name: str, wait_for: int = 0) -> Machine:
         machine = Machine(self.home / name)
@@ -136,7 +136,7 @@ class Run:
         config = msgspec.structs.replace(self.config, runtime=runtime)
 
         def take_part() -> Any:
-            with closing(Entrance(self.code.token)) as entrance:
+            with closing(ReachableRendezvous(self.code.token)) as entrance:
                 arguments = config.script.arguments
                 parts = self.code, self._offer, entrance, LocalNetwork([]), arguments
                 taking_part = Participant(*parts, invites=name == "a", wait_for=wait_for)

@@ -22,11 +22,11 @@ import zmq
 
 from decent import config as configs
 from decent.errors import ConfigError
-from decent.files.machines import Member
-from decent.launcher.agreement import Terms
+from decent.files.machines import MembershipRecord
+from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import join
-from decent.launcher.friends.invitation import Code
-from decent.launcher.servers import Message, Servers
+from decent.launcher.friends.invitation import InvitationCode
+from decent.launcher.servers import MachineMessage, RendezvousConnections
 from decent.transport.local_network import LocalNetwork
 from decent.transport.rendezvous_server import RendezvousServer, Request, Response
 from decent.transport.sealing import seal, unseal
@@ -74,14 +74,16 @@ class OurMachine:
     """A machine of this version that runs one worker."""
 
     def __init__(self, server: RendezvousServer, worker: int = 0) -> None:
-        self.heard: list[Message | None] = []
-        self.servers = Servers("run", TOKEN, "pc", lambda message, _: self.heard.append(message))
+        self.heard: list[MachineMessage | None] = []
+        self.servers = RendezvousConnections(
+            "run", TOKEN, "pc", lambda message, _: self.heard.append(message)
+        )
         self._link = self.servers.link_to((HOST, server.port))
-        terms = msgspec.json.encode(Terms.of(configs.load(None, ["workers=2"]), [worker]))
-        member = Member(name="pc", id="0", workers=[worker])
+        terms = msgspec.json.encode(LaunchSettings.of(configs.load(None, ["workers=2"]), [worker]))
+        member = MembershipRecord(name="pc", id="0", workers=[worker])
         self.servers.workers = (worker,)
-        self.servers.files = Message(member, {worker: {"terms.json": terms.decode()}})
-        self.servers.status = Message(member)
+        self.servers.files = MachineMessage(member, {worker: {"terms.json": terms.decode()}})
+        self.servers.status = MachineMessage(member)
         self.exchange()
 
     def exchange(self) -> None:
@@ -150,9 +152,9 @@ def test_one_line_names_a_version_that_has_come(
 def test_the_same_version_is_not_mentioned(
     server: RendezvousServer, ours: OurMachine, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ours.servers.status = Message(Member(name="pc", id="0", state="training"))
-    with closing(Servers("run", TOKEN, "friend", lambda *_: None)) as friend:
-        friend.status = Message(Member(name="friend", id="1", state="training"))
+    ours.servers.status = MachineMessage(MembershipRecord(name="pc", id="0", state="training"))
+    with closing(RendezvousConnections("run", TOKEN, "friend", lambda *_: None)) as friend:
+        friend.status = MachineMessage(MembershipRecord(name="friend", id="1", state="training"))
         friend.exchange(friend.link_to((HOST, server.port)))
     ours.exchange()
     assert ours.heard == [friend.status]
@@ -169,7 +171,9 @@ def test_only_the_terms_of_another_protocol_are_read(
     assert (message.sender.state, message.sender.workers) == ("failed", [])
     assert [*message.files[1]] == ["terms.json"]
     with pytest.raises(ConfigError, match=version.decent):
-        msgspec.json.decode(message.files[1]["terms.json"], type=Terms).check_version("laptop")
+        msgspec.json.decode(message.files[1]["terms.json"], type=LaunchSettings).check_version(
+            "laptop"
+        )
 
 
 @pytest.mark.usefixtures("ours")
@@ -185,7 +189,7 @@ def test_release_4_finds_the_terms_that_it_checks(server: RendezvousServer) -> N
 def test_release_3_gets_terms_in_its_own_form(server: RendezvousServer) -> None:
     assert ask(server, RELEASE_3, [1], since=1) == Response("", 0, [], refused=True)
     [files] = opened(ask(server, RELEASE_3, [1], text_of(RELEASE_3, 1)).texts)
-    terms = msgspec.json.decode(files["0"]["terms.json"], type=Terms)
+    terms = msgspec.json.decode(files["0"]["terms.json"], type=LaunchSettings)
     assert Version(terms.decent, terms.protocol) == OWN
 
 
@@ -230,14 +234,14 @@ def test_no_warning_comes_before_or_after_the_error(
     server: RendezvousServer, state: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with closing(OurMachine(server, worker=1)) as ours:
-        ours.servers.status = Message(Member(name="pc", id="0", state=state))
+        ours.servers.status = MachineMessage(MembershipRecord(name="pc", id="0", state=state))
         ask(server, LATER, [0], text_of(LATER, 0))
         ours.exchange()
     assert capsys.readouterr().err == ""
 
 
 def find_run(server: RendezvousServer) -> join.FoundRun:
-    return join.find_run(Code((f"{HOST}:{server.port}",), "run", TOKEN), LocalNetwork([]))
+    return join.find_run(InvitationCode((f"{HOST}:{server.port}",), "run", TOKEN), LocalNetwork([]))
 
 
 @pytest.mark.parametrize(("version", "here"), [(RELEASE_4, "newer"), (LATER, "older")], ids=str)

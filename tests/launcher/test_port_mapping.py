@@ -20,11 +20,11 @@ pytestmark = [
 ]
 SERVE = """
 import json, sys
-from decent.launcher.friends.entrance import Entrance
+from decent.launcher.friends.entrance import ReachableRendezvous
 from decent.transport import port_mapping
 
 port_mapping.LEASE_S, port_mapping.RENEW_S = 4, 0.5
-entrance = Entrance("secret", maps_port=True)
+entrance = ReachableRendezvous("secret", maps_port=True)
 print(json.dumps([entrance.addresses, entrance.describe_mapping(), entrance.describe_problem()]))
 sys.stdout.flush()
 sys.stdin.read()
@@ -42,7 +42,7 @@ import sys, time
 from decent.launcher.friends import entrance
 
 entrance.NEARBY_S = 0.1
-served = entrance.Entrance("secret")
+served = entrance.ReachableRendezvous("secret")
 served.find_outer_address()
 print(served.addresses, flush=True)
 sys.stdin.readline()

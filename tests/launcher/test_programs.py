@@ -16,8 +16,8 @@ import pytest
 from decent.cli.launch import config_and_script
 from decent.errors import ConfigError
 from decent.inputs.script import Script
-from decent.launcher.friends.invitation import Offer
-from decent.runtime.process.launchers import script_of
+from decent.launcher.friends.invitation import OfferedRun
+from decent.runtime.process.launchers import script_in_command
 from launcher.jobs import Job, Statuses, config
 
 TRAINING = """
@@ -108,7 +108,7 @@ def test_a_command_runs_the_script_that_it_starts_in_the_worker(tmp_path: Path, 
     ],
 )
 def test_only_scripts_and_launchers_are_recognised(line: str, words: list[str] | None) -> None:
-    script = script_of(line.split())
+    script = script_in_command(line.split())
     assert (script and script.words) == words
 
 
@@ -129,17 +129,17 @@ def test_an_invitation_sends_the_settings_of_a_command_but_not_its_data(
     Path("texts.json").write_text('[{"text": "private"}]')
     words = ("--config=./sft.yaml", "more.json", "texts.json")
     run = config(2).running(Script(command="trl", arguments=words))
-    offer = Offer.of(run)
+    offer = OfferedRun.of(run)
     assert offer.files.keys() == {"sft.yaml", "more.json"}
     assert "trl" in [each.distribution for each in offer.requirements.libraries]
     assert [each.path for each in offer.requirements.data] == ["texts.json"]
     there = Path("received")
     expected = [f"--config={there / 'sft.yaml'}", str(there / "more.json"), "texts.json"]
-    assert offer.arguments_in(there, words) == expected
+    assert offer.arguments_for_folder(there, words) == expected
 
     Path("sft.yaml").write_text("hub_token: hf_abcdefghij\n")
     with pytest.raises(ConfigError, match="hub_token"):
-        Offer.of(run)
+        OfferedRun.of(run)
 
 
 def test_a_command_may_be_given_by_its_path() -> None:

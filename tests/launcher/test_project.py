@@ -16,8 +16,8 @@ from decent import config as configs
 from decent import topology
 from decent.config import Config
 from decent.errors import ConfigError, DamagedFile
-from decent.launcher.agreement import Terms
-from decent.launcher.friends.invitation import Offer, received_tables
+from decent.launcher.agreement import LaunchSettings
+from decent.launcher.friends.invitation import OfferedRun, received_tables
 from decent.launcher.friends.project import MAX_BYTES
 from decent.transport.curve import new_keys
 
@@ -95,9 +95,9 @@ def test_a_received_script_runs_as_at_home(
     write(home, files | NOT_SENT)
     monkeypatch.chdir(home if inside else tmp_path.parent)
     script = home / next(iter(files))
-    offer = Offer.of(load(script))
-    offer.store(tmp_path / "friend")
-    received = offer.names_in(tmp_path / "friend")["script.file"]
+    offer = OfferedRun.of(load(script))
+    offer.write_files(tmp_path / "friend")
+    received = offer.settings_for_folder(tmp_path / "friend")["script.file"]
     assert output_of(Path(received)) == output_of(script)
     assert len(offer.files) == len(files)
     assert all(text.encode() in offer.files.values() for text in files.values())
@@ -136,7 +136,7 @@ def test_all_imported_modules_are_sent(
 ) -> None:
     home, friend = (tmp_path_factory.mktemp(name) for name in ("home", "friend"))
     write(home, files)
-    Offer.of(load(home / "train.py")).store(friend)
+    OfferedRun.of(load(home / "train.py")).write_files(friend)
     assert output_of(friend / "train.py") == output_of(home / "train.py")
 
 
@@ -149,11 +149,11 @@ def test_links_are_followed_in_the_project_only(
     (home / "one.py").symlink_to("src/a.py")
     (home / "two").symlink_to(home / "src/b")
     monkeypatch.chdir(home)
-    assert {*Offer.of(load(home / "train.py")).files} == {"train.py", "one.py", "two/three.py"}
+    assert {*OfferedRun.of(load(home / "train.py")).files} == {"train.py", "one.py", "two/three.py"}
     (home / "one.py").unlink()
     (home / "one.py").symlink_to(tmp_path / "outside.py")
     with pytest.raises(ConfigError):
-        Offer.of(load(home / "train.py"))
+        OfferedRun.of(load(home / "train.py"))
 
 
 @pytest.mark.parametrize("home_of_package", ["home", "home/src", "home/libs/one", "elsewhere"])
@@ -174,9 +174,9 @@ def test_packages_on_the_import_path_are_sent(
     monkeypatch.chdir(tmp_path / "home")
     monkeypatch.syspath_prepend(tmp_path / home_of_package)
     opened = [str(tmp_path / home_of_package / f"own_net/wide.{kind}") for kind in ("py", "yaml")]
-    offer = Offer.of(load(Path("scripts/train.py")), opened=opened)
+    offer = OfferedRun.of(load(Path("scripts/train.py")), opened=opened)
     assert len(offer.files) == 5
-    offer.store(tmp_path / "friend")
+    offer.write_files(tmp_path / "friend")
     monkeypatch.setenv("PYTHONPATH", "")
     offer.allow_code(tmp_path / "friend")
     assert output_of(tmp_path / "friend/scripts/train.py") == "width: 9\n"
@@ -203,7 +203,9 @@ def test_of_the_opened_files_only_code_and_settings_are_sent(
 ) -> None:
     write(tmp_path, {"train.py": "", "unopened.yaml": "", **dict.fromkeys(OPENED, "{}")})
     monkeypatch.chdir(tmp_path)
-    offer = Offer.of(load(tmp_path / "train.py"), opened=[str(tmp_path / each) for each in OPENED])
+    offer = OfferedRun.of(
+        load(tmp_path / "train.py"), opened=[str(tmp_path / each) for each in OPENED]
+    )
     assert {*offer.files} == {"train.py", *(name for name, is_sent in OPENED.items() if is_sent)}
     named = [each.path for each in offer.requirements.data]
     assert named == [".env", "table.csv", "patients", "base", "photos"]
@@ -221,19 +223,19 @@ def test_files_that_the_configuration_names_are_sent(
     topology.save(topology.family("ring", 4), home / "graphs.toml")
     monkeypatch.chdir(home)
     config = configs.load({"task": {"name": task}, "topology": {"name": "graphs.toml"}})
-    terms = Terms.of(config, [0])
-    offer = Offer.of(config)
+    terms = LaunchSettings.of(config, [0])
+    offer = OfferedRun.of(config)
     assert {*offer.files} == {"tasks/line.py", "lines/noise.py", "graphs.toml"}
 
     friend = tmp_path / "friend"
-    offer.store(friend)
+    offer.write_files(friend)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", "")
     monkeypatch.setenv("DECENT_TRUST", "")
     monkeypatch.setattr(sys, "path", [*sys.path])
     offer.allow_code(friend)
     received = configs.from_dict(received_tables(terms.settings, offer, friend))
-    Terms.of(received, [1]).check(terms, "the first machine")
+    LaunchSettings.of(received, [1]).check(terms, "the first machine")
     assert received.make_topology() == config.make_topology()
 
 
@@ -256,7 +258,7 @@ def test_what_cannot_be_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     ]
     for tables in impossible:
         with pytest.raises(ConfigError):
-            Offer.of(configs.load({"workers": 2, **tables}))
+            OfferedRun.of(configs.load({"workers": 2, **tables}))
 
 
 @pytest.mark.parametrize(
@@ -270,4 +272,4 @@ def test_what_cannot_be_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 )
 def test_a_run_uses_only_files_that_it_sends(tmp_path: Path, names: dict[str, str]) -> None:
     with pytest.raises(DamagedFile):
-        Offer(names=names).store(tmp_path)
+        OfferedRun(names=names).write_files(tmp_path)

@@ -17,9 +17,9 @@ from packaging.requirements import Requirement
 
 from decent import config as configs
 from decent.errors import ConfigError, RuntimeFault
-from decent.launcher.friends.environment import Environment
-from decent.launcher.friends.invitation import Offer
-from decent.launcher.friends.requirements import Data, Library, Requirements
+from decent.launcher.friends.environment import VirtualEnvironment
+from decent.launcher.friends.invitation import OfferedRun
+from decent.launcher.friends.requirements import RequiredDataPath, RequiredLibrary, Requirements
 from launcher.test_project import write
 
 
@@ -31,7 +31,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def requirements_of(files: dict[str, str], *arguments: str) -> Requirements:
     write(Path(), files)
     config = configs.load({"script": {"file": "train.py", "arguments": arguments}})
-    return Offer.of(config).requirements
+    return OfferedRun.of(config).requirements
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_what_a_trainer_was_seen_to_import_is_listed_once() -> None:
     """trl needs peft only with some options, and pyarrow through another library."""
     config = configs.load({"script": {"command": "trl"}})
     opened = [str(find_spec(name).origin) for name in ("peft", "pyarrow", "numpy", "json")]
-    needs = Offer.of(config, opened=opened).requirements
+    needs = OfferedRun.of(config, opened=opened).requirements
     found = {each.module: each.required for each in needs.libraries}
     assert found == {"torch": True, "trl": True, "peft": False}
     assert f"pyarrow=={metadata.version('pyarrow')}" in needs.versions
@@ -87,18 +87,25 @@ def test_what_a_trainer_was_seen_to_import_is_listed_once() -> None:
 
 
 def test_a_library_that_cannot_be_installed_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Environment, "_install", lambda self, libraries, *_: False)
-    optional = Library("absent", False, "absent", "1")
-    environment = Environment(Requirements([optional, Library("other", True, "decent", "1")]))
+    monkeypatch.setattr(VirtualEnvironment, "_install", lambda self, libraries, *_: False)
+    optional = RequiredLibrary("absent", False, "absent", "1")
+    environment = VirtualEnvironment(
+        Requirements([optional, RequiredLibrary("other", True, "decent", "1")])
+    )
     assert environment.pins == ["absent==1"]
     [warning] = environment.install(print)
     assert "absent==1 cannot be installed" in warning
     with pytest.raises(RuntimeFault, match="absent==1 cannot be installed"):
-        Environment(Requirements([Library("absent", True, "absent", "1")])).install(print)
+        VirtualEnvironment(Requirements([RequiredLibrary("absent", True, "absent", "1")])).install(
+            print
+        )
 
 
 def test_one_command_installs_all_that_is_missing() -> None:
-    missing = [Library("absent_a", True, "absent-a", "1.2"), Library("absent_b", False, "b", "3")]
+    missing = [
+        RequiredLibrary("absent_a", True, "absent-a", "1.2"),
+        RequiredLibrary("absent_b", False, "b", "3"),
+    ]
     with pytest.raises(ConfigError, match=r"-m pip install absent-a==1\.2 b==3$"):
         Requirements(missing).check([], [])
     [warning] = Requirements(missing[1:]).check([], [])
@@ -108,9 +115,10 @@ def test_one_command_installs_all_that_is_missing() -> None:
 def test_another_version_is_named_unless_it_is_a_patch() -> None:
     major, minor, _ = np.__version__.split(".", 2)
     assert (
-        Requirements([Library("numpy", True, "numpy", f"{major}.{minor}.99")]).check([], []) == []
+        Requirements([RequiredLibrary("numpy", True, "numpy", f"{major}.{minor}.99")]).check([], [])
+        == []
     )
-    [warning] = Requirements([Library("numpy", True, "numpy", "1.0.0")]).check([], [])
+    [warning] = Requirements([RequiredLibrary("numpy", True, "numpy", "1.0.0")]).check([], [])
     assert f"numpy {np.__version__} instead of 1.0.0" in warning
 
 
@@ -120,7 +128,7 @@ odd = st.text() | st.sampled_from(["--index-url=x", "a; rm", "git+https://x", "a
 @given(odd, odd)
 def test_the_command_has_only_names_and_versions(distribution: str, version: str) -> None:
     with pytest.raises(ConfigError) as error:
-        Requirements([Library("absent", True, distribution, version)]).check([], [])
+        Requirements([RequiredLibrary("absent", True, distribution, version)]).check([], [])
     for word in shlex.split(error.value.remedy.partition("pip install ")[2]):
         assert not word.startswith("-")
         assert Requirement(word).url is None
@@ -132,15 +140,23 @@ OPTION = "parser.add_argument('-d', '--data', default=Path('photos'))"
 @pytest.mark.parametrize(
     ("source", "arguments", "expected"),
     [
-        ("open('a.txt'); save('new.pt'); x = ['empty', 'train.py', '.', '']", [], [Data("a.txt")]),
-        (OPTION, [], [Data("photos", "--data")]),
-        (OPTION, ["--data", "a.txt"], [Data("a.txt", "--data")]),
-        (OPTION, ["--data=a.txt", "photos/"], [Data("a.txt", "--data"), Data("photos/")]),
+        (
+            "open('a.txt'); save('new.pt'); x = ['empty', 'train.py', '.', '']",
+            [],
+            [RequiredDataPath("a.txt")],
+        ),
+        (OPTION, [], [RequiredDataPath("photos", "--data")]),
+        (OPTION, ["--data", "a.txt"], [RequiredDataPath("a.txt", "--data")]),
+        (
+            OPTION,
+            ["--data=a.txt", "photos/"],
+            [RequiredDataPath("a.txt", "--data"), RequiredDataPath("photos/")],
+        ),
         ("x = 'a' * 9, '" + "b" * 300 + "', '\\0'", ["--epochs", "3"], []),
     ],
 )
 def test_the_data_are_the_paths_that_exist(
-    source: str, arguments: list[str], expected: list[Data]
+    source: str, arguments: list[str], expected: list[RequiredDataPath]
 ) -> None:
     Path("empty").mkdir()
     files = {"train.py": source, "a.txt": "text", "photos/1.png": ""}
@@ -148,7 +164,7 @@ def test_the_data_are_the_paths_that_exist(
 
 
 def test_missing_data_are_named_unless_the_friend_names_its_own() -> None:
-    needs = Requirements(data=[Data("photos", "--data")])
+    needs = Requirements(data=[RequiredDataPath("photos", "--data")])
     Path("mine").mkdir()
     assert "'photos'" in needs.check([], [])[0]
     assert "-- --data PATH" in needs.check([], [])[0]
@@ -158,7 +174,7 @@ def test_missing_data_are_named_unless_the_friend_names_its_own() -> None:
 
 def test_a_friend_has_to_name_the_model_and_the_data_to_finetune() -> None:
     task = {"name": "finetune", "options": {"model": "gpt2", "data": "chats.jsonl"}}
-    needs = Offer.of(configs.load({"task": task})).requirements
+    needs = OfferedRun.of(configs.load({"task": task})).requirements
     assert {"peft", "transformers"} <= {each.module for each in needs.libraries if each.required}
     with pytest.raises(ConfigError, match=r"model = 'gpt2'.*--set model=PATH$"):
         needs.check([], ["data=mine.jsonl"])

@@ -16,15 +16,15 @@ import pytest
 
 from decent.errors import ConfigError, DamagedFile, RuntimeFault
 from decent.launcher.friends import data, download, upload
-from decent.launcher.friends.data import File, Outgoing
-from decent.launcher.friends.download import Download
-from decent.launcher.friends.invitation import Code, Offer
-from decent.launcher.friends.upload import Upload
+from decent.launcher.friends.data import DataFile, OutgoingFiles
+from decent.launcher.friends.download import DataDownload
+from decent.launcher.friends.invitation import InvitationCode, OfferedRun
+from decent.launcher.friends.upload import DataFileServer
 from decent.system.sockets import LOOPBACK
 from decent.transport import bulk
 from decent.transport.relay import Relay
 
-CODE = Code((), "run", "secret")
+CODE = InvitationCode((), "run", "secret")
 LARGE = 3_000_000
 FILES = {
     "photos/a.png": random.Random(0).randbytes(LARGE),
@@ -82,17 +82,19 @@ class Homes:
             (self.home / name).parent.mkdir(parents=True, exist_ok=True)
             (self.home / name).write_bytes(content)
 
-    def listed(self) -> Outgoing:
+    def listed(self) -> OutgoingFiles:
         os.chdir(self.home)
-        return Outgoing([Path("photos")])
+        return OutgoingFiles([Path("photos")])
 
-    def send(self, listed: Outgoing | None = None, code: Code = CODE) -> int:
+    def send(self, listed: OutgoingFiles | None = None, code: InvitationCode = CODE) -> int:
         """Return the bytes of files that had to be received."""
         listed = listed or self.listed()
         os.chdir(self.friend)
-        getting = Download(listed.shipments, listed.digest, self.received, self.friend / "state")
-        with closing(Upload(listed, CODE)) as serving:
-            serving.wait_at([(LOOPBACK, self._port)])
+        getting = DataDownload(
+            listed.shipments, listed.digest, self.received, self.friend / "state"
+        )
+        with closing(DataFileServer(listed, CODE)) as serving:
+            serving.register_at_relays([(LOOPBACK, self._port)])
             getting.run(code, [self.link.listener.getsockname()], lambda text: None)
         return getting.received
 
@@ -170,14 +172,14 @@ def test_a_file_that_changes_meanwhile_is_named(homes: Homes) -> None:
 def test_a_stranger_gets_nothing(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(download, "PATIENCE_S", 0.1)
     with pytest.raises(RuntimeFault, match="does not answer"):
-        homes.send(code=Code((), "run", "a guess"))
+        homes.send(code=InvitationCode((), "run", "a guess"))
     assert not contents_of(homes.friend)
 
 
 def test_a_small_disk_is_refused_at_once(homes: Homes) -> None:
-    huge = [data.Shipment("photos", 1, 2**59)]
+    huge = [data.SentPath("photos", 1, 2**59)]
     with pytest.raises(ConfigError, match=r"need [\d.]+ TB"):
-        Download(huge, "", homes.received, homes.friend).check_room()
+        DataDownload(huge, "", homes.received, homes.friend).check_room()
 
 
 def test_links_and_hidden_files_stay_at_home(homes: Homes) -> None:
@@ -199,7 +201,7 @@ def test_what_cannot_be_sent(homes: Homes, path: str) -> None:
     os.chdir(homes.home)
     Path("nothing").mkdir()
     with pytest.raises(ConfigError, match="--send"):
-        Outgoing([Path(path)])
+        OutgoingFiles([Path(path)])
 
 
 # hostile lists
@@ -225,19 +227,19 @@ NOT_ON_WINDOWS = ["CON", "nul.txt", "Com1.tar.gz", "aux /x", "a:b", "a?", 'a"', 
 @pytest.mark.parametrize("name", LEADING_OUT)
 def test_no_name_leads_out_of_the_folder(tmp_path: Path, name: str) -> None:
     offers = [
-        Offer({name: b""}),
-        Offer(data=[data.Shipment(name, 1, 1)]),
-        Offer({"a.py": b""}, import_path=[name]),
+        OfferedRun({name: b""}),
+        OfferedRun(data=[data.SentPath(name, 1, 1)]),
+        OfferedRun({"a.py": b""}, import_path=[name]),
     ]
     for offer in offers:
         with pytest.raises(DamagedFile):
-            offer.store(tmp_path / "friend")
+            offer.write_files(tmp_path / "friend")
     assert not contents_of(tmp_path)
 
 
 def test_no_file_takes_the_place_of_the_folder(tmp_path: Path) -> None:
     with pytest.raises(DamagedFile):
-        Offer({".": b""}).store(tmp_path / "friend")
+        OfferedRun({".": b""}).write_files(tmp_path / "friend")
     assert not contents_of(tmp_path)
 
 
@@ -258,14 +260,14 @@ def test_two_files_cannot_have_one_place(names: list[str]) -> None:
 @pytest.mark.parametrize(
     "file",
     [
-        File("photos/../../x", 0, 0),
-        File("photos/link/x", 0, 0),
-        File("photos/link", 0, 0),
-        File("photos/x", 2 * LARGE, 0),
-        File("photos/sitecustomize.py", 0, 0),
+        DataFile("photos/../../x", 0, 0),
+        DataFile("photos/link/x", 0, 0),
+        DataFile("photos/link", 0, 0),
+        DataFile("photos/x", 2 * LARGE, 0),
+        DataFile("photos/sitecustomize.py", 0, 0),
     ],
 )
-def test_a_hostile_sender_writes_nothing(homes: Homes, tmp_path: Path, file: File) -> None:
+def test_a_hostile_sender_writes_nothing(homes: Homes, tmp_path: Path, file: DataFile) -> None:
     listed = homes.listed()
     listed.files[1] = file
     listed.listing = msgspec.msgpack.encode(listed.files)
@@ -287,7 +289,7 @@ def test_a_transfer_fills_its_link_and_leaves_no_long_queue(
     bytes_per_s: float, round_trip_s: float
 ) -> None:
     """The link is a queue of any length in front of a wire, in virtual time."""
-    window = bulk.Window()
+    window = bulk.CongestionWindow()
     under_way: list[tuple[float, int, float]] = []  # answered when, size, sent when
     now_s = 0.0
     free_s = 0.0

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from decent.files.writing import folder_lock
-from decent.launcher.resume import Run
+from decent.launcher.resume import RunRecord
 from decent.launcher.supervisor import KEEP_S, Supervisor
 from decent.system.fork_server import UNKNOWN
 from launcher.jobs import config, locked_elsewhere
@@ -32,7 +32,7 @@ class Process(SimpleNamespace):
 def supervisor(folder: Path, workers: int = 2, **settings: Any) -> Supervisor:
     """Return a supervisor of workers that train."""
     given = config(workers, **settings)
-    made = Supervisor(given, folder, Run.new(given, folder), 0.0)
+    made = Supervisor(given, folder, RunRecord.new(given, folder), 0.0)
     for each in made.processes:
         each.folder.path.mkdir(parents=True)
         each.status["state"] = "training"

@@ -63,7 +63,7 @@ def merge_live(
 
     def act(me: int) -> dict[str, Any]:
         load_vector(models[me], mean)
-        own = buffers.Replica(models[me], weights[me])
+        own = buffers.WeightedModel(models[me], weights[me])
         return buffers.merge_buffers([own], table, partial(meeting.mean, me), len(models))
 
     with ThreadPoolExecutor(len(models)) as threads:

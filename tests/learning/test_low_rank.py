@@ -6,23 +6,30 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.model.low_rank import Change, cut_to_rank, distance, factor_pairs, mean_change, norm
+from decent.model.low_rank import (
+    LowRankUpdate,
+    cut_to_rank,
+    distance,
+    factor_pairs,
+    mean_change,
+    norm,
+)
 
 SIZES = st.integers(1, 12)
 
 
 @st.composite
-def changes(draw: st.DrawFn) -> list[Change]:
+def changes(draw: st.DrawFn) -> list[LowRankUpdate]:
     """Changes of one weight, of different ranks."""
     m = draw(SIZES)
     n = draw(SIZES)
     torch.manual_seed(draw(st.integers(0, 2**32)))
     ranks = draw(st.lists(st.integers(1, 5), min_size=1, max_size=5))
-    return [Change(torch.randn(m, r).double(), torch.randn(r, n).double()) for r in ranks]
+    return [LowRankUpdate(torch.randn(m, r).double(), torch.randn(r, n).double()) for r in ranks]
 
 
 @given(changes(), st.data())
-def test_mean_is_that_of_the_matrices(found: list[Change], data: st.DataObject) -> None:
+def test_mean_is_that_of_the_matrices(found: list[LowRankUpdate], data: st.DataObject) -> None:
     weight = st.floats(0.1, 10)
     weights = data.draw(st.lists(weight, min_size=len(found), max_size=len(found)))
     expected = sum(w * each.b @ each.a for w, each in zip(weights, found, strict=True))
@@ -31,7 +38,7 @@ def test_mean_is_that_of_the_matrices(found: list[Change], data: st.DataObject) 
 
 
 @given(changes(), st.integers(1, 30))
-def test_cut_is_the_best_approximation(found: list[Change], rank: int) -> None:
+def test_cut_is_the_best_approximation(found: list[LowRankUpdate], rank: int) -> None:
     mean = mean_change(found, [1.0] * len(found))
     matrix = mean.b @ mean.a
     cut = cut_to_rank(mean, rank)
@@ -42,7 +49,7 @@ def test_cut_is_the_best_approximation(found: list[Change], rank: int) -> None:
 
 
 @given(changes())
-def test_distance_is_that_of_the_matrices(found: list[Change]) -> None:
+def test_distance_is_that_of_the_matrices(found: list[LowRankUpdate]) -> None:
     one, other = found[0], found[-1]
     matrices = one.b @ one.a, other.b @ other.a
     assert abs(distance(one, other) - float(torch.linalg.norm(matrices[0] - matrices[1]))) < 1e-6

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from decent.errors import ModelError
 from decent.model.memory import overlapping_pairs, overlaps_itself
-from decent.model.vector import Layout, bind, check_no_shared_memory
+from decent.model.vector import Layout, bind_to_vector, check_no_shared_memory
 
 BASE = torch.arange(48.0)
 
@@ -100,7 +100,7 @@ def test_tensors_that_would_be_separated_are_refused(kind: str) -> None:
     layout = Layout.of(model)
     before = [parameter.data_ptr() for parameter in model.parameters()]
     with pytest.raises(ModelError, match=r"(?s)share memory.*(ssign the parameter|not expanded)"):
-        bind(model, torch.zeros(layout.numel))
+        bind_to_vector(model, torch.zeros(layout.numel))
     assert before == [parameter.data_ptr() for parameter in model.parameters()]
 
 
@@ -122,7 +122,7 @@ def halves(cut: Callable[[Tensor], tuple[Tensor, Tensor]]) -> nn.Module:
 def test_parts_of_one_storage_that_do_not_overlap_are_moved(kind: str) -> None:
     model = APART[kind]()
     before = [parameter.detach().clone() for parameter in model.parameters()]
-    bind(model, torch.zeros(Layout.of(model).numel))
+    bind_to_vector(model, torch.zeros(Layout.of(model).numel))
     for parameter, value in zip(model.parameters(), before, strict=True):
         assert torch.equal(parameter, value)
 
@@ -132,7 +132,7 @@ def test_a_parameter_that_is_also_a_buffer_stays_shared() -> None:
     model.register_buffer("c", model.a)
     check_no_shared_memory(model)
     vector = torch.zeros(Layout.of(model).numel)
-    bind(model, vector)
+    bind_to_vector(model, vector)
     vector += 1
     assert model.c is model.a
 

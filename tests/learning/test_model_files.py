@@ -26,7 +26,7 @@ from decent.model.model_file import (
     save_model,
     save_run_model,
 )
-from decent.model.vector import Layout, bind
+from decent.model.vector import Layout, bind_to_vector
 from decent.runtime.training_process.gossip import Gossip
 
 
@@ -45,7 +45,7 @@ def written(folder: Path, *states: dict[str, Tensor]) -> list[Path]:
 
 def test_a_bound_model_with_tied_weights_comes_back(tmp_path: Path) -> None:
     model, path = tied(), tmp_path / "new" / "model.safetensors"
-    bind(model, np.zeros(Layout.of(model).numel, np.float32))
+    bind_to_vector(model, np.zeros(Layout.of(model).numel, np.float32))
     save_model(path, model, {"step": "12"})
     assert path.stat().st_size < 1000 + sum(t.nbytes for t in model.parameters()) + 50
     other = tied()

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from decent.errors import ModelError
-from decent.model.vector import Layout, bind, load_vector, to_vector
+from decent.model.vector import Layout, bind_to_vector, load_vector, to_vector
 
 
 def mlp(widths: list[int], dtype: torch.dtype) -> nn.Module:
@@ -62,7 +62,7 @@ def test_bound_model_and_vector_are_one(model: nn.Module) -> None:
     objects = list(model.parameters())
     before = to_vector(model)
     vector = room(model)
-    layout = bind(model, vector)
+    layout = bind_to_vector(model, vector)
     assert all(a is b for a, b in zip(objects, model.parameters(), strict=True))
     np.testing.assert_array_equal(vector, before)
     vector[:] = np.arange(layout.numel)
@@ -83,7 +83,7 @@ def test_load_vector_is_undone_by_to_vector(model: nn.Module, seed: int) -> None
     given.flags.writeable = False
     load_vector(model, given)
     np.testing.assert_array_equal(to_vector(model), vector)
-    bind(model, room(model))
+    bind_to_vector(model, room(model))
     load_vector(model, vector * 2)
     np.testing.assert_array_equal(to_vector(model), vector * 2)
 
@@ -103,10 +103,10 @@ def test_optimizers_make_the_same_steps_on_a_bound_model(
 ) -> None:
     free, vector = copy.deepcopy(model), room(model)
     if bind_first:
-        bind(model, vector)
+        bind_to_vector(model, vector)
     optimizers = [make(m.parameters()) for m in (model, free)]
     if not bind_first:
-        bind(model, vector)
+        bind_to_vector(model, vector)
     width = next(model.parameters()).shape[1]
     for step in range(3):
         torch.manual_seed(seed + step)
@@ -121,7 +121,7 @@ def test_optimizers_make_the_same_steps_on_a_bound_model(
 def test_tied_weights_are_in_the_vector_once() -> None:
     model = Tied()
     vector = room(model)
-    layout = bind(model, vector)
+    layout = bind_to_vector(model, vector)
     assert layout.names == ("into.weight",)
     vector[:] = 2.0
     assert model.out.weight is model.into.weight
@@ -137,9 +137,9 @@ def test_frozen_parameters_and_buffers_stay_out() -> None:
 def test_binding_again_keeps_the_values() -> None:
     model = mlp([3, 2], torch.float32)
     first, second = room(model), torch.zeros(8)
-    bind(model, first)
+    bind_to_vector(model, first)
     first[:] = 5
-    bind(model, second)
+    bind_to_vector(model, second)
     assert second.tolist() == [5.0] * 8
     first[:] = 0
     assert (to_vector(model) == 5).all()
@@ -188,4 +188,4 @@ def test_bind_refuses_models(make: Callable[[], nn.Module], complaint: str) -> N
     model = make()
     numel = sum(p.numel() for p in model.parameters() if not nn.parameter.is_lazy(p))
     with pytest.raises(ModelError, match=complaint):
-        bind(model, np.zeros(numel, np.float32))
+        bind_to_vector(model, np.zeros(numel, np.float32))

@@ -24,7 +24,7 @@ from decent.learning.recipe import (
     WeightAverage,
     learning_rate_factor,
 )
-from decent.model.vector import learnable, to_vector
+from decent.model.vector import learnable_parameters, to_vector
 from decent.tasks.classification import Digits
 
 RECIPE = Recipe(steps=30, warmup=5, decay=0.2, clip=1.0, ema=0.9)
@@ -102,7 +102,9 @@ def test_steps_on_one_vector_equal_adamw() -> None:
     )  # fmt: skip
     for _ in range(5):
         assert one.step() == pytest.approx(other.step(), rel=1e-5)
-    for a, b in zip(*(learnable(each.model).values() for each in (one, other)), strict=True):
+    for a, b in zip(
+        *(learnable_parameters(each.model).values() for each in (one, other)), strict=True
+    ):
         torch.testing.assert_close(a, b)
     with pytest.raises(ModelError, match="learnable"):
         FlatAdamW(nn.ReLU(), lr=1.0)

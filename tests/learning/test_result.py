@@ -17,7 +17,7 @@ from decent.files.run_folder import MERGED
 from decent.files.writing import read_json
 from decent.learning import result
 from decent.learning.result import ResultWriter, save_merged_model
-from decent.model.buffers import Replica
+from decent.model.buffers import WeightedModel
 from decent.model.model_file import load_state, save_run_model
 
 
@@ -46,7 +46,7 @@ def test_a_worker_interrupted_in_the_merge_is_not_merged(tmp_path: Path) -> None
     """By Ctrl-C, say: what was not answered is not written."""
     one = outcome(tmp_path)
     one.begin_merge(model(), 30)
-    one.measure(accuracy=1.0)
+    one.record_current_metrics(accuracy=1.0)
     one.write(steps=30)
     result = told(tmp_path)
     assert (result["ended"], result["merged_among"]) == ("merging", [])
@@ -63,8 +63,8 @@ def test_the_lowest_worker_writes_the_merged_model(
     one, merged = outcome(folder, me), model()
     one.begin_merge(model(), 30)
     one.set_merged(among)
-    one.measure(accuracy=1.0)
-    one.finish_merge([Replica(merged)], MergeTable())
+    one.record_current_metrics(accuracy=1.0)
+    one.finish_merge([WeightedModel(merged)], MergeTable())
     one.write()
     result = told(folder, me)
     assert (result["ended"], result["merged_among"]) == ("merged", among)
@@ -110,7 +110,7 @@ def test_on_a_full_disk_the_merged_model_comes_first(
     one.begin_merge(model(), 30)
     one.save_own_model(model(), 30)
     one.set_merged([1, 2])
-    one.finish_merge([Replica(model(), 1.0)], MergeTable())
+    one.finish_merge([WeightedModel(model(), 1.0)], MergeTable())
     one.write(steps=30)
     own = tmp_path / "workers/1/model.safetensors"
     files = {own, tmp_path / MERGED}

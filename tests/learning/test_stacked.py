@@ -232,7 +232,7 @@ def test_norm_statistics_are_merged_as_trainers_merge_theirs(policy: str) -> Non
     replicas = []
     for i, weight in enumerate(weights.tolist()):
         objective.load(i, start[i], model := task.model())
-        replicas.append(buffers.Replica(model, weight, objective.batches(i), task.loss))
+        replicas.append(buffers.WeightedModel(model, weight, objective.batches(i), task.loss))
     found = replicas[0].model
     buffers.merge_buffers(replicas, MergeTable(norm_statistics=policy), average, N)
     np.testing.assert_allclose(moments(found), expected, rtol=1e-9)

@@ -9,7 +9,7 @@ import torch
 from torch import nn, optim
 
 from decent.learning.optimizer import Muon
-from decent.learning.scaled_rates import ScaledRates, power_for
+from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
 from decent.schedule import Continuous, Everyone
 
 Make = Callable[[nn.Module, float], optim.Optimizer]
@@ -74,9 +74,9 @@ def test_the_rate_is_restored_after_a_step_that_has_raised_an_error() -> None:
 )
 def test_which_optimizers_are_scaled(make: Make, power: float) -> None:
     optimizers = [make(nn.Linear(2, 2), 0.1)]
-    assert power_for(Continuous(), optimizers) == power
-    assert power_for(Continuous(scale_lr=False), optimizers) == 0
-    assert power_for(Everyone(), optimizers) == 0
+    assert joint_lr_scaling_power(Continuous(), optimizers) == power
+    assert joint_lr_scaling_power(Continuous(scale_lr=False), optimizers) == 0
+    assert joint_lr_scaling_power(Everyone(), optimizers) == 0
 
 
 def test_a_constant_rate_comes_back_to_its_own_value() -> None:

@@ -18,7 +18,7 @@ from decent.errors import RuntimeFault, TaskError
 from decent.learning import Trainer
 from decent.learning.recipe import Recipe
 from decent.learning.shards import endless_batches
-from decent.model.vector import Layout, bind, to_vector
+from decent.model.vector import Layout, bind_to_vector, to_vector
 from decent.schedule import stream
 from decent.simulation.run import all_reduce, tuned_all_reduce
 from decent.tasks.classification import Digits
@@ -97,7 +97,7 @@ def test_initial_weights_are_common_or_different() -> None:
 def test_a_bound_model_is_trained_in_the_same_way() -> None:
     free, bound = Trainer(Digits(), 0, 4, 0, 16), Trainer(Digits(), 0, 4, 0, 16)
     vector = np.zeros(Layout.of(bound.model).numel, np.float32)
-    bind(bound.model, vector)
+    bind_to_vector(bound.model, vector)
     for _ in range(5):
         assert free.step() == bound.step()
     np.testing.assert_array_equal(vector, to_vector(free.model))

@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.files.machines import Member, Visit, read_machines, write_machines
+from decent.files.machines import MembershipRecord, ParticipationSpan, read_machines, write_machines
 from decent.launcher import machine
 from decent.launcher.machine import lineage, succession
-from decent.launcher.machine.lineage import Lineage, trained_at
+from decent.launcher.machine.lineage import TrainedStepCounter, trained_steps_at
 from decent.launcher.machine.own import OwnMachine
-from decent.launcher.machine.places import free_places
+from decent.launcher.machine.places import free_worker_slots
 from decent.launcher.machine.roster import Roster
-from decent.launcher.machine.stored import best_cut, covering
+from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
 
 NAMES = st.lists(st.sampled_from(["id", "id+1", "id+7", "id+80", "id+x"]), min_size=1)
 
@@ -38,9 +38,9 @@ def test_the_machine_has_no_clock_and_no_input_or_output() -> None:
     st.integers(2, 9),
 )
 def test_names_of_generations_are_new_and_differ(known: list[str], workers: int) -> None:
-    names = {succession.next_name(known, worker, workers) for worker in range(workers)}
+    names = {succession.next_run_name(known, worker, workers) for worker in range(workers)}
     assert len(names) == workers
-    assert all(succession.is_later(name, old) for name in names for old in known)
+    assert all(succession.is_later_restart(name, old) for name in names for old in known)
 
 
 @pytest.mark.parametrize(
@@ -55,18 +55,19 @@ def test_names_of_generations_are_new_and_differ(known: list[str], workers: int)
     ],
 )
 def test_a_message_lists_machines_briefly(names: str, expected: str) -> None:
-    machines = [Member(name=name, id=str(id)) for id, name in enumerate(names.split())]
-    assert succession.names_of(machines) == expected
+    machines = [MembershipRecord(name=name, id=str(id)) for id, name in enumerate(names.split())]
+    assert succession.format_machine_names(machines) == expected
 
 
 def test_a_newcomer_leaves_the_place_of_the_newest_model_free() -> None:
     gone = [
-        Member(name="", id=f"{me}", workers=[me], step=step) for me, step in ((1, 900), (2, 50))
+        MembershipRecord(name="", id=f"{me}", workers=[me], step=step)
+        for me, step in ((1, 900), (2, 50))
     ]
-    present = [Member(name="", id="4", workers=[4], run="id")]
-    newcomer = Member(name="", id="new")
-    assert free_places(range(1, 5), newcomer, gone, present) == [3, 2, 1]
-    assert free_places(range(1, 5), gone[0], gone[1:], present)[0] == 1
+    present = [MembershipRecord(name="", id="4", workers=[4], run="id")]
+    newcomer = MembershipRecord(name="", id="new")
+    assert free_worker_slots(range(1, 5), newcomer, gone, present) == [3, 2, 1]
+    assert free_worker_slots(range(1, 5), gone[0], gone[1:], present)[0] == 1
 
 
 @pytest.mark.parametrize(
@@ -83,9 +84,12 @@ def test_a_newcomer_leaves_the_place_of_the_newest_model_free() -> None:
 def test_only_slow_friends_end_early(
     worker: int, step: int, others: list[tuple], ends: bool
 ) -> None:
-    own = Member(name="", id="", workers=[worker], state="training", step=step, steps_per_s=1.0)
+    own = MembershipRecord(
+        name="", id="", workers=[worker], state="training", step=step, steps_per_s=1.0
+    )
     present = [
-        Member(name="", id="", workers=[me], state=state, step=at) for me, state, at in others
+        MembershipRecord(name="", id="", workers=[me], state=state, step=at)
+        for me, state, at in others
     ]
     assert succession.keeps_others_waiting(own, 100, present, trained_s=10.0) == ends
 
@@ -97,9 +101,11 @@ def test_only_slow_friends_end_early(
 def test_a_friend_who_has_joined_late_does_not_make_all_steps(
     planned: int, first: int, step: int, ends: bool
 ) -> None:
-    own = Member(name="", id="", workers=[1], state="training", step=step, steps_per_s=1.0)
-    own.visits = [Visit(first, step)]
-    inviter = Member(name="", id="", workers=[0], state="merging", step=100)
+    own = MembershipRecord(
+        name="", id="", workers=[1], state="training", step=step, steps_per_s=1.0
+    )
+    own.visits = [ParticipationSpan(first, step)]
+    inviter = MembershipRecord(name="", id="", workers=[0], state="merging", step=100)
     assert succession.keeps_others_waiting(own, planned, [inviter], trained_s=10.0) == ends
 
 
@@ -115,13 +121,13 @@ def test_a_friend_who_has_joined_late_does_not_make_all_steps(
 )
 def test_the_cut_to_resume_at(own: dict, others: list[dict], cut: int, resume: list[int]) -> None:
     assert best_cut(own, others) == cut
-    assert [*covering(own, cut)] == resume
+    assert [*checkpoints_in_cut(own, cut)] == resume
 
 
 def test_a_peer_counts_only_as_it_was_before_an_exchange() -> None:
-    own = Member(name="", id="own")
-    peer = Member(name="", id="peer", workers=[1], trained=100)
-    counter = Lineage(own, trained=5)
+    own = MembershipRecord(name="", id="own")
+    peer = MembershipRecord(name="", id="peer", workers=[1], trained=100)
+    counter = TrainedStepCounter(own, trained=5)
     counter.update(1, [peer], {1: 0.0}, now_s=1.0)
     peer.trained = 200
     counter.update(2, [peer], {1: 0.0}, now_s=2.0)
@@ -136,9 +142,9 @@ def test_a_peer_counts_only_as_it_was_before_an_exchange() -> None:
 
 def test_the_training_of_a_checkpoint_is_never_overestimated() -> None:
     """Also after more steps than there is room for milestones."""
-    own = Member(name="", id="own")
-    peer = Member(name="", id="peer", workers=[1])
-    counter = Lineage(own, trained=0)
+    own = MembershipRecord(name="", id="own")
+    peer = MembershipRecord(name="", id="peer", workers=[1])
+    counter = TrainedStepCounter(own, trained=0)
     counts = []
     for step in range(3 * lineage.MOST_MILESTONES):
         own.step = step
@@ -146,10 +152,10 @@ def test_the_training_of_a_checkpoint_is_never_overestimated() -> None:
         counter.update(step, [peer], {1: step}, now_s=step)
         counts.append(own.trained)
     assert len(own.milestones) <= lineage.MOST_MILESTONES
-    found = [trained_at(own.milestones, step) for step in range(len(counts))]
+    found = [trained_steps_at(own.milestones, step) for step in range(len(counts))]
     assert all(map(int.__le__, found, counts))
     assert found[-50:] == counts[-50:]
-    assert trained_at([], 400) == 400  # the folder of an earlier release
+    assert trained_steps_at([], 400) == 400  # the folder of an earlier release
 
 
 def states(roster: Roster, now_s: float) -> list[str]:
@@ -160,38 +166,46 @@ def states(roster: Roster, now_s: float) -> list[str]:
 
 def test_a_machine_falls_silent_and_is_lost() -> None:
     roster = Roster(0.0, lost_s=15.0)
-    roster.hear(Member(name="", id="a", workers=[1], state="training"), True, 0.0)
+    roster.record_status(
+        MembershipRecord(name="", id="a", workers=[1], state="training"), True, 0.0
+    )
     assert [states(roster, at) for at in (4, 6, 16)] == [["training"], ["silent"], ["lost"]]
 
 
 def test_time_in_which_this_machine_did_not_run_is_no_silence() -> None:
     roster = Roster(0.0)
-    roster.hear(Member(name="", id="a", state="training"), True, 0.0)
+    roster.record_status(MembershipRecord(name="", id="a", state="training"), True, 0.0)
     roster.advance(600.0)
     assert states(roster, 602) == ["training"]
 
 
 def test_exchanges_keep_a_machine_from_being_lost_unless_it_was_replaced() -> None:
     roster = Roster(0.0)
-    roster.hear(Member(name="", id="old", workers=[1], state="training"), True, 0.0)
+    roster.record_status(
+        MembershipRecord(name="", id="old", workers=[1], state="training"), True, 0.0
+    )
     for second in range(60):
         if second == 30:
             assert states(roster, second) == ["silent"]
         if second >= 30:
-            roster.hear(Member(name="", id="new", workers=[1], state="training"), True, second)
+            roster.record_status(
+                MembershipRecord(name="", id="new", workers=[1], state="training"), True, second
+            )
         roster.advance(second)
-        roster.confirm([1])
+        roster.confirm_alive([1])
     assert states(roster, 60) == ["lost", "training"]
 
 
 def test_a_description_is_read_as_it_was_written(tmp_path: Path) -> None:
-    own = Member(name="", id="", here=True, checkpoints={2: [(0, 1)]}, milestones=[(30, 400)])
+    own = MembershipRecord(
+        name="", id="", here=True, checkpoints={2: [(0, 1)]}, milestones=[(30, 400)]
+    )
     write_machines(tmp_path, [own])
     assert read_machines(tmp_path) == [own]
 
 
 def test_steps_speed_and_visits_follow_the_workers() -> None:
-    own = OwnMachine(Member(name="", id=""))
+    own = OwnMachine(MembershipRecord(name="", id=""))
     for second in range(5):
         status = {"worker": 0, "pid": 7, "state": "training", "loss": 2.0, "steps_before": 100}
         own.update([status | {"step": 110 + 10 * second, "own_steps": 110 + 10 * second}], second)

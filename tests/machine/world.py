@@ -13,17 +13,17 @@ from typing import Any, NamedTuple
 import msgspec
 
 from decent.errors import ConfigError
-from decent.files.machines import ACTIVE, Member
+from decent.files.machines import ACTIVE, MembershipRecord
 from decent.launcher.machine import actions
-from decent.launcher.machine.decisions import Machine, Stage
+from decent.launcher.machine.decisions import MachineLifecycle, MachineStage
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import SILENT_S, Roster
-from decent.launcher.machine.setup import Setup
+from decent.launcher.machine.setup import MachineSetup
 from decent.launcher.machine.situation import QUIET_S
-from decent.launcher.machine.stored import Stored
-from decent.launcher.machine.succession import FEW_STEPS, SMALL_SHARE, next_name
+from decent.launcher.machine.stored import StoredCheckpoints
+from decent.launcher.machine.succession import FEW_STEPS, SMALL_SHARE, next_run_name
 from decent.launcher.stored_models import SAME_TIME_S
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 START_S = 20
 CHECKPOINT_S = 12
@@ -44,7 +44,7 @@ class Hardware(NamedTuple):
 
 
 class Checkpoint(NamedTuple):
-    span: Span
+    span: CheckpointSpan
     step: int
     truth: int
     taken_s: int
@@ -53,23 +53,23 @@ class Checkpoint(NamedTuple):
 
 @dataclass
 class Folder:
-    machines: list[Member]
+    machines: list[MembershipRecord]
     """the own one first"""
     run: str = ""
     checkpoints: list[Checkpoint] = field(default_factory=list)
     kept: list[Checkpoint] = field(default_factory=list)
 
-    def stored(self) -> Stored:
+    def stored(self) -> StoredCheckpoints:
         if not self.checkpoints:
-            return Stored(self.run)
+            return StoredCheckpoints(self.run)
         newest = self.checkpoints[-1]
         recent = [c.span for c in self.checkpoints if c.taken_s >= newest.taken_s - SAME_TIME_S]
-        return Stored(self.run, {self.machines[0].workers[0]: recent}, newest.step)
+        return StoredCheckpoints(self.run, {self.machines[0].workers[0]: recent}, newest.step)
 
 
 @dataclass
 class Worker:
-    start: actions.Start
+    start: actions.StartWorkers
     pid: int
     loaded_s: int
     state: str = "starting"
@@ -91,13 +91,13 @@ class Computer:
         self.number = number
         self.hardware = hardware
         place = [number % world.places] if world.is_assigned or number == 0 else []
-        self.folder = Folder([Member(name=f"m{number}", id=f"id{number}", workers=place)])
-        self.machine: Machine | None = None
+        self.folder = Folder([MembershipRecord(name=f"m{number}", id=f"id{number}", workers=place)])
+        self.machine: MachineLifecycle | None = None
         self.worker: Worker | None = None
         self.network = 0
         self.is_asleep = False
         self.clock_s = 1000.0 * number
-        self.sent: list[Member] = []
+        self.sent: list[MembershipRecord] = []
         self.holds: tuple[int, ...] = ()  # at the servers
         self.session = ""  # the name that the first server has given
         self.said: list[str] = []
@@ -108,7 +108,7 @@ class Computer:
         self.idle_s = 0  # without loading or training
 
     @property
-    def own(self) -> Member:
+    def own(self) -> MembershipRecord:
         assert self.machine is not None
         return self.machine.own.member
 
@@ -151,12 +151,12 @@ class Computer:
                 self.error = "already runs"
                 return
             if self.folder.run:
-                name = next_name([self.folder.run], place[0], world.places)
+                name = next_run_name([self.folder.run], place[0], world.places)
             name = next((each.session for each in self.reachable()), name)
             self.session = name
             self.holds = place
         is_friend = not world.is_assigned and self.number > 0
-        setup = Setup(
+        setup = MachineSetup(
             world.places,
             name,
             world.is_assigned,
@@ -166,7 +166,7 @@ class Computer:
             wait_for=0 if is_friend else world.wait_for,
             start_s=START_S,
         )
-        self.machine = Machine(setup, own, roster, self.folder.stored(), self.clock_s)
+        self.machine = MachineLifecycle(setup, own, roster, self.folder.stored(), self.clock_s)
         self.error = ""
         self.idle_s = 0
         self.results = set()
@@ -177,7 +177,7 @@ class Computer:
     def ctrl_c(self) -> None:
         if self.machine is not None and not self.is_asleep:
             self._stop_worker()
-            if self.machine.stage is not Stage.COLLECTING:
+            if self.machine.stage is not MachineStage.COLLECTING:
                 self.machine.own.end("stopped")
             self._leave()
 
@@ -239,7 +239,7 @@ class Computer:
             self.error = str(error)
             machine.own.end("failed", self.error)
             return self._leave()
-        if machine.stage is Stage.ENDED:
+        if machine.stage is MachineStage.ENDED:
             return self._leave()
         self._publish()
         self._check_waiting(stage)
@@ -249,12 +249,12 @@ class Computer:
         roster = self.machine.roster
         late = other.hardware.delay_s if other.machine is not None else 0
         if len(other.sent) > late:
-            roster.hear(other.sent[-1 - late], is_new, self.clock_s)
+            roster.record_status(other.sent[-1 - late], is_new, self.clock_s)
         for gone in other.machine.roster.others if other.machine is not None else ():
             if gone.state not in (*ACTIVE, "silent") and gone.id != self.own.id:
                 known = [each.version for each in roster.others if each.id == gone.id]
                 if gone.version > max(known, default=-1):
-                    roster.hear(gone, False, self.clock_s)
+                    roster.record_status(gone, False, self.clock_s)
 
     def _publish(self) -> None:
         assert self.machine is not None
@@ -275,9 +275,9 @@ class Computer:
         folder = self.folder
         self.world.counts[type(action).__name__] += 1
         match action:
-            case actions.Say(text):
+            case actions.PrintNotice(text):
                 self.said.append(text)
-            case actions.Claim(workers):
+            case actions.ClaimWorkers(workers):
                 is_granted = all(each.holds != workers for each in self.reachable())
                 self.holds = workers if is_granted else ()
                 self.machine.on_claim(workers, is_granted)
@@ -286,12 +286,12 @@ class Computer:
             case actions.SetAside():
                 folder.kept += folder.checkpoints[-1:]
                 self._replace_model([], self.world.recent_truth(self, None))
-            case actions.Start():
+            case actions.StartWorkers():
                 self._start_worker(action)
 
     # its worker
 
-    def _start_worker(self, start: actions.Start) -> None:
+    def _start_worker(self, start: actions.StartWorkers) -> None:
         assert self.machine is not None
         world = self.world
         folder = self.folder
@@ -317,13 +317,13 @@ class Computer:
         assert machine is not None
         if worker is None:
             return
-        if machine.stage is Stage.STOPPING:
+        if machine.stage is MachineStage.STOPPING:
             self.world.counts["stopped by the machine"] += 1
             self._stop_worker()
             return machine.on_stopped(self.folder.stored(), self.clock_s)
         if worker.state == "training":
             self._train(worker)
-        elif worker.state == "ready" and machine.stage is Stage.TRAINING:
+        elif worker.state == "ready" and machine.stage is MachineStage.TRAINING:
             worker.state = "training"
             worker.checkpoint_s = self.world.now_s
             if worker.start.follows:
@@ -360,7 +360,7 @@ class Computer:
 
     def _take_checkpoint(self, worker: Worker, wanted: int = 0) -> None:
         now_s = self.world.now_s
-        span = Span(worker.cut, max(wanted, worker.cut + 1))
+        span = CheckpointSpan(worker.cut, max(wanted, worker.cut + 1))
         worker.cut = span.cut
         worker.checkpoint_s = now_s
         taken = Checkpoint(span, worker.step, worker.truth, now_s, worker.start.run)
@@ -385,7 +385,7 @@ class Computer:
             )
         folder.checkpoints = checkpoints
 
-    def _check_waiting(self, stage_before: Stage) -> None:
+    def _check_waiting(self, stage_before: MachineStage) -> None:
         assert self.machine is not None
         is_busy = self.worker is not None and self.worker.state != "ready"
         self.idle_s = 0 if is_busy or self.machine.stage is not stage_before else self.idle_s + 1

@@ -31,17 +31,17 @@ def result(me: int = 0, shared: int = 0, among: tuple[int, ...] = (), **stats: A
     ],
 )
 def test_contribution(given: Any, expected: float | None) -> None:
-    assert contribution.of_result(given) == expected
+    assert contribution.contribution_from_result(given) == expected
 
 
 def test_one_warning_for_all_workers_that_contributed_little() -> None:
     skipped = {"peer silent": 9, "edge busy": 1}
     results = [result(0, 90), result(1, 40), result(2, 10, skipped=skipped), result(3, 0, (1, 3))]
-    [warning] = contribution.warn_of_low(results)
+    [warning] = contribution.warn_of_low_contribution(results)
     assert "workers 1, 2" in warning
     assert "worker 2" in warning
     assert "peer silent" in warning
-    assert contribution.warn_of_low(results[:1]) == []
+    assert contribution.warn_of_low_contribution(results[:1]) == []
     assert warning in find_warnings({"results": results})
     assert find_warnings({"results": results}, apart=True) == []
     assert find_warnings({"results": results, "interrupted": True}) == []
@@ -57,7 +57,7 @@ def test_one_warning_for_all_workers_that_contributed_little() -> None:
 )
 def test_the_advice_fits_the_method(averaging: str, schedule: str, advice: str) -> None:
     method = {"method": {"averaging": averaging, "schedule": schedule}}
-    [warning] = contribution.warn_of_low([result(me, 10) | method for me in range(2)])
+    [warning] = contribution.warn_of_low_contribution([result(me, 10) | method for me in range(2)])
     assert advice in warning
     assert warning.count("schedule.every") + warning.count("topology.rate") <= 1
 

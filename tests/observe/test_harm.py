@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from decent.files.machines import Member, write_machines
+from decent.files.machines import MembershipRecord, write_machines
 from decent.observe import harm
-from decent.observe.live import View
+from decent.observe.live import LiveView
 
 Curve = list[tuple[int, float]]
 
@@ -22,9 +22,9 @@ def curve(first: float, last: float, start: int = 0, stop: int = 300) -> Curve:
     return [(step, last + (first - last) * math.exp((start - step) / 40)) for step in steps]
 
 
-def members(*curves: Curve) -> list[Member]:
+def members(*curves: Curve) -> list[MembershipRecord]:
     return [
-        Member(name=f"pc {me}", id=str(me), workers=[me], state="training", losses=losses)
+        MembershipRecord(name=f"pc {me}", id=str(me), workers=[me], state="training", losses=losses)
         for me, losses in enumerate(curves)
     ]
 
@@ -51,18 +51,18 @@ HONEST = {
 @pytest.mark.parametrize("case", HARMFUL)
 def test_a_harmful_machine_is_found(case: str) -> None:
     machines = members(*HARMFUL[case])
-    assert harm.find(machines).machine is machines[-1]
+    assert harm.find_harmful_machine(machines).machine is machines[-1]
 
 
 @pytest.mark.parametrize("case", HONEST)
 def test_an_honest_machine_is_not_accused(case: str) -> None:
-    assert harm.find(members(*HONEST[case])) is None
+    assert harm.find_harmful_machine(members(*HONEST[case])) is None
 
 
 def test_the_live_view_names_it_once_with_the_command(tmp_path: Path) -> None:
     write_machines(tmp_path, members(*HARMFUL["wrong labels"]))
     console = Console(file=StringIO())
-    with View(console, "run", clock=count(0, 10).__next__, folder=tmp_path) as show:
+    with LiveView(console, "run", clock=count(0, 10).__next__, folder=tmp_path) as show:
         for step in range(3):
             show([{"worker": 0, "state": "training", "step": step}])
     assert console.file.getvalue().count("pc 1 (worker 1) probably harms the model") == 1

@@ -7,8 +7,8 @@ import io
 import pytest
 from rich.console import Console
 
-from decent.observe import View, describe_statuses
-from decent.observe.live import SPARE_LINES, Speed, format_duration
+from decent.observe import LiveView, describe_statuses
+from decent.observe.live import SPARE_LINES, SpeedMeter, format_duration
 from observe.outcomes import statuses
 
 NAMES = [str(i) for i in range(8)]
@@ -47,14 +47,14 @@ def test_the_state_is_that_of_the_slowest_living_worker() -> None:
 @pytest.mark.parametrize("given", [[], [{"worker": 0}], [{"worker": 0, "loss": float("nan")}]])
 def test_a_status_may_be_incomplete(given: list[dict[str, float]]) -> None:
     assert describe_statuses(given).startswith("starting: ")
-    with View(console(True), "a run", NAMES) as live:
+    with LiveView(console(True), "a run", NAMES) as live:
         live(given)
 
 
 def test_plain_lines_come_when_due_and_when_the_state_changes() -> None:
     now_s = 0.0
     on = console()
-    with View(on, "digits", NAMES, clock=lambda: now_s) as plain:
+    with LiveView(on, "digits", NAMES, clock=lambda: now_s) as plain:
         for tenth in range(70):
             now_s = tenth / 10
             plain(statuses(step=tenth, state="training" if tenth < 65 else "merging"))
@@ -64,14 +64,14 @@ def test_plain_lines_come_when_due_and_when_the_state_changes() -> None:
 
 def test_without_a_status_there_is_no_line() -> None:
     on = console()
-    with View(on, "digits", NAMES):
+    with LiveView(on, "digits", NAMES):
         pass
     assert written(on) == ""
 
 
 def test_the_table_has_a_bar_for_each_worker() -> None:
     on = console(True)
-    on.print(View(on, "digits", NAMES).render(statuses()))
+    on.print(LiveView(on, "digits", NAMES).render(statuses()))
     text = written(on)
     assert text.count("━") > 8 * 3
     assert "370/1000" in text
@@ -81,12 +81,12 @@ def test_the_table_has_a_bar_for_each_worker() -> None:
 def test_more_workers_than_lines_are_counted() -> None:
     on = console(True, height=24)
     names = [str(i) for i in range(40)]
-    on.print(View(on, "digits", names).render(statuses(40)))
+    on.print(LiveView(on, "digits", names).render(statuses(40)))
     assert f"… and {40 - (24 - SPARE_LINES)} more" in written(on)
     assert len(written(on).splitlines()) < 24
 
 
-def interrupted(live: View) -> None:
+def interrupted(live: LiveView) -> None:
     with live:
         live(statuses())
         raise KeyboardInterrupt
@@ -95,7 +95,7 @@ def interrupted(live: View) -> None:
 def test_the_cursor_comes_back_however_it_ends() -> None:
     on = console(True)
     with pytest.raises(KeyboardInterrupt):
-        interrupted(View(on, "digits", NAMES))
+        interrupted(LiveView(on, "digits", NAMES))
     hidden, shown = (written(on).rfind(code) for code in ("\x1b[?25l", "\x1b[?25h"))
     assert 0 <= hidden < shown
 
@@ -103,7 +103,7 @@ def test_the_cursor_comes_back_however_it_ends() -> None:
 def test_speed_and_remaining_time() -> None:
     """The mean of all who train; the slowest says when it is over."""
     now_s = 0.0
-    speed = Speed(lambda: now_s)
+    speed = SpeedMeter(lambda: now_s)
     for second in range(30):
         now_s = float(second)
         told = speed(
@@ -122,7 +122,7 @@ def test_speed_and_remaining_time() -> None:
 def test_the_speed_of_slow_steps(step_s: int) -> None:
     """It is known after two steps, and stays the same between steps."""
     now_s = 0.0
-    speed = Speed(lambda: now_s)
+    speed = SpeedMeter(lambda: now_s)
     for second in range(6 * step_s):
         now_s = float(second)
         step = second // step_s
@@ -135,7 +135,7 @@ def test_the_speed_of_slow_steps(step_s: int) -> None:
 
 def test_speed_with_little_information() -> None:
     now_s = 0.0
-    speed = Speed(lambda: now_s)
+    speed = SpeedMeter(lambda: now_s)
     assert speed([]) == ""
     for second in range(5):
         now_s = float(second)
@@ -148,7 +148,7 @@ def test_speed_with_little_information() -> None:
 def test_steps_of_a_neighbour_are_not_speed() -> None:
     """A worker that joins later begins at the step of a neighbour."""
     now_s = 0.0
-    speed = Speed(lambda: now_s)
+    speed = SpeedMeter(lambda: now_s)
     for second in range(8):
         now_s = float(second)
         step = 500 + 3 * second if second > 1 else 0
@@ -159,7 +159,7 @@ def test_steps_of_a_neighbour_are_not_speed() -> None:
 @pytest.mark.parametrize("resumed_at", [5, 10, 20])
 def test_the_speed_is_measured_again_after_a_restart(resumed_at: int) -> None:
     now_s = 0.0
-    speed = Speed(lambda: now_s)
+    speed = SpeedMeter(lambda: now_s)
     for step in [10, 20, 30, resumed_at, resumed_at + 2, resumed_at + 4]:
         now_s += 1
         told = speed([{"worker": 0, "state": "training", "step": step}])
@@ -169,7 +169,7 @@ def test_the_speed_is_measured_again_after_a_restart(resumed_at: int) -> None:
 @pytest.mark.parametrize("terminal", [False, True])
 def test_an_error_in_the_view_is_reported_once_and_not_raised(terminal: bool) -> None:
     on = console(terminal)
-    with View(on, "digits", NAMES) as live:
+    with LiveView(on, "digits", NAMES) as live:
         live(statuses(loss="not a number"))
         live(statuses(loss="not a number"))
         live(statuses(state="merging"))
@@ -186,7 +186,7 @@ def test_the_distance_between_peers_is_shown() -> None:
 
 def test_the_time_is_shown_before_the_first_status() -> None:
     on = console(True)
-    live = View(on, "digits", NAMES)
+    live = LiveView(on, "digits", NAMES)
     live._start_s -= 3661.0
     on.print(live._live.get_renderable())
     assert "01:01:01" in written(on)
@@ -199,5 +199,5 @@ def test_a_simulation_in_events_has_a_line_of_its_own() -> None:
     told = "time 12 of 400: 1.23 M events, 340 k/s, loss 0.314, far 0.2"
     assert describe_statuses([now]) == told
     on = console(True)
-    on.print(View(on, "ridge").render([now]))
+    on.print(LiveView(on, "ridge").render([now]))
     assert "12/400" in written(on)

@@ -13,13 +13,15 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from decent import observe
-from decent.files.machines import Machine, Member, State, read_machines, write_machines
+from decent.files.machines import Machine, MembershipRecord, State, read_machines, write_machines
 from decent.observe import machines
 from decent.observe.report import markup
 
 
-def member(name: str, worker: int, state: State = "training", **more: object) -> Member:
-    return Member(name=name, id=name, workers=[worker], state=state, here=not worker, **more)
+def member(name: str, worker: int, state: State = "training", **more: object) -> MembershipRecord:
+    return MembershipRecord(
+        name=name, id=name, workers=[worker], state=state, here=not worker, **more
+    )
 
 
 def shown(renderable: object, width: int = 100) -> str:
@@ -57,7 +59,7 @@ def test_names_and_arguments_are_only_text(name: str, arguments: list[str], widt
 
 def test_the_view_tells_who_comes_and_goes(tmp_path: Path) -> None:
     console = Console(file=StringIO(), width=100)
-    view = observe.View(console, "run", clock=count().__next__, folder=tmp_path)
+    view = observe.LiveView(console, "run", clock=count().__next__, folder=tmp_path)
     states: list[State] = ["starting", "training", "silent", "training", "lost", "training", "left"]
     for state in states:
         write_machines(tmp_path, [member("a", 0), member("b", 1, state), member("c", 2, "stopped")])

@@ -41,7 +41,7 @@ def test_names_stay_text_in_the_results(name: str, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize("name", NAMES)
 def test_names_stay_text_in_the_live_view(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     console = make_console(width=200)
-    with observe.show_busy(console, f"busy {name}"), observe.View(console, "run") as view:
+    with observe.show_busy(console, f"busy {name}"), observe.LiveView(console, "run") as view:
         view(statuses(1, doing=f"doing {name}"))
     console.print(view.render(statuses(1, name=f"worker {name}")))
     printed = capsys.readouterr().out

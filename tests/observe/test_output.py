@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from decent.observe import Output, live
+from decent.observe import WorkerOutput, live
 
 
 def console() -> tuple[Console, io.StringIO]:
@@ -26,7 +26,7 @@ def log(run: Path, me: int, text: str) -> None:
 def test_each_whole_line_is_shown_once_and_the_last_at_the_end(tmp_path: Path) -> None:
     made, text = console()
     log(tmp_path, 0, "of a former life\n")
-    with Output(made, tmp_path, [0]) as output:
+    with WorkerOutput(made, tmp_path, [0]) as output:
         output()
         assert text.getvalue() == ""
         log(tmp_path, 0, "[bold]one[/] " + "x" * 40 + "\nhal")
@@ -40,7 +40,7 @@ def test_each_whole_line_is_shown_once_and_the_last_at_the_end(tmp_path: Path) -
 
 def test_lines_have_the_names_of_their_workers(tmp_path: Path) -> None:
     made, text = console()
-    with Output(made, tmp_path, range(3)):
+    with WorkerOutput(made, tmp_path, range(3)):
         log(tmp_path, 0, "a\n")
         log(tmp_path, 2, "b\n")
     assert text.getvalue() == "0 a\n2 b\n"
@@ -51,7 +51,7 @@ def test_only_the_end_of_much_output_is_shown(
 ) -> None:
     monkeypatch.setattr(live, "MOST", 1 << 10)
     made, text = console()
-    with Output(made, tmp_path, [0]):
+    with WorkerOutput(made, tmp_path, [0]):
         log(tmp_path, 0, "line\n" * 1000 + "end\n")
     assert text.getvalue().endswith("end\n")
     assert len(text.getvalue()) <= 1 << 10

@@ -11,7 +11,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from decent.experts.launch.live import Pace, TrainingsView, describe_trainings
+from decent.experts.launch.live import TrainingSpeedMeter, TrainingsView, describe_trainings
 from decent.observe import progress_line
 
 
@@ -38,7 +38,7 @@ def test_the_remaining_time_includes_networks_that_wait(
     end_s = rounds * steps / rate
     now_s = 2 + part * (end_s - 5)
     assume(now_s % (steps / rate) > 3)  # the present networks have trained for a while
-    pace = Pace(lambda: now_s)
+    pace = TrainingSpeedMeter(lambda: now_s)
     last_s = now_s
     for back_s in (2.0, 1.0, 0.0):
         now_s = last_s - back_s

@@ -182,7 +182,7 @@ class Project:
     # runs from this process
 
     def launch(self, script: str, workers: int, *settings: str, **options: Any) -> Run:
-        """Run a script to its end. The `options` are those of `carry_out`."""
+        """Run a script to its end. The `options` are those of `run_plan`."""
         file = self.write(script)
         return self.carry_out(file, self.run.folder, workers=workers, settings=settings, **options)
 

@@ -21,7 +21,7 @@ import numpy as np
 from decent.dynamics import Dynamics, Gossip
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.runtime.shared.communicator_process import Spec, decode, encode, start
+from decent.runtime.shared.communicator_process import CommunicatorSpec, decode, encode, start
 from decent.schedule import Poisson, Schedule
 from decent.topology import Topology
 from decent.worker import Limits, RunSettings
@@ -33,7 +33,7 @@ so whoever is found dead in these tests has been said to be."""
 
 
 class Node:
-    """Worker `me`; `vector` are its parameters, `more` other fields of its `Spec`."""
+    """Worker `me`; `vector` are its parameters, `more` other fields of its `CommunicatorSpec`."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class Node:
         self.origin_s = time.perf_counter()
         shared = {each.name for each in fields(RunSettings)} & more.keys()
         settings = RunSettings(run, digest, limits=limits, **{key: more.pop(key) for key in shared})
-        self.spec = Spec(
+        self.spec = CommunicatorSpec(
             me=me,
             topology=topology,
             dynamics=dynamics,

@@ -17,7 +17,7 @@ from decent.model.model_file import ORDER, load_metadata, load_state
 from decent.runtime.shared.earlier_values import MIXED
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.gossip import Gossip
-from decent.worker.ledger.probes import Probes
+from decent.worker.ledger.probes import RandomProjections
 
 
 def net() -> nn.Module:
@@ -70,7 +70,7 @@ class Peer:
     pid = 0
 
     def __init__(self, spec: Any, board: Any, meanwhile: Any, lock: Any = None) -> None:
-        self.board, self._probes = board, Probes(spec.settings.seed)
+        self.board, self._probes = board, RandomProjections(spec.settings.seed)
         self.vector = board.state[0].astype(np.float64)
         self._start, self._brought = self._sums(board.state[0]), np.zeros(2)
         self._said: dict[str, Any] = {}

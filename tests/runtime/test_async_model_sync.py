@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from worker.common import examples
 
 from decent.errors import ModelError
-from decent.model.device_copies import Copies, HasArrived, NoCopies
+from decent.model.device_copies import DeviceCopies, HasArrived, NoCopies
 from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.shared.earlier_values import MIXED
@@ -63,7 +63,7 @@ class DelayedCopies(NoCopies):
 def synchronised(
     model: nn.Module,
     shared: SharedState,
-    copies: Copies | None = None,
+    copies: DeviceCopies | None = None,
     thread: bool = False,
     every_step: bool = True,
 ) -> AsyncModelSync:

@@ -46,7 +46,7 @@ def silent_after_s(folder: Path, pid: int, here: tuple[int, ...] = ()) -> float:
         if worker.peers[1].state != "alive":
             return now_s
         for finding in connections.check(worker, now_s):
-            finding.tell(worker)
+            finding.deliver_to(worker)
     return math.inf
 
 

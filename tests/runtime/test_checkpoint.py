@@ -30,12 +30,12 @@ from decent.runtime.world import World
 from decent.schedule import Poisson
 from decent.testing import Network, cluster
 from decent.topology import Link, family
-from decent.worker import Span, StepClock
+from decent.worker import CheckpointSpan, StepClock
 
 EVERY = RuntimeTable(checkpoint_every=7)
 
 
-def world(folder: Path, span: Span | None = None) -> World:
+def world(folder: Path, span: CheckpointSpan | None = None) -> World:
     return World(folder=folder, config=Config(workers=1, runtime=EVERY), span=span)
 
 
@@ -85,7 +85,7 @@ def script(where: World, steps: int = 40, until: int = 99) -> list[torch.Tensor]
     return [*model.parameters(), *model.buffers()]
 
 
-def newest(folder: Path) -> Span:
+def newest(folder: Path) -> CheckpointSpan:
     return resume_points(folder, 1)[0]
 
 
@@ -94,10 +94,10 @@ def test_a_script_resumes_to_the_bit(tmp_path: Path) -> None:
     folder = tmp_path / "broken"
     with pytest.raises(Killed):
         script(world(folder), until=25)
-    assert newest(folder) == Span(2, 3)
+    assert newest(folder) == CheckpointSpan(2, 3)
     with pytest.raises(Killed):
         script(world(folder, newest(folder)), until=34)
-    assert newest(folder) == Span(3, 4)
+    assert newest(folder) == CheckpointSpan(3, 4)
     again = script(world(folder, newest(folder)))
     for ours, theirs in zip(again, whole, strict=True):
         assert torch.equal(ours, theirs)
@@ -129,7 +129,7 @@ def test_a_trainer_resumes_with_the_same_batches(tmp_path: Path) -> None:
     assert [second.step() for _ in range(13)] == losses[17:]
 
 
-def alone(folder: Path, span: Span | None = None) -> tuple[Gossip, torch.nn.Module]:
+def alone(folder: Path, span: CheckpointSpan | None = None) -> tuple[Gossip, torch.nn.Module]:
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     return Gossip(model, optimizer, world=world(folder, span)), model
@@ -257,11 +257,11 @@ def test_a_damaged_file_is_refused(tmp_path: Path, damage: str) -> None:
 
 def touch(run: Path, me: int, *names: str) -> Checkpoints:
     files = Checkpoints(run, me, 2)
-    files.home.mkdir(parents=True, exist_ok=True)
+    files.worker_folder.mkdir(parents=True, exist_ok=True)
     for name in names:
-        (files.home / name).write_text("")
+        (files.worker_folder / name).write_text("")
         if name.endswith((".npz", ".pt")):
-            digests.write_digest(files.home / name)
+            digests.write_digest(files.worker_folder / name)
     return files
 
 
@@ -275,13 +275,15 @@ def both(*spans: tuple[int, int]) -> list[str]:
 
 def test_incomplete_checkpoints_do_not_count(tmp_path: Path) -> None:
     files = touch(tmp_path, 0, *both((0, 1), (1, 2), (2, 4))[:-1], ".tmp", "notes.txt")
-    assert files.spans() == [Span(0, 1), Span(1, 2)]
+    assert files.spans() == [CheckpointSpan(0, 1), CheckpointSpan(1, 2)]
     touch(tmp_path, 1, *both((0, 2), (2, 3)))
-    assert resume_points(tmp_path, 2) == {0: Span(1, 2), 1: Span(0, 2)}
+    assert resume_points(tmp_path, 2) == {0: CheckpointSpan(1, 2), 1: CheckpointSpan(0, 2)}
     files.discard(1)
-    left = sorted(path.name for path in files.home.iterdir() if path.suffix != digests.SUFFIX)
+    left = sorted(
+        path.name for path in files.worker_folder.iterdir() if path.suffix != digests.SUFFIX
+    )
     assert left == [*both((0, 1)), "notes.txt"]
-    digests.digest_path(files.path(Span(0, 1), "training")).unlink()
+    digests.digest_path(files.path(CheckpointSpan(0, 1), "training")).unlink()
     assert not files.spans()
 
 

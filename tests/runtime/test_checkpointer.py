@@ -22,9 +22,9 @@ from decent.errors import ConfigError, DamagedFile, ModelError
 from decent.files import digests
 from decent.runtime.shared.checkpoint_files import resume_points
 from decent.runtime.training_process.gossip import Gossip
-from decent.runtime.training_process.storable import CONTAINERS, FACTORIES, storable
+from decent.runtime.training_process.storable import CONTAINERS, FACTORIES, copy_for_checkpoint
 from decent.runtime.world import World
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 KEYS = st.one_of(st.integers(), st.text(max_size=4), st.tuples(st.integers(), st.booleans()))
 PLAIN = st.one_of(st.none(), st.booleans(), st.integers(), st.floats(allow_nan=False), st.text())
@@ -54,7 +54,7 @@ def test_any_container_is_restored_as_it_was(value: Any) -> None:
 def through_a_file(value: Any) -> Any:
     """Write and read `value` like a checkpoint."""
     file = io.BytesIO()
-    torch.save(storable(value, "it"), file)
+    torch.save(copy_for_checkpoint(value, "it"), file)
     file.seek(0)
     with torch.serialization.safe_globals([*CONTAINERS, *FACTORIES]):
         return torch.load(file, weights_only=True)
@@ -118,7 +118,9 @@ class Killed(Exception):
     pass
 
 
-def rates(folder: Path, make: Callable[[Optimizer], Any], span: Span | None, until: int) -> Any:
+def rates(
+    folder: Path, make: Callable[[Optimizer], Any], span: CheckpointSpan | None, until: int
+) -> Any:
     """Return the learning rates of 20 steps; stop at step `until`."""
     model = nn.Linear(3, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -153,7 +155,7 @@ def test_every_scheduler_resumes(tmp_path: Path, name: str) -> None:
 # what a checkpoint belongs to
 
 
-def run(folder: Path, span: Span | None = None, **other: Any) -> None:
+def run(folder: Path, span: CheckpointSpan | None = None, **other: Any) -> None:
     """Train for six steps. `other` replaces run, me, size, optimizer or kept."""
     model = nn.Linear(other.get("size", 3), 1)
     optimizer = other.get("optimizer", torch.optim.SGD)(model.parameters(), lr=0.1)
@@ -201,7 +203,7 @@ def test_a_changed_script_is_refused_with_the_difference(
         other = {"kept": Strange}
     before = sorted(path.name for path in tmp_path.rglob("*"))
     with pytest.raises(error, match=said):
-        run(tmp_path, Span(0, 1), **other)
+        run(tmp_path, CheckpointSpan(0, 1), **other)
     assert before == sorted(path.name for path in tmp_path.rglob("*"))
 
 
@@ -211,13 +213,13 @@ def test_the_checkpoint_of_another_worker_or_step_is_refused(tmp_path: Path) -> 
     (tmp_path / "workers/1").mkdir()
     home.rename(tmp_path / "workers/1/checkpoints")
     with pytest.raises(ConfigError, match=r"worker 0; it is now 1"):
-        run(tmp_path, Span(0, 1), me=1)
+        run(tmp_path, CheckpointSpan(0, 1), me=1)
     (tmp_path / "workers/1/checkpoints").rename(home)
     later = home / "00000000-00000002.training.pt"
     (home / "00000000-00000001.training.pt").rename(later)
     digests.write_digest(later)
     with pytest.raises(ConfigError, match="checkpoint 1; it is now 2"):
-        run(tmp_path, Span(0, 2))
+        run(tmp_path, CheckpointSpan(0, 2))
     later.write_bytes(later.read_bytes()[:-9])
     with pytest.raises(DamagedFile, match="was changed after it was written"):
-        run(tmp_path, Span(0, 2))
+        run(tmp_path, CheckpointSpan(0, 2))

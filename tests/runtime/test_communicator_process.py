@@ -11,7 +11,7 @@ import pytest
 
 from decent.errors import CommunicatorError
 from decent.runtime.shared import communicator_process
-from decent.system.channel import has_room
+from decent.system.channel import can_send_without_blocking
 from decent.worker import Limits
 
 SPEC = Mock(settings=Mock(limits=Limits(dead_s=5.0)))
@@ -25,10 +25,10 @@ def test_training_never_waits_to_wake_a_communicator(monkeypatch: pytest.MonkeyP
     communicator = communicator_process.CommunicatorProcess(SPEC, Mock(), lambda: None)
     for _ in range(10_000):
         communicator.wake()
-    assert not has_room(line)
+    assert not can_send_without_blocking(line)
     heard = len(theirs.recv(1 << 22))
     assert heard > 100
-    assert has_room(line)
+    assert can_send_without_blocking(line)
     line.close()
     theirs.close()
 

@@ -18,7 +18,7 @@ from worker.common import examples
 
 from decent.dynamics import Gossip
 from decent.model.inventory import inspect_model
-from decent.runtime.communicator.demand import MAX_AGE, Demand
+from decent.runtime.communicator.demand import MAX_AGE, ParameterCopyRequests
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.model_sync import ModelSync
 from decent.schedule import Never, Poisson, Schedule
@@ -28,7 +28,7 @@ from decent.testing import SameMachine
 from decent.topology import Link, Topology, family
 from decent.worker import Driver, Limits, RunSettings, Worker
 from decent.worker.context import LocalPeers
-from decent.worker.deferred import Busy
+from decent.worker.deferred import ParametersLocked
 from decent.worker.pace import StepClock
 
 VALUES = 24
@@ -54,7 +54,7 @@ class TrainedWorker:
             RunSettings(limits=LIMITS, steps=STEPS),
             Driver(clock=StepClock(), local_peers=SameMachine() if near else LocalPeers()),
         )
-        self.demand = Demand(self.worker, self.shared)
+        self.demand = ParameterCopyRequests(self.worker, self.shared)
         self._before_use = self.worker.context.before_use
         self.worker.context.before_use = self._note_age
         self.total = self.shared.state[0].copy()
@@ -75,7 +75,7 @@ class TrainedWorker:
         change = np.random.default_rng([self.worker.me, self.shared.steps]).normal(size=VALUES)
         self.total += change
         self.model.weight.data += torch.from_numpy(change)
-        self.demand.plan()
+        self.demand.schedule_next_copy()
         self.sync.step()
         self.shared.count_step(self.worker.context.now_s)
         if self.shared.steps == STEPS:
@@ -144,7 +144,7 @@ def test_a_request_waits_for_one_step_at_most() -> None:
     steps_end(1)
     for now_s in (2.0, 3.9):
         context.now_s = now_s
-        with pytest.raises(Busy):
+        with pytest.raises(ParametersLocked):
             context.before_use(3, True)
     assert shared.wanted.tolist() == [3] * 6
     context.now_s = 4.1

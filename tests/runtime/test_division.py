@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from decent.runtime.data.division import Division, LoaderData
-from decent.runtime.data.leases import Neighbour, Owner
+from decent.runtime.data.division import EpochDivision, LoaderData
+from decent.runtime.data.leases import LeaseOwner, Neighbour
 from decent.worker.wire.messages import Progress, Training
 
 SAMPLES = 20
@@ -44,7 +44,7 @@ class FakeRun:
         return {}
 
 
-def single_samples(division: Division | None) -> Iterator[int]:
+def single_samples(division: EpochDivision | None) -> Iterator[int]:
     assert division is not None
     return division.indices(iter(()))
 
@@ -52,8 +52,10 @@ def single_samples(division: Division | None) -> Iterator[int]:
 @pytest.mark.parametrize("joined_at", range(PLANNED))
 def test_a_worker_that_joins_late_reads_all_samples_that_it_gets(joined_at: int) -> None:
     run = FakeRun(joined_at)
-    division = Division(LoaderData(SAMPLES, 0, 2, 1, SAMPLES // 2, lambda epoch: range(SAMPLES)))
-    division.begin(run, Owner(1, 1))
+    division = EpochDivision(
+        LoaderData(SAMPLES, 0, 2, 1, SAMPLES // 2, lambda epoch: range(SAMPLES))
+    )
+    division.begin(run, LeaseOwner(1, 1))
     division.epochs = EPOCHS
     division.update(Progress(Training(), since=1), {0: Neighbour(True, 0, None)})
     read = Counter[int]()
@@ -76,12 +78,12 @@ class Reader(FakeRun):
         self.has_ended = False
         self._random = random
         self._step_s = 0.0
-        self._division = Division(data)
-        self._division.begin(self, Owner(0, me))
+        self._division = EpochDivision(data)
+        self._division.begin(self, LeaseOwner(0, me))
         self._division.epochs = EPOCHS
         self.turn = Semaphore(0)
 
-    def _batches(self, division: Division | None) -> Iterator[list[int]]:
+    def _batches(self, division: EpochDivision | None) -> Iterator[list[int]]:
         samples = single_samples(division)
         while batch := [*islice(samples, self._division.data.batch_size)]:
             yield batch
@@ -117,7 +119,9 @@ class Reader(FakeRun):
             self.turn.acquire()
 
     def report(self) -> Progress:
-        training = Training(batch=self._division.data.batch_size, reading=self._division.reading())
+        training = Training(
+            batch=self._division.data.batch_size, reading=self._division.ownership_report()
+        )
         return Progress(training, step_s=self._step_s, ended=self.has_ended)
 
     def _hear_peer(self) -> None:

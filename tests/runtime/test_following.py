@@ -58,7 +58,7 @@ def test_a_scheduler_has_the_rate_of_the_run(kind: str, advances: list[int]) -> 
         advance = min(advance, STEPS - step)
         scheduler.step()
         step += advance
-        schedulers.follow(step, advance - 1, last=STEPS - 1)
+        schedulers.move_to_step(step, advance - 1, last=STEPS - 1)
         assert optimizer.param_groups[0]["lr"] == pytest.approx(expected[min(step, STEPS - 1)])
 
 
@@ -67,7 +67,7 @@ def test_a_scheduler_of_epochs_is_left_to_the_script() -> None:
     scheduler = lr_scheduler.StepLR(optimizer, 1, 0.5)
     schedulers = Schedulers(None, 0, [optimizer])
     for own in range(1, 21):
-        schedulers.follow(3 * own, 2)
+        schedulers.move_to_step(3 * own, 2)
         if own % 5 == 0:
             scheduler.step()
     assert scheduler.last_epoch == 4

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from decent.runtime.communicator.connections import Connections, Finding
+from decent.runtime.communicator.connections import ConnectionEvent, Connections
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.topology import family
 from decent.worker import Limits
@@ -30,7 +30,7 @@ def test_a_connected_peer_is_kept_although_it_was_reported() -> None:
     connections = Connections(spec, Mock(), endpoints, Endpoint("tcp://127.0.0.1:5555"))
     peers = {1: Peer(1, 0.0), 2: Peer(2, 0.0, epoch=0, state="alive", heard_s=5.0)}
     worker = Mock(peers=peers, reductions=Mock(tree_neighbours={}), context=Mock(now_s=5.0))
-    assert connections.check(worker, 5.0) == [Finding(1, "gone", "it was not started")]
+    assert connections.check(worker, 5.0) == [ConnectionEvent(1, "gone", "it was not started")]
 
 
 @pytest.mark.parametrize("late", [0, 1, 2])

@@ -13,7 +13,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.runtime.data.leases import LANE, Leases, Neighbour, Owner, share_out
+from decent.runtime.data.leases import LANE, LeaseOwner, Neighbour, SampleLeases, share_out
 from decent.worker.wire import messages as m
 
 BEAT_S = 0.5
@@ -25,7 +25,7 @@ BATCH = 3
 class Process:
     """A worker's process, which has one batch more than it trains on, as with a loader's queue."""
 
-    leases: Leases
+    leases: SampleLeases
     step_s: float
     neighbours: dict[int, Neighbour]
     queue: list[range] = field(default_factory=list)
@@ -75,7 +75,7 @@ class World:
                 neighbours[peer] = Neighbour(False, report.since, report)
             else:
                 neighbours[peer] = Neighbour(True, -1, None)
-        process = Process(Leases(self.lengths, Owner(since, worker)), step_s, neighbours)
+        process = Process(SampleLeases(self.lengths, LeaseOwner(since, worker)), step_s, neighbours)
         self.processes[worker] = process
         self.at(self.now_s, partial(self._step, process))
         self.at(self.now_s, partial(self._beat, process))
@@ -118,16 +118,16 @@ class World:
             places = process.queue.pop(0)
             for place in places:
                 self.users.setdefault(leases.locate(place), []).append(process)
-            leases.use(len(places))
+            leases.mark_used(len(places))
             process.steps += 1
         share_out(leases, process.report(), process.neighbours, self.last)
         first = leases.first_epoch(leases.me)
         process.epoch = min(self.last, max(process.epoch, first or 0))
-        while len(process.queue) < 2 and (places := leases.take(process.epoch, BATCH)):
+        while len(process.queue) < 2 and (places := leases.reserve(process.epoch, BATCH)):
             process.queue.append(places)
         if process.queue:
             self.at(self.now_s + process.step_s, partial(self._step, process))
-        elif leases.left(self.last):
+        elif leases.count_unused(self.last):
             process.idle_s += 0.1
             self.at(self.now_s + 0.1, partial(self._step, process))
         else:
@@ -203,7 +203,7 @@ def test_workers_read_by_their_speed_and_do_not_wait() -> None:
 
 @given(st.lists(st.tuples(*[st.integers(0, 3 * LANE)] * 2, *[st.integers(0, 2**32)] * 3)))
 def test_any_table_of_a_peer_leaves_a_whole_one(entries: list[tuple[int, ...]]) -> None:
-    leases = Leases([5, 4], Owner(0, 0))
+    leases = SampleLeases([5, 4], LeaseOwner(0, 0))
     leases.merge(m.Lease(*each) for each in entries)
     edges = [edge for each in leases.table for edge in (each.start, each.stop)]
     assert edges[1:-1:2] == edges[2::2]
@@ -212,14 +212,14 @@ def test_any_table_of_a_peer_leaves_a_whole_one(entries: list[tuple[int, ...]]) 
 
 def test_a_worker_that_resumes_is_heard_before_its_samples_are_taken() -> None:
     """Its checkpoint may have used more of them than that of the heir knows."""
-    heir, resumed = Leases([6, 6], Owner(9, 0)), Leases([6, 6], Owner(9, 1))
-    before = Leases([6, 6], Owner(0, 1))
-    before.take(0, BATCH)
-    before.use(BATCH)
+    heir, resumed = SampleLeases([6, 6], LeaseOwner(9, 0)), SampleLeases([6, 6], LeaseOwner(9, 1))
+    before = SampleLeases([6, 6], LeaseOwner(0, 1))
+    before.reserve(0, BATCH)
+    before.mark_used(BATCH)
     resumed.merge(before.table)
     own = Process(heir, 1.0, {}).report()
     starting = m.Progress(m.Training(), since=9)
     share_out(heir, own, {1: Neighbour(False, 9, starting)}, 0)
-    assert heir.left(0, heir.me) == 6
+    assert heir.count_unused(0, heir.me) == 6
     share_out(heir, own, {1: Neighbour(False, 9, Process(resumed, 1.0, {}).report())}, 0)
-    assert heir.left(0) == 12 - BATCH
+    assert heir.count_unused(0) == 12 - BATCH

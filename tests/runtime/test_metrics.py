@@ -23,7 +23,7 @@ from decent.errors import InputError, MissingExtra
 from decent.files.journal import Journal
 from decent.files.writing import read_json
 from decent.runtime.training_process import tracker
-from decent.runtime.training_process.metrics import Metrics, numbers
+from decent.runtime.training_process.metrics import MetricsLog, metrics_as_numbers
 from decent.runtime.world import World
 from decent.topology import family
 
@@ -43,31 +43,31 @@ NONE = [
 
 @pytest.mark.parametrize("value", SCALARS, ids=lambda value: type(value).__name__)
 def test_any_scalar_is_a_number(value: Any) -> None:
-    found = numbers({"loss": value})["loss"]
+    found = metrics_as_numbers({"loss": value})["loss"]
     assert type(found) in (float, int, bool)
     assert found == 1
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, torch.tensor(math.nan), np.float32("inf")])
 def test_nan_and_infinity_are_kept(value: Any) -> None:
-    assert not math.isfinite(numbers({"loss": value})["loss"])
+    assert not math.isfinite(metrics_as_numbers({"loss": value})["loss"])
 
 
 @pytest.mark.parametrize("value", NONE, ids=lambda value: type(value).__name__)
 def test_anything_else_is_refused_by_name_and_type(value: Any) -> None:
     with pytest.raises(InputError, match=r"the metric val is a .*not a single number") as error:
-        numbers({"loss": 1.0, "val": value})
+        metrics_as_numbers({"loss": 1.0, "val": value})
     assert type(value).__qualname__ in str(error.value)
 
 
 def test_none_is_left_out_and_reserved_names_are_refused() -> None:
-    assert numbers({"loss": None, "lr": 0.1}) == {"lr": 0.1}
+    assert metrics_as_numbers({"loss": None, "lr": 0.1}) == {"lr": 0.1}
     with pytest.raises(InputError, match="called 'step'"):
-        numbers({"step": 3})
+        metrics_as_numbers({"step": 3})
 
 
 def written(path: Path, steps: list[dict[str, Any]], planned: int | None = None) -> list[Any]:
-    metrics = Metrics(Journal(path), planned)
+    metrics = MetricsLog(Journal(path), planned)
     for step, had in enumerate(steps, 1):
         metrics.step(step, had)
     metrics.close()
@@ -101,7 +101,7 @@ def test_first_tenth_and_last_of_every_row_are_kept_in_order(rows: list[set[str]
             pass
 
     memory = Memory()
-    metrics = Metrics(memory)
+    metrics = MetricsLog(memory)
     for step, names in enumerate(rows, 1):
         metrics.step(step, dict.fromkeys(names, step))
     metrics.close()
@@ -147,7 +147,7 @@ def test_a_loss_with_its_graph_is_reported_as_a_number(
 
 
 def test_lines_are_written_while_training_continues(tmp_path: Path) -> None:
-    metrics = Metrics(Journal(tmp_path / "metrics.jsonl"))
+    metrics = MetricsLog(Journal(tmp_path / "metrics.jsonl"))
     metrics.step(10, {"loss": 1.0})
     line = json.loads((tmp_path / "metrics.jsonl").read_text())
     assert (line["step"], line["loss"]) == (10, 1.0)
@@ -157,7 +157,7 @@ def test_a_tracker_gets_what_is_written(tmp_path: Path, monkeypatch: pytest.Monk
     told: list[Any] = []
     run = SimpleNamespace(log=lambda *line: told.append(line), finish=lambda: told.append("end"))
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=lambda **about: run))
-    metrics = Metrics(Journal(None), 12, tracker.of(tracked(tmp_path, "wandb")))
+    metrics = MetricsLog(Journal(None), 12, tracker.open_tracker(tracked(tmp_path, "wandb")))
     for step in range(1, 13):
         metrics.step(step, {"loss": 1 / step})
     metrics.log(12, True, {"accuracy": 0.5})
@@ -169,7 +169,7 @@ def test_a_tracker_gets_what_is_written(tmp_path: Path, monkeypatch: pytest.Monk
 def test_a_tracker_that_is_not_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "trackio", None)
     with pytest.raises(MissingExtra, match="Pip install trackio"):
-        tracker.of(tracked(tmp_path, "trackio"))
+        tracker.open_tracker(tracked(tmp_path, "trackio"))
 
 
 def tracked(folder: Path, name: str) -> World:

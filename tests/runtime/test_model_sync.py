@@ -28,7 +28,7 @@ DTYPES = [torch.float64, torch.float32, torch.bfloat16]
 def mix(shared: SharedState, chunk: int, change: float = 1.0) -> None:
     """Change a chunk as a communicator does."""
     shared.earlier.before_change(chunk, MIXED)
-    shared.state[0, shared.span(chunk, chunk + 1)] += change
+    shared.state[0, shared.slice_of_chunks(chunk, chunk + 1)] += change
 
 
 def train(model: nn.Module, change: float = 10.0) -> None:
@@ -96,7 +96,7 @@ def test_no_change_is_lost(
                 after_optimizer = True
             elif act == "peer":
                 mix(shared, number % chunks, 0.5)
-                expected[shared.span(number % chunks, number % chunks + 1)] += 0.5
+                expected[shared.slice_of_chunks(number % chunks, number % chunks + 1)] += 0.5
             elif act == "script":
                 before = to_vector(model).astype(np.float64)
                 train(model, 0.25)
@@ -143,7 +143,7 @@ def test_sparse_changes_need_no_copy_of_the_model() -> None:
         shared.count_step(0.0)
     np.testing.assert_array_equal(to_vector(model), expected)
     assert not sync.model_changed
-    sync.follow()
+    sync.start_one_way_sync()
     mix(shared, 3)
     sync.sync()
     np.testing.assert_array_equal(to_vector(model), shared.state[0])

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from decent.observe import find_warnings
-from decent.runtime.training_process.first_batch import Batches, FirstBatch, digest
+from decent.runtime.training_process.first_batch import Batches, FirstBatch, batch_digest
 
 DATA = torch.arange(12.0).view(6, 2)
 
@@ -45,7 +45,7 @@ def test_the_batch_before_the_first_step_is_reported() -> None:
                 model.train()
             optimizer.step()
 
-    assert watched(train) == digest(DATA[:2])
+    assert watched(train) == batch_digest(DATA[:2])
 
 
 def test_without_a_loader_equal_gradients_tell() -> None:
@@ -69,12 +69,12 @@ def test_without_a_loader_equal_gradients_tell() -> None:
      {"x": torch.ones(2, requires_grad=True)}, torch.tensor(1j)],
 )  # fmt: skip
 def test_any_tensor_has_a_digest(batch: Any) -> None:
-    assert len(digest(batch)) == 16
+    assert len(batch_digest(batch)) == 16
 
 
 @pytest.mark.parametrize("batch", [None, "x", [], torch.ones(0), torch.ones(2, device="meta")])
 def test_a_batch_without_values_has_no_digest(batch: Any) -> None:
-    assert digest(batch) == ""
+    assert batch_digest(batch) == ""
 
 
 def test_workers_with_the_same_first_batch_are_named() -> None:

@@ -18,7 +18,12 @@ from hypothesis import strategies as st
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.launcher import rendezvous
-from decent.launcher.rendezvous import Rendezvous, RendezvousAddress, own_address, route
+from decent.launcher.rendezvous import (
+    Rendezvous,
+    RendezvousAddress,
+    own_address,
+    own_address_towards,
+)
 from decent.transport import rendezvous_server
 from decent.transport.rendezvous_server import RendezvousClient, RendezvousServer, Request, Response
 
@@ -106,7 +111,7 @@ def test_the_run_survives_its_first_server(
     left = [open_.enter_context(Rendezvous(place, [me], tmp_path / f"{me}")) for me in (1, 2)]
     zero.sync()
     for each in left:
-        until(lambda each=each: len(each.mirror.servers.in_use) == 3, "all servers are known")
+        until(lambda each=each: len(each.mirror.servers.active_links) == 3, "all servers are known")
     zero.close()  # lost
     host, port = json.loads(RunFolder(tmp_path / "2").relays.read_text())["places"][1]
     late = Rendezvous(RendezvousAddress(host, port), [3], tmp_path / "3", run=left[0].run)
@@ -262,7 +267,7 @@ def test_a_server_survives_invalid_requests(place: RendezvousAddress) -> None:
 
 
 def test_the_address_that_others_reach() -> None:
-    assert route("127.0.0.1") == "127.0.0.1"
+    assert own_address_towards("127.0.0.1") == "127.0.0.1"
 
 
 def test_an_address_of_this_machine() -> None:
@@ -298,8 +303,8 @@ def test_the_own_name_leads_to_an_address_that_others_reach(
     monkeypatch.setattr(rendezvous, "outer_address", lambda: "10.0.0.7")
     monkeypatch.setattr(socket.socket, "connect", lambda probe, address: None)
     monkeypatch.setattr(socket.socket, "getsockname", lambda probe: ("127.0.0.1", 5))
-    assert route("berlin") == "10.0.0.7"
-    assert route("localhost") == route("127.0.0.1") == "127.0.0.1"
+    assert own_address_towards("berlin") == "10.0.0.7"
+    assert own_address_towards("localhost") == own_address_towards("127.0.0.1") == "127.0.0.1"
     with rendezvous_server._listen("berlin", 0) as listener:
         assert listener.family == socket.AF_INET6
     with rendezvous_server._listen("127.0.0.1", 0) as listener:

@@ -25,7 +25,7 @@ def test_without_others_it_advances_with_each_step(steps: int) -> None:
         there.step()
     schedulers = Schedulers(None, 1)
     schedulers.add({"rate": late, "other": object()})
-    schedulers.advance(schedulers.expected(steps))
+    schedulers.advance(schedulers.expected_step_counts(steps))
     assert late.get_last_lr() == there.get_last_lr()
 
 
@@ -42,7 +42,7 @@ def test_it_follows_the_epochs_of_the_others(steps: int, epoch: int) -> None:
             first.publish(step)
         second = Schedulers(Path(folder), 1)
         second.add({"rate": late})
-        second.advance(second.expected(steps))
+        second.advance(second.expected_step_counts(steps))
     assert abs(late.last_epoch - there.last_epoch) <= 2
     if epoch == 1:
         assert late.last_epoch == steps

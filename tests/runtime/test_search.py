@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.runtime.communicator.search import AGAIN_S, CONNECTED_S, ROUNDS, TRY_S, Route, Search
+from decent.runtime.communicator.search import (
+    AGAIN_S,
+    CONNECTED_S,
+    ROUNDS,
+    TRY_S,
+    Route,
+    RouteSearch,
+)
 
 WAIT = Route("")
 TICK_S = 0.5
@@ -34,14 +41,14 @@ class World:
 
 def meet(world: World, offset_s: float) -> tuple[float, Route] | None:
     """Return when and how the workers meet; the higher one starts `offset_s` before the other."""
-    searches = Search(), Search()
+    searches = RouteSearch(), RouteSearch()
     for tick in range(int(NEVER_S / TICK_S)):
         now_s = tick * TICK_S
         for me, search in enumerate(searches):
             since_s = now_s if me else now_s - offset_s
             if since_s < 0:
                 continue
-            route = search.next(now_s, world.routes(me), connected=False)
+            route = search.next_route(now_s, world.routes(me), connected=False)
             if route is not None and route.address and world.works(me, route):
                 return now_s, route
     return None
@@ -72,13 +79,13 @@ def test_the_relay_is_the_last_resort(low: frozenset[str], high: frozenset[str])
 @given(st.lists(st.floats(0, 3 * CONNECTED_S), max_size=30))
 def test_a_peer_that_answers_is_left_alone(silences_s: list[float]) -> None:
     """Whatever it takes to answer, as long as that is less than the patience."""
-    search = Search()
+    search = RouteSearch()
     routes = [Route("own"), Route("outside")]
     now_s = 0.0
-    assert search.next(now_s, routes, connected=False) == routes[0]
+    assert search.next_route(now_s, routes, connected=False) == routes[0]
     for silence_s in silences_s:
-        search.heard(now_s)
-        again = search.next(now_s + silence_s, routes, connected=True)
+        search.on_answer(now_s)
+        again = search.next_route(now_s + silence_s, routes, connected=True)
         assert (again is None) == (silence_s < CONNECTED_S)
         if again is not None:
             return
@@ -86,9 +93,11 @@ def test_a_peer_that_answers_is_left_alone(silences_s: list[float]) -> None:
 
 
 def test_the_search_slows_down() -> None:
-    search = Search()
+    search = RouteSearch()
     routes = [Route("own"), Route("outside")]
-    tried = [tick for tick in range(100_000) if search.next(tick / 10, routes, connected=False)]
+    tried = [
+        tick for tick in range(100_000) if search.next_route(tick / 10, routes, connected=False)
+    ]
     gaps = [later - earlier for earlier, later in itertools.pairwise(tried)]
     assert gaps == sorted(gaps)
     assert max(gaps) == 10 * TRY_S * 2**ROUNDS
@@ -96,33 +105,33 @@ def test_the_search_slows_down() -> None:
 
 def test_a_new_address_is_tried_at_once() -> None:
     """The peer has restarted elsewhere."""
-    search = Search()
-    search.next(0.0, [Route("own")], connected=False)
-    search.heard(5.0)
-    assert search.next(5.1, [Route("new")], connected=True) == Route("new")
+    search = RouteSearch()
+    search.next_route(0.0, [Route("own")], connected=False)
+    search.on_answer(5.0)
+    assert search.next_route(5.1, [Route("new")], connected=True) == Route("new")
 
 
 def test_a_relay_is_left_when_a_direct_route_works() -> None:
     """It may have been chosen because the peer was busy. Each further attempt takes longer."""
-    search = Search()
+    search = RouteSearch()
     direct, relay = Route("own"), Route("relay", relayed=True)
     again_s = []
     now_s = 0.0
     while len(again_s) < 4:
         now_s += TICK_S
         if search.route == relay:
-            search.heard(now_s)
+            search.on_answer(now_s)
             if search.start_again(now_s):
                 again_s.append(now_s)
-        search.next(now_s, [direct, relay], connected=False)
+        search.next_route(now_s, [direct, relay], connected=False)
     waits_s = [later - earlier for earlier, later in itertools.pairwise([0.0, *again_s])]
     assert all(later > 1.9 * earlier for earlier, later in itertools.pairwise(waits_s))
     assert waits_s[0] > AGAIN_S
 
 
 def test_a_link_without_payloads_is_not_tried_again() -> None:
-    search = Search()
+    search = RouteSearch()
     routes = [Route("own"), Route("relay", relayed=True)]
-    search.next(0.0, routes, connected=True)
+    search.next_route(0.0, routes, connected=True)
     assert search.next_relayed(1.0, routes) == routes[1]
     assert not search.start_again(1e9)

@@ -16,20 +16,20 @@ import pytest
 
 from decent.runtime.shared.locks import ChunkLock, TrainingLock
 from decent.runtime.shared.shared_state import SharedState
-from decent.worker.deferred import Busy
+from decent.worker.deferred import ParametersLocked
 
 PATIENCE_S = 60
 PRELUDE = """
 import sys, time
 from decent.runtime.shared.locks import ChunkLock, TrainingLock
 from decent.runtime.shared.shared_state import SharedState
-from decent.worker.deferred import Busy
+from decent.worker.deferred import ParametersLocked
 class Patient(ChunkLock):     # tries again until it gets the lock
     def __enter__(self):
         while True:
             try:
                 return super().__enter__()
-            except Busy:
+            except ParametersLocked:
                 pass
 shared = SharedState(1, 4, "float64", int(sys.argv[1]))
 count = shared.state[0]
@@ -81,7 +81,7 @@ shared.state[1, 7] = -1
 shared.residual[:] = 0.5, 0.25
 shared.wake_step = 5.2
 from decent.worker.context import Stats
-shared.publish(Stats(completed=1, skipped={"a": 1, "b": 2}).as_dict())
+shared.publish_counters(Stats(completed=1, skipped={"a": 1, "b": 2}).as_dict())
 """
     woken = [shared.count_step(at_s) for at_s in (0.5, 1.5, 2.5)]
     assert woken == [True, True, True]  # the communicator has not set wake_step
@@ -150,7 +150,7 @@ for _ in range({turns}):
         if ours_is_chunk:
             lock, had = ChunkLock(shared.fd), 0
             while had < turns:
-                with suppress(Busy), lock, lock:  # it may be nested
+                with suppress(ParametersLocked), lock, lock:  # it may be nested
                     bump(shared)
                     had += 1
         else:
@@ -286,7 +286,7 @@ def test_the_communicator_does_not_wait_for_long() -> None:
     with other(shared, code) as process:
         assert heard(process) == "held"
         for _ in range(3):
-            with pytest.raises(Busy), lock:
+            with pytest.raises(ParametersLocked), lock:
                 pass
         assert process.stdin is not None
         process.stdin.write("go\n")

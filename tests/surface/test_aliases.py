@@ -271,7 +271,11 @@ for module in aliases.MODULES.values():
 for name in aliases.NAMES.values():
     module, _, name = name.partition(":")
     getattr(import_module(module), name)
-for old in (*aliases.MEMBERS, *aliases.ARGUMENTS):
+for old, new in aliases.MEMBERS.items():
+    module, _, member = old.partition(":")
+    owner = getattr(import_module(module), member.partition(".")[0])
+    assert hasattr(owner, new) or new in owner.__init__.__code__.co_names, old
+for old in aliases.ARGUMENTS:
     import_module(old.partition(":")[0])
 """
     assert run(program) == ([], [])

@@ -62,7 +62,7 @@ def test_the_card_of_a_worker(
 
 def test_a_worker_with_several_processes_gets_several_cards(install: Install) -> None:
     install(5)
-    cards.show_only(1, count=2)
+    cards.set_visible_gpus(1, count=2)
     assert os.environ[cards.VISIBLE] == "2,3"
 
 
@@ -72,7 +72,7 @@ def test_cards_of_amd_are_counted_without_the_processor(install: Install) -> Non
         (cards.AMD_NODES / str(node)).mkdir(parents=True)
         text = f"cpu_cores_count {0 if units else 16}\nsimd_count {units}\n"
         (cards.AMD_NODES / str(node) / "properties").write_text(text)
-    assert cards.visible() == ["0", "1"]
+    assert cards.visible_gpus() == ["0", "1"]
 
 
 SCRIPT = """

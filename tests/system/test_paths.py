@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from decent.inputs.trust import is_reference
+from decent.inputs.trust import is_import_path
 from decent.launcher.agreement import must_agree
 from decent.system import shell
 
@@ -20,7 +20,7 @@ from decent.system import shell
     ],
 )
 def test_a_drive_is_not_a_module(name: str, names_code: bool) -> None:
-    assert is_reference(name) == names_code
+    assert is_import_path(name) == names_code
 
 
 @pytest.mark.parametrize("folder", [r"D:\images", "/data/images"])

@@ -16,9 +16,9 @@ from msgspec import inspect
 from decent.compat import FORMAT
 from decent.experts.remote import protocol as experts
 from decent.files.records import WorkerResult
-from decent.launcher.agreement import Terms
+from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import data, invitation, upload
-from decent.launcher.servers import Message
+from decent.launcher.servers import MachineMessage
 from decent.runtime.shared.endpoints import Endpoint
 from decent.runtime.training_process import schedulers
 from decent.runtime.training_process.common_start import FirstModel
@@ -27,18 +27,25 @@ from decent.transport.rendezvous_server import Request, Response
 from decent.worker.wire import frames, messages
 
 PUBLISHED = {
-    "terms.json": Terms,
+    "terms.json": LaunchSettings,
     "endpoint.json": Endpoint,
     "initial.json": FirstModel,
     "ready.json": dict[str, bool],
     "alive.txt": str,
     "result.json": WorkerResult,
-    "schedulers.json": schedulers.Progress,
+    "schedulers.json": schedulers.SchedulerStepCounts,
     "checkpoints.json": dict[str, list[Any]],
 }
 """the files that workers publish, with their types"""
-OF_MACHINES = [Request, Response, Message, invitation.Code, invitation.Offer, Announcement]
-OF_MACHINES += [data.File, upload.Wanted]
+OF_MACHINES = [
+    Request,
+    Response,
+    MachineMessage,
+    invitation.InvitationCode,
+    invitation.OfferedRun,
+    Announcement,
+]
+OF_MACHINES += [data.DataFile, upload.FileRequest]
 
 
 def describe(info: Any) -> Any:

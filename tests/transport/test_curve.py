@@ -11,8 +11,8 @@ from contextlib import suppress
 import pytest
 
 from decent.files.keys import Keys
-from decent.transport.curve import Curve, new_keys
-from decent.transport.zeromq import Arrival, Refusal, ZeroMQ
+from decent.transport.curve import CurveEncryption, new_keys
+from decent.transport.zeromq import FailedHandshake, ReceivedMessage, ZeroMQ
 
 ANY = "tcp://127.0.0.1:*"
 FRAME = 4096
@@ -36,9 +36,9 @@ def make() -> Iterator[Make]:
         address: str = ANY,
         known: dict[str, int] | None = None,
     ) -> ZeroMQ:
-        curve = None if keys is None else Curve(keys, holder)
+        curve = None if keys is None else CurveEncryption(keys, holder)
         if keys is not None and known is not None:
-            curve = Curve(keys, known.get, later=True)
+            curve = CurveEncryption(keys, known.get, later=True)
         made.append(ZeroMQ(f"run/{me}/1", address, FRAME, curve))
         return made[-1]
 
@@ -53,8 +53,8 @@ class Seen:
 
     def __init__(self, *workers: ZeroMQ) -> None:
         self.workers = workers
-        self.arrivals: dict[ZeroMQ, list[Arrival]] = {each: [] for each in workers}
-        self.refusals: dict[ZeroMQ, list[Refusal]] = {each: [] for each in workers}
+        self.arrivals: dict[ZeroMQ, list[ReceivedMessage]] = {each: [] for each in workers}
+        self.refusals: dict[ZeroMQ, list[FailedHandshake]] = {each: [] for each in workers}
 
     def until(self, condition: Callable[[], object], patience_s: float = PATIENCE_S) -> bool:
         end_s = time.perf_counter() + patience_s
@@ -65,15 +65,15 @@ class Seen:
                 self.refusals[each] += each.refusals()
         return bool(condition())
 
-    def arrival(self, at: ZeroMQ) -> Arrival:
+    def arrival(self, at: ZeroMQ) -> ReceivedMessage:
         assert self.until(lambda: self.arrivals[at]), "nothing has come"
         return self.arrivals[at].pop(0)
 
-    def refusal(self, at: ZeroMQ, final: bool = True) -> Refusal:
+    def refusal(self, at: ZeroMQ, final: bool = True) -> FailedHandshake:
         """The first that is final or not, as wanted. Which end closes first is a matter of luck, so
         some that are not may come before one that is."""
 
-        def wanted() -> list[Refusal]:
+        def wanted() -> list[FailedHandshake]:
             return [each for each in self.refusals[at] if each.final == final]
 
         assert self.until(wanted), f"nothing was refused: {self.refusals[at]}"
@@ -99,7 +99,7 @@ def test_a_known_key_is_accepted(make: Make, address: str) -> None:
     assert came.key_owner == 1
     assert came.route.endswith(b"/run/1/1/0")
     assert [bytes(frame) for frame in came.frames] == [b"header", b"values"]
-    low.learn(1, came.route)
+    low.remember_route(1, came.route)
     assert low.send(1, [b"back"])
     back = seen.arrival(high)
     assert (back.dialled, back.key_owner) == (0, None)
@@ -176,7 +176,7 @@ def test_the_key_decides_which_worker_it_is(make: Make) -> None:
     high.dial(0, low.address, RUN[0].public)
     assert high.send(0, [b"hello"])
     came = seen.arrival(low)
-    low.learn(1, came.route)
+    low.remember_route(1, came.route)
     liar.dial(0, low.address, RUN[0].public)
     assert liar.send(0, [b"I am worker 1"])
     lie = seen.arrival(low)

@@ -11,26 +11,26 @@ import pytest
 from launcher.averaging import until
 
 from decent.transport import door as doors
-from decent.transport.door import Door, knock
+from decent.transport.door import PairingServer, request_to_join
 
 HOST = "127.0.0.1"
 
 
 @pytest.fixture
-def door(monkeypatch: pytest.MonkeyPatch) -> Iterator[Door]:
+def door(monkeypatch: pytest.MonkeyPatch) -> Iterator[PairingServer]:
     monkeypatch.setattr(doors, "AGAIN_S", 0.0)
-    with closing(Door(lambda host: host == HOST)) as opened:
+    with closing(PairingServer(lambda host: host == HOST)) as opened:
         yield opened
 
 
-def ask(door: Door, shown: list[str], name: str = "laptop") -> Future[str]:
-    asking = ThreadPoolExecutor().submit(knock, HOST, door.port, name, shown.append)
+def ask(door: PairingServer, shown: list[str], name: str = "laptop") -> Future[str]:
+    asking = ThreadPoolExecutor().submit(request_to_join, HOST, door.port, name, shown.append)
     until(lambda: door.waiting and shown, "the newcomer waits")
     return asking
 
 
 @pytest.mark.parametrize("answer", ["the code", ""])
-def test_both_see_one_number_and_the_person_decides(door: Door, answer: str) -> None:
+def test_both_see_one_number_and_the_person_decides(door: PairingServer, answer: str) -> None:
     shown: list[str] = []
     asking = ask(door, shown, "lap\x1b[2J\ntop" + "x" * 99)
     [newcomer] = door.waiting
@@ -42,16 +42,16 @@ def test_both_see_one_number_and_the_person_decides(door: Door, answer: str) -> 
     assert asking.result(10) == answer
 
 
-def test_without_an_answer_there_is_no_code(door: Door) -> None:
+def test_without_an_answer_there_is_no_code(door: PairingServer) -> None:
     asking = ask(door, [])
     with pytest.raises(ConnectionError):  # an address asks once at a time
-        knock(HOST, door.port, "again", print)
+        request_to_join(HOST, door.port, "again", print)
     door.close()
     with pytest.raises(ConnectionError):
         asking.result(10)
 
 
-def test_other_networks_cannot_ask(door: Door) -> None:
+def test_other_networks_cannot_ask(door: PairingServer) -> None:
     with socket.create_connection((HOST, door.port), 5, ("127.0.0.2", 0)) as connection:
         assert connection.recv(1) == b""
 
@@ -61,7 +61,7 @@ def test_other_networks_cannot_ask(door: Door) -> None:
     [[b"\n", b"\n"], [b"x" * 5000], [b"00 name\n", b"ab" * 32 + b"\n"], [b"\xff \xff\n", b"zz\n"]],
 )
 def test_nonsense_or_another_key_than_the_promised_is_not_shown(
-    door: Door, lines: list[bytes]
+    door: PairingServer, lines: list[bytes]
 ) -> None:
     with socket.create_connection((HOST, door.port), 10) as connection, suppress(ConnectionError):
         for line in lines:

@@ -47,7 +47,7 @@ def test_a_peer_written_from_the_documentation_works() -> None:
         worker.outbox.clear()
         sockets.poller.poll(10)
         for arrival in sockets.receive(8):
-            sockets.learn(1, arrival.route)
+            sockets.remember_route(1, arrival.route)
             worker.receive(
                 frames.decode(arrival.frames, "r", ours.dtype, CHUNK), time.perf_counter()
             )

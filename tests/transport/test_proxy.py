@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from decent.transport.proxy import Direction, Proxy
-from decent.transport.zeromq import Arrival, ZeroMQ
+from decent.transport.zeromq import ReceivedMessage, ZeroMQ
 
 PATIENCE_S = 30.0
 FRAME = 4096
@@ -40,20 +40,20 @@ class Three:
     def carry(self) -> list[Direction]:
         """What has come to the proxy goes on."""
         self.proxy.wait(0.02)
-        self.proxy.refresh()
+        self.proxy.close_stale_connections()
         passing = list(self.proxy.receive(100))
         for way, frames in passing:
             self.proxy.send(way, frames)
         return [way for way, _ in passing]
 
-    def arrivals(self, at: int, count: int) -> list[Arrival]:
-        end_s, found = time.perf_counter() + PATIENCE_S, list[Arrival]()
+    def arrivals(self, at: int, count: int) -> list[ReceivedMessage]:
+        end_s, found = time.perf_counter() + PATIENCE_S, list[ReceivedMessage]()
         while len(found) < count and time.perf_counter() < end_s:
             self.carry()
             found += self.ends[at].receive(count)
         return found
 
-    def hello(self, word: bytes) -> Arrival:
+    def hello(self, word: bytes) -> ReceivedMessage:
         """Worker 1 speaks until it is heard: what was said while nobody listened is lost."""
         end_s = time.perf_counter() + PATIENCE_S
         while time.perf_counter() < end_s:
@@ -62,7 +62,7 @@ class Three:
                 self.carry()
                 for arrival in self.ends[0].receive(100):
                     if bytes(arrival.frames[0]) == word:
-                        self.ends[0].learn(1, arrival.route)
+                        self.ends[0].remember_route(1, arrival.route)
                         return arrival
         raise AssertionError("never heard")
 

@@ -11,9 +11,9 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from decent.transport import relay
-from decent.transport.relay import Relay, has_other_token, prove
+from decent.transport.relay import Relay, has_other_token, sign_request
 from decent.transport.tunnels import Tunnels
-from decent.transport.zeromq import Arrival, ZeroMQ
+from decent.transport.zeromq import ReceivedMessage, ZeroMQ
 
 PATIENCE_S = 30.0
 TOKEN = "a token"
@@ -57,8 +57,8 @@ def ends(served: Relay) -> Iterator[tuple[End, End]]:
         yield low, high
 
 
-def heard(at: ZeroMQ, count: int) -> list[Arrival]:
-    end_s, found = time.perf_counter() + PATIENCE_S, list[Arrival]()
+def heard(at: ZeroMQ, count: int) -> list[ReceivedMessage]:
+    end_s, found = time.perf_counter() + PATIENCE_S, list[ReceivedMessage]()
     while len(found) < count and time.perf_counter() < end_s:
         at.poller.poll(100)
         found += at.receive(count)
@@ -79,7 +79,7 @@ def test_messages_pass_unchanged_both_ways(ends: tuple[End, End]) -> None:
         until(lambda body=body: high.send(0, [body]))
     came = heard(low, len(sent))
     assert [bytes(each.frames[0]) for each in came] == sent
-    low.learn(1, came[0].route)
+    low.remember_route(1, came[0].route)
     for body in sent:
         until(lambda body=body: low.send(1, [body]))
     assert [bytes(each.frames[0]) for each in heard(high, len(sent))] == sent
@@ -124,7 +124,7 @@ def ask(served: Relay, request: str, name: str, token: str) -> bytes:
     with socket.create_connection(("127.0.0.1", served.port), timeout=PATIENCE_S) as stranger:
         stranger.sendall(b"relay\n")
         nonce = stranger.recv(200).split()[0].decode()
-        stranger.sendall(f"{request} {name} {prove(token, nonce, request, name)}\n".encode())
+        stranger.sendall(f"{request} {name} {sign_request(token, nonce, request, name)}\n".encode())
         with suppress(ConnectionError):
             return stranger.makefile("rb").readline()  # a worker's bytes may follow
         return b""

@@ -14,7 +14,7 @@ from async_upnp_client.client_factory import UpnpFactory
 from async_upnp_client.exceptions import UpnpActionError
 
 from decent.transport.port_mapping import PortMapping
-from decent.transport.routers import Declined, UpnpRouter
+from decent.transport.routers import ForwardingDeclined, UpnpRouter
 
 OWN, OUTER, PORT = "192.168.1.2", "203.0.113.7", 29400
 
@@ -71,7 +71,7 @@ def test_the_connected_service_is_used(monkeypatch: pytest.MonkeyPatch, unconnec
     first, second = Connection(unconnected), Connection()
     assert router_with(monkeypatch, first, second).forward(PORT, PORT, 300) == (OUTER, PORT)
     assert (first.ports, second.ports) == ({}, {PORT: (OWN, 300)})
-    with pytest.raises(Declined, match="no public address"):
+    with pytest.raises(ForwardingDeclined, match="no public address"):
         router_with(monkeypatch, first).outer_address()
 
 

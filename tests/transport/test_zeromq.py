@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from decent.errors import ConfigError
-from decent.transport.zeromq import HIGH_WATER, Arrival, ZeroMQ
+from decent.transport.zeromq import HIGH_WATER, ReceivedMessage, ZeroMQ
 
 ANY = "tcp://127.0.0.1:*"
 FRAME = 4096
@@ -33,9 +33,9 @@ def make() -> Iterator[Make]:
             each.close(0)
 
 
-def arrivals(at: ZeroMQ, count: int, patience_s: float = PATIENCE_S) -> list[Arrival]:
+def arrivals(at: ZeroMQ, count: int, patience_s: float = PATIENCE_S) -> list[ReceivedMessage]:
     """Return the next `count` messages, or as many as arrive in time."""
-    end_s, found = time.perf_counter() + patience_s, list[Arrival]()
+    end_s, found = time.perf_counter() + patience_s, list[ReceivedMessage]()
     while len(found) < count and time.perf_counter() < end_s:
         at.poller.poll(100)
         found += at.receive(count)
@@ -52,7 +52,7 @@ def pair(make: Make) -> tuple[ZeroMQ, ZeroMQ]:
     high.dial(0, low.address)
     assert high.send(0, [b"hello"])
     [hello] = arrivals(low, 1)
-    low.learn(1, hello.route)
+    low.remember_route(1, hello.route)
     return low, high
 
 
@@ -60,8 +60,8 @@ def pair(make: Make) -> tuple[ZeroMQ, ZeroMQ]:
 def test_one_connection_carries_both_ways(make: Make, address: str) -> None:
     low, high = make(0, address), make(1, address)
     high.dial(0, low.address)
-    assert not low.knows(1)
-    assert high.knows(0)
+    assert not low.has_route_to(1)
+    assert high.has_route_to(0)
     vector = np.arange(500.0)
     assert high.send(0, [b"header", vector.data.cast("B")])
     [came] = arrivals(low, 1)
@@ -70,7 +70,7 @@ def test_one_connection_carries_both_ways(make: Make, address: str) -> None:
     header, body = payload(came.frames)
     assert header == b"header"
     assert np.array_equal(np.frombuffer(body), vector)
-    low.learn(1, came.route)
+    low.remember_route(1, came.route)
     assert low.send(1, [b"back", b"again"])
     [back] = arrivals(high, 1)
     assert back.dialled == 0
@@ -174,14 +174,14 @@ def test_signs_of_life_have_a_connection_of_their_own(make: Make) -> None:
     beat = _first_beat(low, high)
     assert beat.route == b"run/1/1/0/beat"
     assert beat.name[1:] == [b"1", b"1", b"0"]
-    low.learn(1, beat.route)
+    low.remember_route(1, beat.route)
     assert low.send(1, [b"payload"])
     assert low.send(1, [b"beat"], control=True)
     assert {payload(each.frames)[0] for each in arrivals(high, 2)} == {b"payload", b"beat"}
     assert low._routes == {(1, True): beat.route, (1, False): b"run/1/1/0"}
 
 
-def _first_beat(low: ZeroMQ, high: ZeroMQ) -> Arrival:
+def _first_beat(low: ZeroMQ, high: ZeroMQ) -> ReceivedMessage:
     """Send signs of life until one arrives, as they are dropped if they have to wait."""
     end_s = time.perf_counter() + PATIENCE_S
     while time.perf_counter() < end_s:

@@ -87,8 +87,8 @@ class TestWithFewWorkers:
         for worker in c.workers.values():
             c.run(60.0, until=lambda _, worker=worker: worker.context.clock.steps == 3)
             means(worker).sender.flush(0.5)
-        c.run(19.0, until=lambda c: means(c.workers[0]).met == 3)
-        assert means(c.workers[0]).met == 3
+        c.run(19.0, until=lambda c: means(c.workers[0]).synchronised_step == 3)
+        assert means(c.workers[0]).synchronised_step == 3
         taken = means(c.workers[0]).common_model()
         for worker in c.run(19.9).workers.values():
             np.testing.assert_array_equal(means(worker).common_model(), taken)
@@ -105,7 +105,7 @@ class TestWithFewWorkers:
         own = means(worker).replica
         block = own.blocks.of_piece(0)[0]
         sent = sparse.encode(np.full(own.blocks.size(block), 100.0), 1.0, UNIT)
-        number = own.blocks.number(block)
+        number = own.blocks.id_of(block)
         for each in (number, number, 0, 10**6):
             epoch = worker.peers[1].epoch
             message = m.Proposal(1, 0, epoch, own.history.root, 10**6, each, sent.layers)

@@ -15,7 +15,7 @@ from decent.observe.audit.balance import audit
 from decent.schedule import Agenda, Everyone, Poisson, View, Window, stream
 from decent.testing import Cluster, Limits, Network, Pace, cluster, contacts, fault_scripts, graphs
 from decent.topology import Link, family
-from decent.worker import Span, StepClock, UniformClock, Worker, codecs, consistent_cut
+from decent.worker import CheckpointSpan, StepClock, UniformClock, Worker, codecs, consistent_cut
 from decent.worker import checkpoint as trees
 
 from .common import Scattered, at_rest, examples, talking, with_invariant
@@ -208,16 +208,21 @@ def test_a_worker_without_an_interval_follows_the_others() -> None:
 
 
 def test_consistent_cuts() -> None:
-    assert consistent_cut({0: [Span(0, 1), Span(1, 2)], 1: [Span(0, 2)]}) == {
-        0: Span(1, 2),
-        1: Span(0, 2),
+    assert consistent_cut(
+        {0: [CheckpointSpan(0, 1), CheckpointSpan(1, 2)], 1: [CheckpointSpan(0, 2)]}
+    ) == {
+        0: CheckpointSpan(1, 2),
+        1: CheckpointSpan(0, 2),
     }
-    assert consistent_cut({0: [Span(1, 2), Span(2, 5)], 1: [Span(2, 3), Span(3, 4)]}) == {
-        0: Span(2, 5), 1: Span(3, 4)
-    }  # fmt: skip
-    assert consistent_cut({0: [Span(6, 7)], 1: [Span(4, 5)], 2: [Span(6, 9)]}) == {
-        0: Span(6, 7), 2: Span(6, 9)
-    }  # fmt: skip
+    assert consistent_cut(
+        {
+            0: [CheckpointSpan(1, 2), CheckpointSpan(2, 5)],
+            1: [CheckpointSpan(2, 3), CheckpointSpan(3, 4)],
+        }
+    ) == {0: CheckpointSpan(2, 5), 1: CheckpointSpan(3, 4)}
+    assert consistent_cut(
+        {0: [CheckpointSpan(6, 7)], 1: [CheckpointSpan(4, 5)], 2: [CheckpointSpan(6, 9)]}
+    ) == {0: CheckpointSpan(6, 7), 2: CheckpointSpan(6, 9)}
     assert consistent_cut({0: [], 1: []}) == {}
 
 

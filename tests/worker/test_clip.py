@@ -29,7 +29,7 @@ def test_steps_are_bounded_and_the_sum_stays(name: str, dynamics: Gossip | Acid)
     c.run(40.0)
     for me, worker in c.workers.items():
         stats = worker.context.stats
-        moved = np.linalg.norm(worker.slots.plain()[0] - start[me])
+        moved = np.linalg.norm(worker.slots.in_original_basis()[0] - start[me])
         assert 0 < moved <= 1.01 * CLIP * (stats.completed + stats.answered)
     np.testing.assert_allclose(c.total(), before, atol=1e-3)
     c.close()

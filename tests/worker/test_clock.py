@@ -70,11 +70,13 @@ def test_the_pace_follows_the_last_few_steps() -> None:
 @pytest.mark.parametrize("achieved", [0.2, 0.5, 1.0, 1.5, 5.0])
 def test_the_ratio_is_achieved_over_nominal(achieved: float) -> None:
     meter, rng, time = RateMeter(nominal=2.0), np.random.default_rng(1), 0.0
-    assert meter.ratio(0.0) == 1.0
+    assert meter.achieved_over_planned(0.0) == 1.0
     ratios = []
     for _ in range(4000):
         time += rng.exponential(1 / (achieved * 2.0))
-        ratios.append(meter.ratio(time))  # as seen just before: an average over time
+        ratios.append(
+            meter.achieved_over_planned(time)
+        )  # as seen just before: an average over time
         meter.count(1.0, time)
     seen = np.mean(ratios[400:])
     expected = min(2.0, (16 * achieved + 2) / 18)  # two at the nominal rate are taken as seen
@@ -83,11 +85,11 @@ def test_the_ratio_is_achieved_over_nominal(achieved: float) -> None:
 
 def test_the_ratio_falls_without_exchanges_but_stays_above_0() -> None:
     meter = RateMeter(nominal=1.0)
-    ratios = [meter.ratio(time) for time in np.arange(0, 500, 5.0)]
+    ratios = [meter.achieved_over_planned(time) for time in np.arange(0, 500, 5.0)]
     assert all(later <= sooner for sooner, later in pairwise(ratios))
     assert ratios[-1] == pytest.approx(2 / 18)
     meter.count(1.0, 500.0)
-    assert meter.ratio(500.0) > ratios[-1]
+    assert meter.achieved_over_planned(500.0) > ratios[-1]
 
 
 def test_chunks_count_as_fractions() -> None:
@@ -95,7 +97,7 @@ def test_chunks_count_as_fractions() -> None:
     whole.count(1.0, 3.0)
     for _ in range(4):
         parts.count(0.25, 3.0)
-    assert whole.ratio(4.0) == pytest.approx(parts.ratio(4.0))
+    assert whole.achieved_over_planned(4.0) == pytest.approx(parts.achieved_over_planned(4.0))
 
 
 @pytest.mark.parametrize("clock", [StepClock, UniformClock])

@@ -39,8 +39,8 @@ from decent.topology import Link, family
 from decent.worker import Packet, Worker
 from decent.worker.continuous import history
 from decent.worker.continuous.means import ContinuousMeans
-from decent.worker.continuous.screen import Decision, Screen
-from decent.worker.handover import Handover
+from decent.worker.continuous.screen import OutlierDecision, OutlierScreen
+from decent.worker.handover import ModelCopyLag
 from decent.worker.pace import StepClock
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Report, Stage
@@ -188,7 +188,7 @@ def test_killing_any_worker_at_any_time_leaves_one_common_model(
     first, *others = (means(c.workers[me]).replica for me in c.alive)
     assert sum(first.history.counts) > 2 * n
     for other in others:
-        assert other.history.mark == first.history.mark
+        assert other.history.model_version == first.history.model_version
         np.testing.assert_array_equal(
             np.hstack(other.common.pieces), np.hstack(first.common.pieces)
         )
@@ -331,7 +331,7 @@ def test_huge_changes_stay_out_and_all_workers_name_their_origin(steps: int) -> 
         assert list(worker.context.stats.left_out) == ["1"]
 
 
-class Lumps(Handover):
+class Lumps(ModelCopyLag):
     """Steps that reach the worker only after some of them, as on a busy machine."""
 
     def __init__(self, withheld: range) -> None:
@@ -363,9 +363,11 @@ def test_steps_that_arrive_all_at_once_are_not_taken_for_a_huge_one(
         assert not worker.context.stats.left_out
 
 
-@pytest.mark.parametrize(("size", "decision"), [(0.4, Decision.SEND), (1.0, Decision.DROP)])
+@pytest.mark.parametrize(
+    ("size", "decision"), [(0.4, OutlierDecision.SEND), (1.0, OutlierDecision.DROP)]
+)
 def test_a_held_change_is_compared_with_the_changes_that_a_peer_has_made_then(
-    size: float, decision: Decision
+    size: float, decision: OutlierDecision
 ) -> None:
     """The peer is busy, and first reports at step 15. Its changes have fallen from 0.2 to 0.06."""
 
@@ -373,9 +375,9 @@ def test_a_held_change_is_compared_with_the_changes_that_a_peer_has_made_then(
         report = Report(0, step, change, usual)
         return SimpleNamespace(report=report, recent=usual, stage=Stage.TRAINING)
 
-    screen = Screen(1, pieces=1, allows_for_delays=True)
+    screen = OutlierScreen(1, pieces=1, allows_for_delays=True)
     screen.measure(0, np.full(4, size), norm=0.5, step=1, written=False, planned=1)
-    assert screen.decide(1, [peer(0, 0.0, 0.0)]) is Decision.HOLD
+    assert screen.decide(1, [peer(0, 0.0, 0.0)]) is OutlierDecision.HOLD
     assert screen.decide(15, [peer(15, 0.06, 0.2)]) is decision
 
 

@@ -16,7 +16,7 @@ from decent.schedule import stream
 from decent.testing import Cluster, Pace, kill, resume
 from decent.worker import Worker
 from decent.worker.continuous import drift, step_size
-from decent.worker.handover import Handover
+from decent.worker.handover import ModelCopyLag
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Training
 
@@ -34,7 +34,7 @@ OWN_OPTIMA = OPTIMUM + 5 * AWAY / CURVATURES
 """of each worker's quadratic function. The sum of their gradients is 0 at `OPTIMUM`"""
 
 
-class Late(Handover):
+class Late(ModelCopyLag):
     lag = 0
 
 
@@ -94,18 +94,18 @@ def test_the_model_ends_nearer_to_the_optimum(lr: float, momentum: float, lag: i
 
 
 def test_a_step_that_is_far_too_long_is_shortened() -> None:
-    before = drift.Aside(9, np.ones(4), np.zeros(4), usual=2.0, rounds=20)
+    before = drift.ErrorFeedback(9, np.ones(4), np.zeros(4), usual=2.0, rounds=20)
     difference = np.full(4, 101.0)
-    aside, cut = drift.next_aside(before, difference, step=10, lag=1)
+    aside, cut = drift.next_error_feedback(before, difference, step=10, lag=1)
     np.testing.assert_allclose(aside.unsent, 2.5)
     np.testing.assert_allclose(aside.unsent + cut, 101)
     assert aside.usual < 2.1
 
 
 def set_aside_without_cutting(
-    before: drift.Aside | None, difference: Array, step: int, lag: int
-) -> tuple[drift.Aside, float]:
-    return drift.Aside(step, difference, 0.1 * lag * difference), 0.0
+    before: drift.ErrorFeedback | None, difference: Array, step: int, lag: int
+) -> tuple[drift.ErrorFeedback, float]:
+    return drift.ErrorFeedback(step, difference, 0.1 * lag * difference), 0.0
 
 
 @examples(6)
@@ -115,7 +115,7 @@ def test_what_is_set_aside_is_not_lost(lag: int, uplink_bps: float | None, seed:
         patch.setattr(drift, "GAIN", 1.0)
         patch.setattr(drift, "DELAY_TO_BEGIN", 10.0)
         patch.setattr(drift, "DELAY_TO_END", 10.0)
-        patch.setattr(drift, "next_aside", set_aside_without_cutting)
+        patch.setattr(drift, "next_error_feedback", set_aside_without_cutting)
         patch.setattr(step_size, "MOST_RATIO", 1.0)
         limits = replace(LIMITS, merges_whole=True)
         c = private(oppose, lag, limits=limits, uplink_bps=uplink_bps, seed=seed)

@@ -223,7 +223,7 @@ def test_slow_replies_cause_few_repeats() -> None:
 
 def seen(look: Packet, at: Worker) -> Packet:
     """Return the look as a driver passes it on: with the sender's current values."""
-    span = at.slots.span(look.message.chunk)  # type: ignore[attr-defined]
+    span = at.slots.slice_of(look.message.chunk)  # type: ignore[attr-defined]
     return look._replace(payload=at.slots.array[0, span].view(np.uint8))
 
 
@@ -530,8 +530,8 @@ def test_coefficients_come_from_the_initiator() -> None:
     assert request.message.mix == tuple(systems[1].mix)  # type: ignore[attr-defined]
     a.receive(request, 0.0)
     talk(a, b)
-    np.testing.assert_allclose(a.slots.plain()[:, 0], systems[1].mix)
-    np.testing.assert_allclose(a.slots.plain() + b.slots.plain(), 1.0)
+    np.testing.assert_allclose(a.slots.in_original_basis()[:, 0], systems[1].mix)
+    np.testing.assert_allclose(a.slots.in_original_basis() + b.slots.in_original_basis(), 1.0)
 
 
 def test_more_slots_than_a_request_can_name_are_refused() -> None:

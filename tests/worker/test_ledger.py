@@ -14,32 +14,34 @@ from decent.testing import Cluster, Network
 from decent.topology import family
 from decent.worker import Driver, Ledger, RunSettings, Worker
 from decent.worker.ledger.entries import Balance, Closed, Entry, Exchange, Merge, Opened
-from decent.worker.ledger.probes import PROBES, WIDTH, Probes, StepMeter, kept_chunks
+from decent.worker.ledger.probes import PROBES, WIDTH, RandomProjections, StepMeter, audited_chunks
 
 from .common import examples
 
 
-def vectors(probes: Probes, chunk: int, size: int) -> Array:
+def vectors(probes: RandomProjections, chunk: int, size: int) -> Array:
     """Return the probes as vectors [PROBES, size]."""
     return np.array([probes(chunk, unit) for unit in np.eye(size)]).T
 
 
 @pytest.mark.parametrize("size", [1, 5, WIDTH, WIDTH + 1, 3 * WIDTH - 1])
 def test_a_probe_is_a_vector_of_signs(size: int) -> None:
-    probes = Probes(1)
+    probes = RandomProjections(1)
     p = vectors(probes, 0, size)
     assert p.shape == (PROBES, size)
     assert set(np.unique(p)) <= {-1.0, 1.0}
     v = np.random.default_rng(0).normal(size=size)
     np.testing.assert_allclose(probes(0, v), p @ v, atol=1e-12)
-    np.testing.assert_array_equal(vectors(Probes(1), 0, size), p)  # everyone draws the same
+    np.testing.assert_array_equal(
+        vectors(RandomProjections(1), 0, size), p
+    )  # everyone draws the same
     here = v.copy()
-    product = probes.on(0, here)
+    product = probes.projector_for(0, here)
     here *= 2.0
     np.testing.assert_allclose(product(), 2 * (p @ v), atol=1e-12)
     if size > 5:
-        assert not np.array_equal(vectors(Probes(2), 0, size), p)
-        assert not np.array_equal(vectors(Probes(1), 1, size), p)
+        assert not np.array_equal(vectors(RandomProjections(2), 0, size), p)
+        assert not np.array_equal(vectors(RandomProjections(1), 1, size), p)
         assert not np.array_equal(p[0], p[1])
 
 
@@ -47,11 +49,11 @@ def test_entries_are_independent_pair_by_pair() -> None:
     """Over many seeds E[p_k p_l] = 0 and E⟨p, v⟩² = ‖v‖², also across rows."""
     size, seeds = 2 * WIDTH, 400
     v = np.random.default_rng(0).normal(size=size)
-    sums = np.array([Probes(seed)(0, v) for seed in range(seeds)]).ravel()
+    sums = np.array([RandomProjections(seed)(0, v) for seed in range(seeds)]).ravel()
     assert np.mean(sums**2) == pytest.approx(v @ v, rel=5 * np.sqrt(8 / sums.size))
     pair = np.zeros(size)
     pair[[3, WIDTH + 3]] = 1.0
-    products = np.array([Probes(seed)(0, pair)[0] for seed in range(seeds)])
+    products = np.array([RandomProjections(seed)(0, pair)[0] for seed in range(seeds)])
     assert np.mean(products == 0) == pytest.approx(0.5, abs=5 * 0.5 / np.sqrt(seeds))
 
 
@@ -59,7 +61,9 @@ def test_entries_are_independent_pair_by_pair() -> None:
 def test_single_precision_loses_a_few_eps_of_the_norm(size: int) -> None:
     for seed in range(10):
         v = np.random.default_rng(seed).normal(size=size).astype(np.float32)
-        off = np.abs(Probes(seed)(0, v) - Probes(seed)(0, v.astype(np.float64)))
+        off = np.abs(
+            RandomProjections(seed)(0, v) - RandomProjections(seed)(0, v.astype(np.float64))
+        )
         assert off.max() < 8 * np.finfo(np.float32).eps * np.linalg.norm(v)
 
 
@@ -67,18 +71,18 @@ def test_single_precision_loses_a_few_eps_of_the_norm(size: int) -> None:
 @given(st.integers(1, 3_000_000), st.sampled_from([256, 1000, 131_072]), st.integers(0, 5))
 def test_a_sixteenth_of_many_chunks_is_measured(values: int, chunk: int, seed: int) -> None:
     count = -(-values // chunk)
-    assert kept_chunks(False, seed, values, chunk) is None
-    assert kept_chunks(True, seed, values, chunk) == tuple(range(count))
-    kept = kept_chunks("auto", seed, values, chunk)
+    assert audited_chunks(False, seed, values, chunk) is None
+    assert audited_chunks(True, seed, values, chunk) == tuple(range(count))
+    kept = audited_chunks("auto", seed, values, chunk)
     assert kept is not None
-    assert kept == kept_chunks("auto", seed, values, chunk)
+    assert kept == audited_chunks("auto", seed, values, chunk)
     assert {*kept} <= {*range(count)}
     assert len({*kept}) == -(-count // 16)
 
 
 def test_a_step_meter_adds_up_changes() -> None:
     vector, totals = np.zeros(10), np.zeros((2, PROBES))
-    probes = Probes(0)
+    probes = RandomProjections(0)
     strides = StepMeter(vector, 4, [0, 2], probes, totals)
     with strides:
         vector += 1.0

@@ -216,14 +216,14 @@ def test_the_outer_step_follows_the_mean() -> None:
     network = Network(graph, Link(0.3))
     method = Diloco(every=2.0, lr=0.7, momentum=0.5)
     c = cluster(graph, method, Everyone(4.0), 5, merge=False, network=network)
-    start = np.stack([worker.slots.plain() for worker in c.workers.values()])
+    start = np.stack([worker.slots.in_original_basis() for worker in c.workers.values()])
     c.run(11.0)
     assert taken(c) == [2] * 3
     state = start.copy()
     for _ in range(2):
         state[:, 0] = state[:, 0].mean(0)
         state = np.einsum("st,wtd->wsd", method.system(1.0, 1.0).outer, state)
-    found = np.stack([worker.slots.plain() for worker in c.workers.values()])
+    found = np.stack([worker.slots.in_original_basis() for worker in c.workers.values()])
     np.testing.assert_allclose(found, state, atol=1e-12)
 
 

@@ -174,7 +174,7 @@ def test_what_was_entered_and_not_done_is_named(
         if not mine or planted.cluster.now_s < 26.0:
             return right(slots, chunk, *given)
         planted.struck.update(chunk=chunk)
-        rows = slots.array[:, slots.span(chunk)]
+        rows = slots.array[:, slots.slice_of(chunk)]
         before = rows.copy()
         squared = right(slots, chunk, *given)
         rows[:] = before + times * (rows - before)

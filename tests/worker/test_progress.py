@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from decent.observe.contribution import describe_slow
+from decent.observe.contribution import describe_slow_workers
 from decent.testing import Cluster, Pace
 from decent.worker import Worker
-from decent.worker.continuous.shares import Member, share_of
+from decent.worker.continuous.shares import WeightedWorker, update_weight_of
 from decent.worker.wire import messages as m
 
 from .test_continuous import LIMITS, descend, make, merged
@@ -70,7 +70,7 @@ def test_a_worker_that_has_slept_continues_with_the_others() -> None:
 def test_a_long_first_step_makes_no_script_skip_its_epochs(epochs: int, follows: bool) -> None:
     """The script says only after that step how it reads its data."""
     slow = unequal([1, 0.001]).run(50.0).workers[1]
-    assert slow.run_progress.lead() > 0.2
+    assert slow.run_progress.leader_progress() > 0.2
     assert slow.run_progress.lead_to_follow() == 0
     tell(slow, reading=m.Reading(epochs=epochs))
     assert (slow.run_progress.lead_to_follow() > 0.2) == follows
@@ -96,8 +96,8 @@ def test_whose_data_count(data: list[int], expected: float) -> None:
     assert np.mean(merged(c)) == pytest.approx(expected, abs=0.04)
 
 
-def member(weight: float, step_s: float, batch: int = 0, data: int = 0) -> Member:
-    return Member(weight, m.Progress(m.Training(batch=batch, data=data), step_s=step_s))
+def member(weight: float, step_s: float, batch: int = 0, data: int = 0) -> WeightedWorker:
+    return WeightedWorker(weight, m.Progress(m.Training(batch=batch, data=data), step_s=step_s))
 
 
 @given(
@@ -107,14 +107,14 @@ def member(weight: float, step_s: float, batch: int = 0, data: int = 0) -> Membe
 def test_shares_add_up(workers: list[tuple[float, float, int]], kind: str) -> None:
     data = {"same": lambda k: 1, "private": lambda k: 1 + k, "unknown": lambda k: 0}[kind]
     members = [member(*each, data(k)) for k, each in enumerate(workers)]
-    parts = [share_of(members[k:] + members[:k]) for k in range(len(members))]
+    parts = [update_weight_of(members[k:] + members[:k]) for k in range(len(members))]
     assert sum(each.share for each in parts) == pytest.approx(1)
     assert all(1 <= each.machines <= len(members) + 1e-9 for each in parts)
 
 
 def test_a_sample_counts_the_same_at_any_speed_and_batch_size() -> None:
     members = [member(1, 1.0, 8, 1), member(1, 4.0, 8, 1), member(1, 1.0, 32, 1)]
-    factors = [share_of(members[k:] + members[:k]).factor for k in range(3)]
+    factors = [update_weight_of(members[k:] + members[:k]).factor for k in range(3)]
     assert factors[1] == pytest.approx(factors[0])
     assert factors[2] == pytest.approx(4 * factors[0])
 
@@ -124,15 +124,17 @@ def test_the_updates_of_a_divided_step_add_up_to_the_mean_of_its_samples(sizes: 
     gradients = np.arange(sum(sizes))
     parts = np.split(gradients, np.cumsum(sizes)[:-1])
     trainings = [m.Training(part=m.Part(size / sum(sizes))) for size in sizes]
-    members = [Member(1.0, m.Progress(each)) for each in trainings]
-    factors = [share_of(members[k:] + members[:k]).factor for k in range(len(sizes))]
+    members = [WeightedWorker(1.0, m.Progress(each)) for each in trainings]
+    factors = [update_weight_of(members[k:] + members[:k]).factor for k in range(len(sizes))]
     assert np.dot(factors, [each.mean() for each in parts]) == pytest.approx(gradients.mean())
 
 
 def test_a_very_slow_worker_is_told_so() -> None:
     c = unequal([1, 0.03], steps=330)
     merged(c)
-    fast, slow = (describe_slow(each.context.stats.as_dict(), me) for me, each in c.workers.items())
+    fast, slow = (
+        describe_slow_workers(each.context.stats.as_dict(), me) for me, each in c.workers.items()
+    )
     assert not fast
     assert re.fullmatch(
         r"worker 1 is about 3\d times slower than the fastest, and adds little", slow

@@ -38,7 +38,7 @@ def greet(one: Worker, by: int) -> None:
     """Let `by` greet the worker."""
     hello = m.Hello(by, one.me, 1, one.identity, answer=False, asked_s=0.0, to_epoch=0)
     one.receive(Packet(hello), 0.0)
-    assert one.peers[by].greeted
+    assert one.peers[by].has_sent_hello
 
 
 def wait(one: Worker, until_s: float) -> None:
@@ -93,7 +93,7 @@ def test_a_late_peer_with_another_model_cannot() -> None:
     identity = two.identity | {"parameters in the model": 5}
     two.receive(Packet(m.Hello(3, 2, 1, identity, answer=True, asked_s=0.0, to_epoch=0)), 12.0)
     assert two.context.fatal is None
-    assert not two.peers[3].greeted
+    assert not two.peers[3].has_sent_hello
 
 
 def test_a_temporary_refusal_becomes_fatal() -> None:

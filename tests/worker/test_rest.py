@@ -67,7 +67,7 @@ def test_the_merge_of_workers_with_different_speeds(at_rest: bool) -> None:
         RING, Acid(), Poisson(), 6, steps=25, learner=learner, seed=3,
         paces=[Pace(0.3 * 2.0**me) for me in range(5)], limits=Limits(chunk=4),
     )  # fmt: skip
-    start = sum(worker.slots.plain().sum(0) for worker in c.workers.values()) / 2
+    start = sum(worker.slots.in_original_basis().sum(0) for worker in c.workers.values()) / 2
     for worker in c.workers.values():
         worker.reductions.freeze = worker.slots.freeze_at_rest if at_rest else worker.slots.freeze
     c.run(500.0)

@@ -41,7 +41,7 @@ def test_an_outer_step_keeps_the_local_steps(
     expected[0] = mean
     expected = outer @ slots.system.inverse @ expected
     expected += np.outer(slots.system.inverse[:, 0], steps)
-    np.testing.assert_allclose(slots.plain(), expected, atol=1e-9)
+    np.testing.assert_allclose(slots.in_original_basis(), expected, atol=1e-9)
 
 
 class Plain:
@@ -103,7 +103,9 @@ def test_any_interleaving_equals_the_plain_equations(data: st.DataObject, system
             plain.system = data.draw(same_slots(plain.system))
             slots.system = plain.system
     scale = max(scale, *(np.abs(each).max() for each in (plain.state, slots.array)))
-    np.testing.assert_allclose(slots.plain(), plain.state, rtol=1e-10, atol=1e-11 * scale)
+    np.testing.assert_allclose(
+        slots.in_original_basis(), plain.state, rtol=1e-10, atol=1e-11 * scale
+    )
 
 
 def refresh(slots: Slots, plain: Plain, time: float) -> None:
@@ -130,12 +132,14 @@ def test_another_pace_does_not_change_the_plain_state(method: Acid | Dadao, pace
     state = np.random.default_rng(0).normal(size=(len(first.slots), 10))
     slots = Slots(state.copy(), first, 4)
     slots.system = second
-    np.testing.assert_allclose(slots.plain(), state, rtol=1e-12)  # nothing has drifted yet
+    np.testing.assert_allclose(
+        slots.in_original_basis(), state, rtol=1e-12
+    )  # nothing has drifted yet
     slots.drift(1, 0.0)
-    np.testing.assert_allclose(slots.plain(), state, rtol=1e-9, atol=1e-9)
+    np.testing.assert_allclose(slots.in_original_basis(), state, rtol=1e-9, atol=1e-9)
     for chunk in (0, 2):
         slots.drift(chunk, 0.0)
-    np.testing.assert_allclose(slots.plain(), state, rtol=1e-9, atol=1e-9)
+    np.testing.assert_allclose(slots.in_original_basis(), state, rtol=1e-9, atol=1e-9)
 
 
 def test_nothing_that_is_not_finite_is_mixed() -> None:
@@ -150,9 +154,9 @@ def test_nothing_that_is_not_finite_is_mixed() -> None:
 def test_stale_returns_the_chunks_that_would_move() -> None:
     slots = Slots(np.array([[1.0] * 6, [2.0] * 6]), Acid().system(2.0, 1.0), 2)
     slots.drift(1, 3.0)
-    assert slots.stale(4.0, 2.0) == [0, 2]
+    assert slots.stale_chunks(4.0, 2.0) == [0, 2]
     resting = Slots(np.array([[1.0] * 6, [1.0] * 6]), Acid().system(2.0, 1.0), 2)
-    assert resting.stale(4.0, 2.0) == []
+    assert resting.stale_chunks(4.0, 2.0) == []
 
 
 def test_a_state_of_another_shape_is_refused() -> None:
@@ -166,7 +170,7 @@ def test_a_state_of_another_shape_is_refused() -> None:
 @given(st.integers(1, 50), st.integers(1, 60))
 def test_chunks_cover_every_value_once(values: int, chunk: int) -> None:
     slots = Slots(np.zeros((1, values)), replace(Gossip().system(1, 1)), chunk)
-    covered = [i for c in range(slots.chunks) for i in range(values)[slots.span(c)]]
+    covered = [i for c in range(slots.chunks) for i in range(values)[slots.slice_of(c)]]
     assert covered == list(range(values))
 
 
@@ -198,7 +202,7 @@ def test_a_long_chunk_is_mixed_completely_or_not_at_all(
     if bad_block is None:
         assert squared == pytest.approx(source @ source)
         expected = state - np.outer(system.mix, source)
-        np.testing.assert_allclose(slots.plain(), expected, rtol=0, atol=1e-11 * scale)
+        np.testing.assert_allclose(slots.in_original_basis(), expected, rtol=0, atol=1e-11 * scale)
     else:
         assert squared is None
-        np.testing.assert_allclose(slots.plain(), state, rtol=0, atol=1e-12)
+        np.testing.assert_allclose(slots.in_original_basis(), state, rtol=0, atol=1e-12)

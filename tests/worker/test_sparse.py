@@ -41,7 +41,7 @@ def test_the_largest_values_are_sent_and_make_the_rest_smaller(values: Array, sh
 @pytest.mark.parametrize("bits", [0.01, 0.1, 1.0])
 def test_the_size_is_as_planned_and_near_the_entropy(bits: float) -> None:
     values = np.random.default_rng(0).normal(size=1 << 19).astype(np.float32)
-    encoded = sparse.encode(values, sparse.share_for(bits), UNIT)
+    encoded = sparse.encode(values, sparse.density_for_bits(bits), UNIT)
     assert encoded is not None
     used = 8 * encoded.payload.size / values.size
     p = encoded.vector.positions.size / values.size

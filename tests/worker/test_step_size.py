@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from decent.worker.continuous.step_size import StepSize, largest_factor, warmth
+from decent.worker.continuous.step_size import StepSize, largest_lr_factor, warmup_progress
 
 VALUES = 5000
 
@@ -44,10 +44,10 @@ def test_the_rate_of_adam_grows_over_the_first_steps() -> None:
     step_size = after_rounds(4, 0.0)
     factors = []
     for step in (0, 100, 300, 1000):
-        step_size.on_round(0.5, 1, 4, warmth(step, planned=1000))
+        step_size.on_round(0.5, 1, 4, warmup_progress(step, planned=1000))
         factors.append(step_size.lr_factor)
     assert factors[0] == 1 < factors[1] < 2
-    assert factors[2:] == [largest_factor(4, 1.0)] * 2
+    assert factors[2:] == [largest_lr_factor(4, 1.0)] * 2
 
 
 def test_nothing_changes_for_an_optimizer_that_is_not_scaled() -> None:

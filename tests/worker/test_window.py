@@ -12,7 +12,7 @@ from decent.schedule import Never
 from decent.simulation.network import HEADER_BYTES
 from decent.testing import Cluster, Limits, Network, cluster
 from decent.topology import Link, family
-from decent.worker.flow import GAIN, MORE, Window
+from decent.worker.flow import GAIN, MORE, SendWindow
 from tests.worker.common import examples
 
 LINE = family("line", 2)
@@ -26,7 +26,11 @@ def pair(link: Link, chunks: int, limits: Limits = LIMITS, jitter: float = 0.0) 
     c = cluster(
         LINE, Gossip(), Never(), chunks * CHUNK, network=network, limits=limits, merge=False
     )
-    c.run(until=lambda c: all(peer.met for w in c.workers.values() for peer in w.peers.values()))
+    c.run(
+        until=lambda c: all(
+            peer.is_handshake_complete for w in c.workers.values() for peer in w.peers.values()
+        )
+    )
     return c
 
 
@@ -110,7 +114,7 @@ def test_the_window_opens_up_to_its_limit() -> None:
 
 
 def test_the_next_exchange_begins_with_half_a_window() -> None:
-    window = Window(size=20.0)
+    window = SendWindow(size=20.0)
     window.begin()
     assert window.open(0, LIMITS) == 10
     assert window.open(7, LIMITS) == 17
@@ -120,11 +124,11 @@ def test_the_next_exchange_begins_with_half_a_window() -> None:
 def test_occasional_delays_cost_little() -> None:
     link = Link(0.04, 8 * MESSAGE / 0.02)
     steady = on_the_way(link)
-    window = Window(size=steady)
+    window = SendWindow(size=steady)
     for k in range(400):
         held_s = 0.2 if k % 10 == 0 else 0.0
         took_s = 0.12 * max(1.0, window.size / steady) + held_s
-        window.measure(round(window.size), True, took_s, 0.0, LIMITS)
+        window.on_round_trip(round(window.size), True, took_s, 0.0, LIMITS)
     assert window.size > 0.95 * steady
 
 

@@ -9,10 +9,10 @@ from decent.cli.dev.chaos import chaos
 from decent.cli.dev.replay import replay
 from decent.cli.dev.reproduce import reproduce
 from decent.cli.dev.testbed import testbed
-from decent.cli.group import Decent
+from decent.cli.group import CommandGroup
 
 
-@click.group(cls=Decent, short_help="Test and measure decent itself.")
+@click.group(cls=CommandGroup, short_help="Test and measure decent itself.")
 def dev() -> None:
     """Test and measure decent itself. You do not need these commands to train a model."""
 

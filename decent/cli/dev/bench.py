@@ -14,12 +14,12 @@ from typing import Any
 
 import click
 
-from decent.cli.group import Decent
+from decent.cli.group import CommandGroup
 from decent.cli.options import COUNT
 from decent.system import require_linux
 
 
-@click.group(cls=Decent, short_help="Measure how fast decent is on this machine.")
+@click.group(cls=CommandGroup, short_help="Measure how fast decent is on this machine.")
 def bench() -> None:
     """Measure how fast decent is on this machine. Each command also measures an alternative, and
     prints medians and ratios."""

@@ -30,7 +30,7 @@ from decent.system import require_linux
     metavar="PERCENT",
     help="Also train without faults, and fail if the two losses differ by more than this.",
 )
-@options.flag_for("exchange.codec", metavar="CODEC")
+@options.option_for_setting("exchange.codec", metavar="CODEC")
 @click.option(
     "--shared-memory",
     is_flag=True,
@@ -74,19 +74,19 @@ def chaos(
     require_linux("decent dev chaos")
     from decent.cli import run
     from decent.cli.group import INTERRUPTED
-    from decent.dev.chaos import FaultSettings, prepare, run_chaos
+    from decent.dev.chaos import FaultSettings, chaos_config, run_chaos
     from decent.dev.chaos.faults import default_kinds, parse_kinds
     from decent.dev.chaos.render import render_chaos_result
 
-    own = options.Options(**given)
+    own = options.RunOptions(**given)
     plan = run.make_plan(target, own)
     chosen = default_kinds(plan.config.averaging) if kinds is None else parse_kinds(kinds)
     settings = FaultSettings(chosen, rate, duration)
-    config = prepare(plan.config, settings, shared_memory)
+    config = chaos_config(plan.config, settings, shared_memory)
     plan = replace(plan, config=config)
     share = None if loss_within is None else loss_within / 100
     opened = execution.open_run_folder(plan)
-    with opened as (folder, record), run.display(plan, own, folder.path) as show:
+    with opened as (folder, record), run.show_live_run(plan, own, folder.path) as show:
 
         def on_faults(statuses: list[Status], faults: int) -> None:
             record(statuses)

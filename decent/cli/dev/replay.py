@@ -12,7 +12,7 @@ import click
 from decent.cli import options
 
 if TYPE_CHECKING:
-    from decent.runtime.replay.replay import Replayed
+    from decent.runtime.replay.replay import ReplayedWorker
 
 
 @click.command(short_help="Repeat a recorded run exactly.")
@@ -72,7 +72,7 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
     from decent.runtime.replay import replay as replaying
 
     steps, at_s = (float(each or "inf") for each in match.groups())
-    moment = replaying.Until(worker, steps, at_s) if until else None
+    moment = replaying.StopCondition(worker, steps, at_s) if until else None
     with observe.show_busy(make_console(stderr=True), "repeating the run"):
         workers = replaying.replay(run, config, moment)
     rounded = any(each.rounded or each.models for each in workers)
@@ -90,13 +90,15 @@ def replay(run: Path, worker: int, until: str | None, out: Path | None) -> None:
         where = f"step {stopped.training.trainer.steps}, {stopped.now_s:.3f} s"
         click.echo(f"{result} until worker {worker} reached {where}")
     if rounded:
-        click.echo(_explain_inexact_comparison(replaying.recorded_on(run), workers))
+        click.echo(_explain_inexact_comparison(replaying.recorded_environments(run), workers))
     if out is not None:
         with explaining_write_errors(out):
             save_model(out, workers[worker].training.trainer.model)
 
 
-def _explain_inexact_comparison(machines: list[dict[str, str]], workers: list[Replayed]) -> str:
+def _explain_inexact_comparison(
+    machines: list[dict[str, str]], workers: list[ReplayedWorker]
+) -> str:
     """Explain why a replay was compared within a rounding tolerance instead of bit by bit."""
     text = "the recording does not say on which kind of processor it was made"
     if machines:

@@ -13,7 +13,7 @@ from decent.cli import options
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from decent.dev.reproduce import Outcome
+    from decent.dev.reproduce import ExperimentResult
 
 
 @click.command(short_help="Repeat a paper's experiment.")
@@ -81,7 +81,7 @@ def _list_experiments(as_json: bool) -> None:
         click.echo(f"{name}\n    {it.claim}")
 
 
-def _print_outcome(console: Console, outcome: Outcome) -> None:
+def _print_outcome(console: Console, outcome: ExperimentResult) -> None:
     """Print the experiment's table, and each measured value next to the expected one."""
     from rich.text import Text
 
@@ -107,7 +107,7 @@ def _print_outcome(console: Console, outcome: Outcome) -> None:
     console.print(f"\n{outcome.wall_s:.0f} s, written to {outcome.folder}")
 
 
-def _outcome_as_dict(outcome: Outcome) -> dict[str, Any]:
+def _outcome_as_dict(outcome: ExperimentResult) -> dict[str, Any]:
     """Return an experiment's outcome as the dict that --json prints."""
     import msgspec
 

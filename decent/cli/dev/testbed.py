@@ -47,10 +47,10 @@ def testbed(
     from decent.cli.group import INTERRUPTED
     from decent.cli.topology import find_topology
     from decent.dev.testbed import DEFAULT_LINK, Testbed, update_link
-    from decent.runtime.shared.processes import as_interrupts
+    from decent.runtime.shared.processes import stop_signals_as_interrupts
 
     emulated = Testbed(find_topology(which, workers, None), update_link(DEFAULT_LINK, link))
-    with as_interrupts(), emulated as bed:
+    with stop_signals_as_interrupts(), emulated as bed:
         names = [bed.topology.name(i) for i in range(bed.topology.n)]
         width = max(map(len, names))
         for name, namespace, address in zip(names, bed.names, bed.addresses, strict=True):

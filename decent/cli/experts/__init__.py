@@ -16,19 +16,19 @@ from decent.cli import options
 from decent.cli.experts.owners import combine, learn
 from decent.cli.experts.sample import sample
 from decent.cli.experts.serve import serve
-from decent.cli.group import Decent
+from decent.cli.group import CommandGroup
 from decent.cli.options import COUNT, FILE
 from decent.files.outputs import explaining_write_errors, new_folder
 
 if TYPE_CHECKING:
-    from decent.experts.model.records import Record
+    from decent.experts.model.records import NetworkRecord
     from decent.experts.model.settings import Settings
 
 ENOUGH_VARIANCE = 0.85
 """share of the data's variance below which a latent space is called too small"""
 
 
-@click.group(cls=Decent, short_help="Train and use diffusion experts.")
+@click.group(cls=CommandGroup, short_help="Train and use diffusion experts.")
 def experts() -> None:
     """Train diffusion experts, each on its own part of the data, and use them as one ensemble."""
 
@@ -119,11 +119,13 @@ def show(folder: Path, as_json: bool) -> None:
     manifest = reading.read(folder)
     trained = records.trained_networks(folder, manifest.experts)
     needed = [*map(records.expert_name, range(manifest.experts)), records.ROUTER]
-    entries = modules(dict.fromkeys([*needed, *trained]), trained)
+    entries = network_statistics(dict.fromkeys([*needed, *trained]), trained)
     _print_report(manifest.summary() | {"modules": entries}, as_json, tables.ensemble)
 
 
-def modules(names: Iterable[str], trained: Mapping[str, Record]) -> list[dict[str, Any]]:
+def network_statistics(
+    names: Iterable[str], trained: Mapping[str, NetworkRecord]
+) -> list[dict[str, Any]]:
     """Return the training statistics of each named network; the values are None if untrained."""
     keys = ("network", "steps", "loss", "seconds", "multiply_adds", "digest")
     return [
@@ -299,7 +301,9 @@ def _train_networks(
     failed = [each for each in statuses if each["state"] == "failed"]
     for each in failed:
         click.echo(f"decent: error: {each['name']} {each['what']}", err=True)
-    console.print(tables.render_modules(modules(names, store.trained_networks(folder, count))))
+    console.print(
+        tables.render_modules(network_statistics(names, store.trained_networks(folder, count)))
+    )
     if failed:
         unfinished_names = ", ".join(each["name"] for each in failed)
         message = f"not finished: {unfinished_names}. Repeat the command to continue"

@@ -14,7 +14,7 @@ from decent.cli.options import COUNT, FILE
 from decent.errors import ConfigError
 
 if TYPE_CHECKING:
-    from decent.experts.owners.base import Base, Size
+    from decent.experts.owners.base import BasePipeline, PictureSize
 
 base_option = click.option(
     "--base",
@@ -29,12 +29,12 @@ precision_option = click.option(
 )
 
 
-def _load_base(name: str, device: str | None, precision: str | None) -> Base:
-    from decent.experts.owners.base import Base
+def _load_base(name: str, device: str | None, precision: str | None) -> BasePipeline:
+    from decent.experts.owners.base import BasePipeline
     from decent.model.devices import best_device
 
     click.echo(f"loading {name}", err=True)
-    return Base(name, device or best_device(), precision or "auto")
+    return BasePipeline(name, device or best_device(), precision or "auto")
 
 
 @click.command(short_help="Train your own expert of a pretrained model.")
@@ -97,9 +97,11 @@ def learn(
     if not (Path(pictures).exists() or pictures.startswith("datasets:")):
         raise ConfigError(f"there is no file or folder {pictures}", remedy="check the path")
     model = _load_base(base, device, precision)
-    lesson = learning.Lesson(lr=lr or (1e-4 if model.has_text else 3e-3), side=size or 0, **given)
+    lesson = learning.LoraTrainingOptions(
+        lr=lr or (1e-4 if model.has_text else 3e-3), side=size or 0, **given
+    )
     with observe.progress_line(make_console(stderr=True)) as tell, explaining_write_errors(out):
-        learning.learn(pictures, model, out, lesson, tell)
+        learning.train_lora_expert(pictures, model, out, lesson, tell)
     quickly = "" if model.has_text else " --method ddim --steps 20"
     click.echo(
         f"{out}: your expert. To see what it draws: decent experts sample {out} -n 4{quickly}"
@@ -147,8 +149,8 @@ def combine(
             adapters.find_weights(each)
         model = _load_base(base or ensemble.name_of_base(out, experts), device, precision)
         with observe.progress_line(make_console(stderr=True)) as tell:
-            lesson = ensemble.RouterLesson(examples)
-            mixture = ensemble.combine(out, model, experts, remove, lesson, tell)
+            lesson = ensemble.RouterTrainingOptions(examples)
+            mixture = ensemble.combine_experts(out, model, experts, remove, lesson, tell)
         folder.keep = True
     shares = zip(mixture.names, mixture.shares.tolist(), strict=True)
     click.echo(f"{out}: {', '.join(f'{name} {share:.0%}' for name, share in shares)}")
@@ -198,9 +200,9 @@ def sample_owners(folder: Path, out: str, count: int, seed: int, given: dict[str
     click.echo(f"{out}: {count} pictures, {counts}")
 
 
-def _check_options(base: Base, given: dict[str, Any]) -> Size:
+def _check_options(base: BasePipeline, given: dict[str, Any]) -> PictureSize:
     """Reject sampling options that the base model does not support; return the image size."""
-    from decent.experts.owners.base import Size
+    from decent.experts.owners.base import PictureSize
 
     for name in ("text", "guidance", "size"):
         if given[name] is not None and not base.has_text:
@@ -209,11 +211,13 @@ def _check_options(base: Base, given: dict[str, Any]) -> Size:
     if given["method"] is not None and (given["method"] != "ddim" or base.is_flow):
         remedy = "leave it out" if base.is_flow else "choose ddim, or leave it out"
         raise ConfigError(f"{base.name} does not support --method {given['method']}", remedy=remedy)
-    found = re.fullmatch(r"([1-9]\d*)(?:[x×]([1-9]\d*))?", given["size"] or str(base.side))
-    size = Size(int(found[1]), int(found[2] or found[1])) if found else None
-    if size is None or size.width % base.multiple or size.height % base.multiple:
+    found = re.fullmatch(
+        r"([1-9]\d*)(?:[x×]([1-9]\d*))?", given["size"] or str(base.native_side_px)
+    )
+    size = PictureSize(int(found[1]), int(found[2] or found[1])) if found else None
+    if size is None or size.width % base.size_multiple or size.height % base.size_multiple:
         raise ConfigError(
-            f"--size {given['size']} is not WIDTHxHEIGHT in multiples of {base.multiple}",
-            remedy=f"write, for example, {base.side}x{base.side}",
+            f"--size {given['size']} is not WIDTHxHEIGHT in multiples of {base.size_multiple}",
+            remedy=f"write, for example, {base.native_side_px}x{base.native_side_px}",
         )
     return size

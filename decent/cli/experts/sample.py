@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 @click.option(
     "-n", "count", type=options.COUNT, default=64, show_default=True, help="Number of samples."
 )
-@options.flag_for("sampling.strategy", settings="Settings", metavar="S")
-@options.flag_for("sampling.steps", settings="Settings", metavar="N")
-@options.flag_for("sampling.method", settings="Settings", metavar="M")
-@options.flag_for("sampling.guidance", settings="Settings", metavar="SCALE", type=float)
-@options.flag_for("sampling.shift", settings="Settings", metavar="S", type=float)
+@options.option_for_setting("sampling.strategy", settings="Settings", metavar="S")
+@options.option_for_setting("sampling.steps", settings="Settings", metavar="N")
+@options.option_for_setting("sampling.method", settings="Settings", metavar="M")
+@options.option_for_setting("sampling.guidance", settings="Settings", metavar="SCALE", type=float)
+@options.option_for_setting("sampling.shift", settings="Settings", metavar="S", type=float)
 @click.option("--label", metavar="C|all", help="Class to draw, or `all` for each class in turn.")
 @click.option(
     "--text", metavar="TEXT", help="Text to draw, if the experts were trained with texts."
@@ -144,7 +144,7 @@ def sample(
             model = pipeline.ensemble(given["strategy"])
         else:
             model = open_single_model(folder, single, given["device"])
-        drawing = Drawing(
+        drawing = SamplingJob(
             pipeline=pipeline,
             model=model,
             facts={"label": given["label"], "text": given["text"], "model": single or "ensemble"},
@@ -183,7 +183,7 @@ def _chosen_single_model(served: bool, report: bool, given: dict[str, Any]) -> s
 
 
 @dataclass(frozen=True)
-class Drawing:
+class SamplingJob:
     """A sampling job: the diffusion model, and all inputs that determine its samples."""
 
     pipeline: Pipeline
@@ -223,7 +223,7 @@ def _conditions_of_samples(
     return labels, [{"label": names[number]} for number in labels.tolist()]
 
 
-def _write_images(drawing: Drawing, out: Path, count: int, batch: int | None) -> None:
+def _write_images(drawing: SamplingJob, out: Path, count: int, batch: int | None) -> None:
     """Write single images to the folder `out`, except those that are there already."""
     import time
 
@@ -269,7 +269,7 @@ def _write_images(drawing: Drawing, out: Path, count: int, batch: int | None) ->
 
 
 def _write_file(
-    drawing: Drawing, folder: Path, out: Path, count: int, batch: int | None, report: bool
+    drawing: SamplingJob, folder: Path, out: Path, count: int, batch: int | None, report: bool
 ) -> None:
     """Write all samples to the file `out`, and a report next to it if it is wanted."""
     import time
@@ -277,7 +277,7 @@ def _write_file(
     from decent import observe
     from decent.experts.model.ensemble import Ensemble
     from decent.experts.output import picture_grid, samples_page
-    from decent.experts.output.usage import Usage
+    from decent.experts.output.usage import ExpertUsage
     from decent.files.writing import write_atomic
     from decent.observe.console import make_console
 
@@ -286,7 +286,7 @@ def _write_file(
     with observe.progress_line(make_console(stderr=True)) as tell:
         usage = None
         if report and isinstance(drawing.model, Ensemble):
-            usage = Usage(drawing.model, count)
+            usage = ExpertUsage(drawing.model, count)
         drawn = drawing.draw(
             (count, *pipeline.latent.shape),
             condition=drawing.condition,

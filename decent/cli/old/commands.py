@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from decent.cli import options
-from decent.cli.options import FILE, Options
+from decent.cli.options import FILE, RunOptions
 from decent.cli.plan import check_machine
 from decent.cli.report import audit_run, write_trace
 
@@ -56,7 +56,7 @@ def doctor(
     """Check that this machine is ready for a run, and exit with 1 if the run would fail."""
     from decent.cli import run
 
-    config = run.make_plan(target, Options(**given), scripts=True).config
+    config = run.make_plan(target, RunOptions(**given), scripts=True).config
     ctx.exit(check_machine(config, place, interface, as_json))
 
 
@@ -78,7 +78,7 @@ def show(target: str | None, as_json: bool, **given: Any) -> None:
     from decent.plan.models_sent import render_models_sent
     from decent.schedule.preview import preview
 
-    config = run.make_plan(target, Options(**given), real=False).config
+    config = run.make_plan(target, RunOptions(**given), real=False).config
     if not config.steps:
         message = "the configuration does not say how many steps the run has"
         raise ConfigError(message, remedy="set steps")

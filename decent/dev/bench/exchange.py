@@ -32,7 +32,7 @@ from decent.config import Config
 from decent.dynamics import Acid, Dynamics, Gossip
 from decent.errors import MissingExtra, RuntimeFault
 from decent.runtime.communicator.communicator import Communicator
-from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.schedule import Never
 from decent.system.channel import Channel
 from decent.system.resources import cpu_s, peak_mb
@@ -157,7 +157,7 @@ class ExchangeEnd:
             dead_s=600.0,
             silent_s=300.0,
         )
-        spec = Spec(
+        spec = CommunicatorSpec(
             me=rank,
             topology=family("line", 2),
             dynamics=DYNAMICS[settings["dynamics"]](),
@@ -185,7 +185,7 @@ class ExchangeEnd:
             stats = self._worker.context.stats
             completed = stats.completed
             peer = self._worker.peers[1]
-            self.serve_until(lambda: peer.met)
+            self.serve_until(lambda: peer.is_handshake_complete)
             self._worker.poll(self._communicator.now())  # or its requests would be overdue at once
             self._worker.exchanges.start(peer)
             self._communicator.network.flush()
@@ -199,7 +199,7 @@ class ExchangeEnd:
         """Send and receive messages until `ready()` is true, or raise TimeoutError."""
         start_s = time.perf_counter()
         while not ready():
-            self._communicator.serve(0.01)
+            self._communicator.serve_once(0.01)
             if time.perf_counter() > start_s + ANSWER_S:
                 raise TimeoutError("the benchmark's other process does not answer")
 

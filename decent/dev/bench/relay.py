@@ -16,7 +16,7 @@ from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
-from decent.transport.relay import GREETING, Relay, prove
+from decent.transport.relay import GREETING, Relay, sign_request
 
 BLOCK = 1 << 18
 TOKEN = "bench"
@@ -116,7 +116,7 @@ def _connect_to_relay(place: Place, request: str) -> socket.socket:
     connection = socket.create_connection(place)
     connection.sendall(GREETING + b"\n")
     nonce = _read_line(connection).split()[0]
-    connection.sendall(f"{request} {NAME} {prove(TOKEN, nonce, request, NAME)}\n".encode())
+    connection.sendall(f"{request} {NAME} {sign_request(TOKEN, nonce, request, NAME)}\n".encode())
     assert _read_line(connection) == "go"
     return connection
 

@@ -24,7 +24,7 @@ from decent.files.records import Status
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import Script
 from decent.launcher import launch
-from decent.system.resources import children, open_files, proportional_mb, resident_mb
+from decent.system.resources import child_processes, open_files, proportional_mb, resident_mb
 
 Figures = dict[str, Any]
 EARLY_S = 120.0
@@ -127,7 +127,7 @@ class Sampler:
         for each in statuses:
             me = each["worker"]
             sample[f"training_{me}"] = _process_resource_use(each["pid"])
-            for child in children(each["pid"]):
+            for child in child_processes(each["pid"]):
                 sample[f"communicator_{me}"] = _process_resource_use(child)
             for journal in JOURNALS:
                 file = RunFolder(self._folder).worker(me).path / f"{journal}.jsonl"

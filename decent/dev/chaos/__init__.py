@@ -6,6 +6,6 @@ and `verdict` says whether the run has survived.
 """
 
 from decent.dev.chaos.faults import FaultSettings
-from decent.dev.chaos.run import plan, prepare, run_chaos
+from decent.dev.chaos.run import chaos_config, faults_for_run, run_chaos
 
-__all__ = ["FaultSettings", "plan", "prepare", "run_chaos"]
+__all__ = ["FaultSettings", "chaos_config", "faults_for_run", "run_chaos"]

@@ -105,7 +105,7 @@ class FaultSettings:
 
 
 @dataclass(frozen=True)
-class Fault:
+class PlannedFault:
     """A fault that begins in step number `step` of `worker`, counted from 1.
 
     It affects that worker, or one `edge` of it, for `span_s` seconds or `span_steps` steps. The
@@ -168,7 +168,7 @@ def plan_faults(
     topology: Topology,
     step_s: float = 0.05,
     dead_s: float = 15.0,
-) -> list[Fault]:
+) -> list[PlannedFault]:
     """Draw the random faults of a chaos test, `settings.rate` per second, in time order.
 
     There are fewer if no kind is possible at some time, as when no edge may be silent any more.
@@ -179,17 +179,17 @@ def plan_faults(
     victims = _choose_victims(seed, topology, count) if "kill" in settings.kinds else {}
     unreliable = _choose_byzantine_worker(seed, topology, victims.values())
     survivors = _Survivors(topology, unreliable, dead_s)
-    silences = Silences(topology.edges, dead_s)
+    silences = OutageLimiter(topology.edges, dead_s)
     kinds: list[Kind] = [kind for kind in settings.kinds if kind != "kill"]
     if unreliable is None:
         kinds = [kind for kind in kinds if kind not in MAGNIFYING]
-    faults: list[Fault] = []
+    faults: list[PlannedFault] = []
     for index in range(count):
         rng = stream(seed, "chaos", index)
         at_s = round((index + float(rng.random())) / settings.rate, 4)
         step = min(math.floor(at_s / step_s) + 1, settings.steps(step_s))
         after_s = round(max(0.0, at_s - settings.duration_s), 4)
-        kill = Fault(index, at_s, "kill", step=step, after_s=after_s)
+        kill = PlannedFault(index, at_s, "kill", step=step, after_s=after_s)
         if after_s:
             kinds = [kind for kind in kinds if kind not in RARE]
         if index in victims:
@@ -244,7 +244,7 @@ class _Survivors:
         self._workers.remove(worker)
         self.edges = [edge for edge in self.edges if worker not in edge]
 
-    def draw(self, fault: Fault, rng: Generator) -> Fault:
+    def draw(self, fault: PlannedFault, rng: Generator) -> PlannedFault:
         """Return `fault` at a random worker or edge, with a random strength and length."""
         kind = fault.kind
         if kind in TARGETS:
@@ -266,7 +266,7 @@ class _Survivors:
         return replace(fault, worker=int(rng.choice(edge)), edge=edge, span_s=span_s)
 
 
-class Silences:
+class OutageLimiter:
     """Keeps faults from silencing an edge for so long that a living peer is declared dead."""
 
     def __init__(self, edges: Iterable[Edge], dead_s: float) -> None:
@@ -274,7 +274,7 @@ class Silences:
         self._dead_s = dead_s
         self._silent: dict[Edge, tuple[float, float]] = {}  # the latest silence: start and end
 
-    def allow(self, fault: Fault, now_s: float) -> bool:
+    def allow(self, fault: PlannedFault, now_s: float) -> bool:
         """Return whether `fault` may begin now. If so, remember the silence that it causes."""
         if fault.kind not in SILENCING:
             return True

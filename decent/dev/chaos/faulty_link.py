@@ -13,7 +13,7 @@ from typing import Any
 
 from numpy.random import Generator
 
-from decent.dev.chaos.faults import SHARES, Fault, Kind
+from decent.dev.chaos.faults import SHARES, Kind, PlannedFault
 from decent.schedule import stream
 
 MAX_WAITING = 512
@@ -37,12 +37,12 @@ class FaultyLink:
         self.dropped = 0
         self._seed = seed
         self._count = 0
-        self._active: list[tuple[Fault, float, Generator]] = []  # with the end of each fault
+        self._active: list[tuple[PlannedFault, float, Generator]] = []  # with the end of each fault
         self._waiting: list[tuple[float, int, Direction, Frames]] = []  # a heap by due time
         self._last_due_s: dict[Direction, float] = {}
         self._sent_s: dict[Direction, float] = {}  # when a slow edge has sent its last message
 
-    def start(self, fault: Fault, now_s: float) -> None:
+    def start(self, fault: PlannedFault, now_s: float) -> None:
         """Begin a fault, which ends by itself."""
         rng = stream(self._seed, "chaos", "link", fault.index)
         self._active.append((fault, now_s + fault.span_s, rng))
@@ -69,7 +69,7 @@ class FaultyLink:
         """Return when the next message is due."""
         return self._waiting[0][0] if self._waiting else math.inf
 
-    def _faults_for_message(self, kind: Kind) -> Iterator[tuple[Fault, float, Generator]]:
+    def _faults_for_message(self, kind: Kind) -> Iterator[tuple[PlannedFault, float, Generator]]:
         """Yield the active faults of this kind that affect the present message.
 
         Some kinds affect only a random share of the messages.

@@ -27,9 +27,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from decent.config import Config
-from decent.dev.chaos.faults import DAMAGING, RESTARTING, Fault, Silences
+from decent.dev.chaos.faults import DAMAGING, RESTARTING, OutageLimiter, PlannedFault
 from decent.dev.chaos.faulty_link import FaultyLink
-from decent.dev.chaos.steps import Damage, Step, StepListener
+from decent.dev.chaos.steps import StepCorruption, StepListener, StepNotice
 from decent.errors import RuntimeFault
 from decent.files.journal import Journal
 from decent.files.records import Status
@@ -57,10 +57,10 @@ class FaultInjector:
     Call `watch` with the workers' statuses several times a second.
     """
 
-    def __init__(self, faults: Sequence[Fault], config: Config, run: Path) -> None:
+    def __init__(self, faults: Sequence[PlannedFault], config: Config, run: Path) -> None:
         topology = config.make_topology()
-        self.injected: list[Fault] = []
-        self.missed: list[Fault] = []
+        self.injected: list[PlannedFault] = []
+        self.missed: list[PlannedFault] = []
         self.killed: dict[int, int] = {}
         """workers that were killed for good, with the training process that each had then"""
         self.links: dict[Edge, FaultyLink] = defaultdict(lambda: FaultyLink(config.seed))
@@ -68,12 +68,12 @@ class FaultInjector:
             worker: [fault for fault in faults if fault.worker == worker]
             for worker in range(topology.n)
         }
-        self._in_merge: list[tuple[float, Fault]] = []  # with the time at which each is due
-        self._silences = Silences(topology.edges, config.runtime.dead_s)
+        self._in_merge: list[tuple[float, PlannedFault]] = []  # with the time at which each is due
+        self._silences = OutageLimiter(topology.edges, config.runtime.dead_s)
         self._statuses: Sequence[Status] = [{} for _ in range(topology.n)]
-        self._steps: dict[int, Step] = {}  # the latest of each worker
+        self._steps: dict[int, StepNotice] = {}  # the latest of each worker
         self._restarting: set[int] = set()
-        self._damages: dict[int, Fault] = {}  # the latest fault of each worker's values
+        self._damages: dict[int, PlannedFault] = {}  # the latest fault of each worker's values
         self._paused: dict[int, float] = {}  # process → when it resumes
         self._start_s = time.perf_counter()
         self._journal = Journal(run / FILE)
@@ -158,7 +158,7 @@ class FaultInjector:
 
         Without a proxy, the worker's own new address has this effect.
         """
-        self._proxy.refresh()
+        self._proxy.close_stale_connections()
         epochs = [self._endpoints.find(worker).epoch for worker in range(len(self._epochs))]
         if any(0 < before < now for before, now in zip(self._epochs, epochs, strict=True)):
             self._endpoints.publish_via(self._proxy.add_address())
@@ -179,7 +179,7 @@ class FaultInjector:
                 )
             self._resume_paused(now_s)
 
-    def _on_step(self, step: Step) -> Damage:
+    def _on_step(self, step: StepNotice) -> StepCorruption:
         """Inject this step's planned faults; return how the worker must corrupt its update."""
         worker = step.worker
         with self._lock:
@@ -202,27 +202,27 @@ class FaultInjector:
             self._planned[worker] = later
             return self._corruption_for_step(step)
 
-    def _corruption_for_step(self, step: Step) -> Damage:
+    def _corruption_for_step(self, step: StepNotice) -> StepCorruption:
         fault = self._damages.get(step.worker)
         if fault is None or step.number >= fault.step + max(1, fault.span_steps):
-            return Damage()
+            return StepCorruption()
         if fault.kind == "nan":
-            return Damage(values=fault.target)
-        return Damage(factor=fault.amount)
+            return StepCorruption(values=fault.target)
+        return StepCorruption(factor=fault.amount)
 
-    def _may_inject_fault(self, fault: Fault, now_s: float) -> bool:
+    def _may_inject_fault(self, fault: PlannedFault, now_s: float) -> bool:
         """Return whether the target of `fault` is up, and the run can survive the fault now."""
         if fault.edge is None:
             step = self._steps[fault.worker]
             if fault.worker in self._restarting or self._communicator_pid(fault.worker) is None:
                 return False
-            if fault.kind in DAMAGING and self._corruption_for_step(step) != Damage():
+            if fault.kind in DAMAGING and self._corruption_for_step(step) != StepCorruption():
                 return False
         if fault.kind in RESTARTING and not all(map(self._worker_has_ended, self._restarting)):
             return False
         return self._silences.allow(fault, now_s)
 
-    def _begin_fault(self, fault: Fault, now_s: float) -> bool:
+    def _begin_fault(self, fault: PlannedFault, now_s: float) -> bool:
         """Begin a fault, and return whether it affects a worker."""
         worker = fault.worker
         if fault.edge is not None:
@@ -244,7 +244,7 @@ class FaultInjector:
             self.killed[worker] = self._steps[worker].pid
         return _send_signal(processes, signal.SIGKILL)
 
-    def _target_processes(self, fault: Fault) -> list[int]:
+    def _target_processes(self, fault: PlannedFault) -> list[int]:
         """Return the processes that are the target of `fault`."""
         processes = {
             "training": self._steps[fault.worker].pid,
@@ -260,7 +260,7 @@ class FaultInjector:
                 return pid
         return None
 
-    def _record_fault(self, fault: Fault, injected: bool) -> None:
+    def _record_fault(self, fault: PlannedFault, injected: bool) -> None:
         entry = {"s": round(time.perf_counter() - self._start_s, 4), **fault.as_dict()}
         if injected:
             self.injected.append(fault)

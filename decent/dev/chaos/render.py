@@ -44,7 +44,7 @@ def render_chaos_result(result: Result) -> RenderableType:
         setup += ", models in shared memory"
     setup += f" · seed {result['seed']} · {result['wall_s']:.1f} s"
     parts: list[RenderableType] = [
-        Text(headline(result), "bold green" if result["ok"] else "bold red"),
+        Text(describe_verdict(result), "bold green" if result["ok"] else "bold red"),
         Text(setup, "dim"),
         Padding(kinds, (1, 0, 0, 0)),
         Padding(make_label_table(_statistics_rows(result)), (1, 0, 0, 0)),
@@ -58,7 +58,7 @@ def render_chaos_result(result: Result) -> RenderableType:
     return Group(*parts)
 
 
-def headline(result: Result) -> str:
+def describe_verdict(result: Result) -> str:
     """Return one line that says whether the run has survived."""
     faults = format_count(result["faults"]["injected"], "fault")
     if result["ok"]:

@@ -1,6 +1,6 @@
 """Run real worker processes with injected faults, and judge whether the run has survived.
 
-The workers are those of `decent launch`, with its processes, sockets and protocol. `prepare`
+The workers are those of `decent launch`, with its processes, sockets and protocol. `chaos_config`
 changes the configuration of a run for this, and its config.toml has the changes. Between the
 processes is a proxy, whose address the workers find in the run folder (see `injector`).
 
@@ -19,10 +19,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from decent.config import Config, NamedChoice
-from decent.dev.chaos.faults import RARE, Fault, FaultSettings, plan_faults
+from decent.dev.chaos.faults import RARE, FaultSettings, PlannedFault, plan_faults
 from decent.dev.chaos.injector import FaultInjector
-from decent.dev.chaos.verdict import LossLimit, judge
-from decent.dev.chaos.watchdog import Hang, Watchdog, describe_unfinished
+from decent.dev.chaos.verdict import LossLimit, judge_run
+from decent.dev.chaos.watchdog import RunStalled, Watchdog, describe_unfinished
 from decent.errors import ConfigError
 from decent.files.records import Outcome, Status
 from decent.files.writing import write_stored
@@ -39,7 +39,7 @@ IDLE = 3.0
 """a hang also lasts at least this multiple of the timeout that declares a peer dead"""
 
 
-def prepare(config: Config, settings: FaultSettings, shared_memory: bool = False) -> Config:
+def chaos_config(config: Config, settings: FaultSettings, shared_memory: bool = False) -> Config:
     """Return the configuration of a run under faults.
 
     Local steps take `simulation.step_s` seconds, and there are as many as the duration holds. The
@@ -68,13 +68,13 @@ def prepare(config: Config, settings: FaultSettings, shared_memory: bool = False
     if config.task.name != TASK:
         options = {"task": config.task.name, "step_s": step_s, **config.task.options}
         config = replace(config, task=NamedChoice(name=TASK, options=options))
-    ends = Counter(fault.worker for fault in plan(config, settings) if fault.kind in RARE)
+    ends = Counter(fault.worker for fault in faults_for_run(config, settings) if fault.kind in RARE)
     restarts = max([config.runtime.restarts, *ends.values()])
     runtime = replace(config.runtime, ledger=True, shared_memory=shared_memory, restarts=restarts)
     return replace(config, runtime=runtime, steps=settings.steps(step_s))
 
 
-def plan(config: Config, settings: FaultSettings) -> list[Fault]:
+def faults_for_run(config: Config, settings: FaultSettings) -> list[PlannedFault]:
     """Return the faults to inject into this run, drawn from its seed."""
     return plan_faults(
         config.seed,
@@ -95,8 +95,8 @@ def run_chaos(
 ) -> dict[str, Any]:
     """Train under injected faults; return the verdict, and write it to `out`/chaos.json.
 
-    `config` comes from `prepare`. With `loss_within`, the loss of the merged model may differ by
-    that share from the loss of an undisturbed run. `on_status` gets the statuses of the workers,
+    `config` comes from `chaos_config`. With `loss_within`, the loss of the merged model may differ
+    by that share from the loss of an undisturbed run. `on_status` gets the statuses of the workers,
     and the number of faults so far. Raises InputError if the run cannot be made.
     """
     topology = config.make_topology()
@@ -110,7 +110,7 @@ def run_chaos(
     hang = ""
     start_s = time.perf_counter()
 
-    with FaultInjector(plan(config, settings), config, out) as injector:
+    with FaultInjector(faults_for_run(config, settings), config, out) as injector:
 
         def watch(statuses: list[Status]) -> None:
             latest[:] = statuses
@@ -120,7 +120,7 @@ def run_chaos(
 
         try:
             outcome = launch(config, out, on_status=watch)
-        except Hang as error:
+        except RunStalled as error:
             hang = "; ".join([f"hang: {error}", *describe_unfinished(out, latest)])
     result = {
         "seed": config.seed,
@@ -132,7 +132,7 @@ def run_chaos(
         "shared_memory": config.runtime.shared_memory,
         "averaging": config.averaging,
         "dynamics": config.dynamics.name,
-        **judge(out, topology.n, injector, outcome, hang, losses),
+        **judge_run(out, topology.n, injector, outcome, hang, losses),
         "notices": find_warnings(outcome) if outcome else [],
         "interrupted": bool(outcome.get("interrupted")),
         "wall_s": time.perf_counter() - start_s,
@@ -144,8 +144,8 @@ def run_chaos(
 def undisturbed_loss(config: Config) -> float:
     """Return the loss of the merged model of the same run without faults.
 
-    `config` comes from `prepare`. The same workers train in virtual time, which takes no longer
-    than their computations. Raises ConfigError if the task measures no loss.
+    `config` comes from `chaos_config`. The same workers train in virtual time, which takes no
+    longer than their computations. Raises ConfigError if the task measures no loss.
     """
     options = dict(config.task.options)
     name = options.pop("task", "digits")

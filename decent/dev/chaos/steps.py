@@ -1,8 +1,8 @@
 """Let the workers of a chaos run announce each step, so that faults begin exactly at a step.
 
-Before a worker updates its model, it sends a `Step` to the injector and waits for the answer. The
-injector begins the faults of that step, and answers with the `Damage` that the worker has to do to
-itself. Both are datagrams on the loopback interface; the port is in the run folder.
+Before a worker updates its model, it sends a `StepNotice` to the injector and waits for the answer.
+The injector begins the faults of that step, and answers with the `StepCorruption` that the worker
+has to do to itself. Both are datagrams on the loopback interface; the port is in the run folder.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ANSWER_S = 60.0
 """how long a worker waits for the injector"""
 
 
-class Step(msgspec.Struct, frozen=True):
+class StepNotice(msgspec.Struct, frozen=True):
     """A worker's message to the fault injector that it is about to take an optimizer step."""
 
     worker: int
@@ -32,7 +32,7 @@ class Step(msgspec.Struct, frozen=True):
     pid: int
 
 
-class Damage(msgspec.Struct, frozen=True):
+class StepCorruption(msgspec.Struct, frozen=True):
     """How a worker must corrupt one optimizer step: a scaled learning rate, or NaN or infinity."""
 
     factor: float = 1.0
@@ -54,12 +54,12 @@ class StepListener:
         self._socket.bind((LOOPBACK, 0))
         write_stored(self._file, {"port": self._socket.getsockname()[1]})
 
-    def answer(self, on_step: Callable[[Step], Damage], at_most_s: float) -> None:
+    def answer(self, on_step: Callable[[StepNotice], StepCorruption], at_most_s: float) -> None:
         """Wait for a worker to announce a step, and reply with what `on_step` returns."""
         self._socket.settimeout(at_most_s)
         try:
             data, sender = self._socket.recvfrom(MAX_BYTES)
-            step = msgspec.json.decode(data, type=Step)
+            step = msgspec.json.decode(data, type=StepNotice)
         except (TimeoutError, msgspec.DecodeError):
             return
         self._socket.sendto(msgspec.json.encode(on_step(step)), sender)
@@ -69,7 +69,7 @@ class StepListener:
         self._socket.close()
 
 
-def announce_step(run: Path, worker: int, number: int) -> Damage:
+def announce_step(run: Path, worker: int, number: int) -> StepCorruption:
     """Announce an optimizer step to the fault injector, and return how to corrupt the step.
 
     Without an injector nothing is corrupted. Raises RuntimeFault if the injector does not answer.
@@ -77,12 +77,12 @@ def announce_step(run: Path, worker: int, number: int) -> Damage:
     try:
         address = msgspec.json.decode((run / FILE).read_bytes(), type=_InjectorAddress)
     except FileNotFoundError:
-        return Damage()
+        return StepCorruption()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as connection:
         connection.settimeout(ANSWER_S)
         try:
             connection.connect((LOOPBACK, address.port))
-            connection.send(msgspec.json.encode(Step(worker, number, os.getpid())))
-            return msgspec.json.decode(connection.recv(MAX_BYTES), type=Damage)
+            connection.send(msgspec.json.encode(StepNotice(worker, number, os.getpid())))
+            return msgspec.json.decode(connection.recv(MAX_BYTES), type=StepCorruption)
         except OSError as error:
             raise RuntimeFault(f"the fault injector does not answer ({error})") from None

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from decent.dev.chaos.steps import Damage, announce_step
+from decent.dev.chaos.steps import StepCorruption, announce_step
 
 if TYPE_CHECKING:
     from decent.learning import Trainer
@@ -43,7 +43,7 @@ class PacedTask:
         from decent.runtime import world
 
         run = world.here().folder
-        damage = Damage()
+        damage = StepCorruption()
         if run is not None:
             damage = announce_step(run, trainer.worker, trainer.steps + 1)
         groups = trainer.optimizer.param_groups

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decent import compat
-from decent.dev.chaos.faults import DAMAGING, MAGNIFYING, RESTARTING, Fault
+from decent.dev.chaos.faults import DAMAGING, MAGNIFYING, RESTARTING, PlannedFault
 from decent.dev.chaos.injector import FaultInjector
 from decent.dev.chaos.render import LABELS
 from decent.errors import InputError
@@ -53,7 +53,7 @@ class LossLimit(NamedTuple):
     within: float
 
 
-def judge(
+def judge_run(
     run: Path,
     workers: int,
     injector: FaultInjector,
@@ -111,7 +111,7 @@ def judge(
 # findings
 
 
-def _unexplained_exits(ends: Iterable[End], injected: Sequence[Fault]) -> list[End]:
+def _unexplained_exits(ends: Iterable[End], injected: Sequence[PlannedFault]) -> list[End]:
     """Return the worker exits that no injected fault explains. A fault explains at most one.
 
     A huge update explains only an end because of values that are not finite. A restart that came
@@ -137,7 +137,7 @@ def _unexplained_exits(ends: Iterable[End], injected: Sequence[Fault]) -> list[E
 
 
 def _without_damaged_states(
-    entries: Mapping[int, list[Entry]], injected: Sequence[Fault]
+    entries: Mapping[int, list[Entry]], injected: Sequence[PlannedFault]
 ) -> dict[int, list[Entry]]:
     """Return the workers' audit logs without the parts that an injected fault made non-finite.
 

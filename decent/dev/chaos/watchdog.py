@@ -12,13 +12,13 @@ from decent.files.run_folder import RunFolder
 from decent.launcher.worker_process import ENDED, last_line
 
 
-class Hang(RuntimeFault):
+class RunStalled(RuntimeFault):
     """A run makes no progress any more."""
 
 
 class Watchdog:
-    """Raises `Hang` if a worker, or the whole run, makes no progress for `idle_s` seconds, or if
-    the run takes more than `total_s` seconds from the first call on."""
+    """Raises `RunStalled` if a worker, or the whole run, makes no progress for `idle_s` seconds,
+    or if the run takes more than `total_s` seconds from the first call on."""
 
     def __init__(self, idle_s: float, total_s: float) -> None:
         self._idle_s = idle_s
@@ -37,14 +37,14 @@ class Watchdog:
                 self._progress[worker] = progress, now_s
             idle_s = now_s - self._progress[worker][1]
             if each["state"] == "training" and idle_s > self._idle_s:
-                raise Hang(f"worker {worker} has made no step for {idle_s:.0f} s")
+                raise RunStalled(f"worker {worker} has made no step for {idle_s:.0f} s")
         if all(each["state"] in ENDED for each in statuses):
             return
         idle_s = now_s - max(since_s for _, since_s in self._progress.values())
         if idle_s > self._idle_s:
-            raise Hang(f"no worker has made progress for {idle_s:.0f} s")
+            raise RunStalled(f"no worker has made progress for {idle_s:.0f} s")
         if now_s - self._start_s > self._total_s:
-            raise Hang(f"the run has not ended after {now_s - self._start_s:.0f} s")
+            raise RunStalled(f"the run has not ended after {now_s - self._start_s:.0f} s")
 
 
 def describe_unfinished(run: Path, statuses: Sequence[Status]) -> list[str]:

@@ -12,13 +12,13 @@ An experiment is a folder in `experiments/`. It imports decent, and decent loads
 """
 
 from decent.dev.reproduce.experiment import CheckResult, Experiment, experiments, find_experiment
-from decent.dev.reproduce.run import Outcome, Progress, reproduce
+from decent.dev.reproduce.run import ExperimentResult, Progress, reproduce
 from decent.observe import style
 
 __all__ = [
     "CheckResult",
     "Experiment",
-    "Outcome",
+    "ExperimentResult",
     "Progress",
     "experiments",
     "find_experiment",

@@ -31,7 +31,7 @@ from decent.inputs import finder, toml
 Settings = dict[str, Any]
 
 
-class Description(Strict, frozen=True):
+class ExperimentDescription(Strict, frozen=True):
     """An experiment's `run.toml`: title, claim, full settings, and overrides for a fast run."""
 
     title: str
@@ -40,7 +40,7 @@ class Description(Strict, frozen=True):
     fast: Settings
 
 
-class Bounds(Strict, frozen=True):
+class AcceptedRange(Strict, frozen=True):
     """The accepted range of a measurement: `at_least` to `at_most`, or `about` ± `within`."""
 
     at_least: float | None = None
@@ -72,18 +72,18 @@ class Bounds(Strict, frozen=True):
         return " and ".join(f"{sign} {end:.4g}" for sign, end in ends if end is not None)
 
 
-class Check(Bounds, frozen=True, kw_only=True):
+class ExpectedResult(AcceptedRange, frozen=True, kw_only=True):
     """The accepted range of one named measurement, and the claim (`says`) that it supports."""
 
     figure: str
     says: str
-    fast: Bounds | bool = True
+    fast: AcceptedRange | bool = True
 
 
-class Checks(Strict, frozen=True):
+class ExpectedResults(Strict, frozen=True):
     """The expected results of an experiment, as listed in its `expect.toml`."""
 
-    check: list[Check]
+    check: list[ExpectedResult]
 
 
 class CheckResult(msgspec.Struct, frozen=True):
@@ -120,9 +120,9 @@ class Experiment:
         """Whether this experiment is part of an installed wheel, and so must not be modified."""
         return "_share" in self.folder.parts
 
-    def describe(self) -> Description:
+    def describe(self) -> ExperimentDescription:
         """Return the content of run.toml."""
-        return toml.load(self.folder / "run.toml", Description)
+        return toml.load(self.folder / "run.toml", ExperimentDescription)
 
     def settings(self, fast: bool) -> Settings:
         """Return the settings of a full or a fast run."""
@@ -131,9 +131,9 @@ class Experiment:
             return {**description.full, **description.fast}
         return description.full
 
-    def checks(self) -> list[Check]:
+    def checks(self) -> list[ExpectedResult]:
         """Return the content of expect.toml."""
-        return toml.load(self.folder / "expect.toml", Checks).check
+        return toml.load(self.folder / "expect.toml", ExpectedResults).check
 
     def function(self, name: str) -> Any:
         """Return the function `measure` or `plot` of experiment.py.
@@ -159,14 +159,16 @@ def find_experiment(name: str) -> Experiment:
     return Experiment(finder.find_file("experiment", name, "experiments", InputError).resolve())
 
 
-def check_figures(checks: list[Check], figures: Mapping[str, Any], fast: bool) -> list[CheckResult]:
+def check_figures(
+    checks: list[ExpectedResult], figures: Mapping[str, Any], fast: bool
+) -> list[CheckResult]:
     """Check an experiment's measurements against their accepted ranges, for a full or fast run."""
     results = []
     for check in checks:
-        bounds: Bounds | bool = check
+        bounds: AcceptedRange | bool = check
         if fast and check.fast is not True:
             bounds = check.fast
-        if isinstance(bounds, Bounds):
+        if isinstance(bounds, AcceptedRange):
             value = find_figure(figures, check.figure)
             number = None
             if isinstance(value, (int, float)) and not math.isnan(value):

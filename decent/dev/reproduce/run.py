@@ -28,7 +28,7 @@ Progress = Callable[[str, float], None]
 
 
 @dataclass(frozen=True)
-class Outcome:
+class ExperimentResult:
     """The result of an experiment; `folder` is where it was written."""
 
     experiment: Experiment
@@ -49,7 +49,7 @@ def reproduce(
     fast: bool = False,
     out: Path | None = None,
     progress: Progress = lambda action, share: None,
-) -> Outcome:
+) -> ExperimentResult:
     """Run an experiment with its full or `fast` settings, and write figures.json and the plots.
 
     They are written to the folder `out`. By default this is the experiment's own folder results/,
@@ -91,7 +91,7 @@ def reproduce(
         page = replace_table(page, figures.get("table", []), experiment.readme)
         write_atomic(experiment.readme, page.encode())
     results = check_figures(checks, figures, fast)
-    return Outcome(experiment, fast, folder, figures, results, wall_s)
+    return ExperimentResult(experiment, fast, folder, figures, results, wall_s)
 
 
 def _draw_plots(plot: Callable[[Figures, Path], None], figures: Figures) -> dict[str, bytes]:

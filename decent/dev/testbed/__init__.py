@@ -109,7 +109,7 @@ class Testbed:
         for key, value in values.items():
             words = [word.replace(f"{{{key}}}", str(value)) for word in words]
         options = {"stdin": subprocess.DEVNULL, "text": True} | options
-        full_command = hosts.on_host(self.names[worker], words)
+        full_command = hosts.command_on_host(self.names[worker], words)
         process = subprocess.Popen(full_command, start_new_session=True, **options)
         self._processes.append(process)
         return process

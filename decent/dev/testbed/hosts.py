@@ -50,7 +50,7 @@ def run_tool(command: str, batch: Iterable[str] = ()) -> str:
     return done.stdout
 
 
-def on_host(name: str, command: Sequence[str]) -> list[str]:
+def command_on_host(name: str, command: Sequence[str]) -> list[str]:
     """Return the command that runs `command` on a host."""
     return ["ip", "netns", "exec", name, *OWN_PROCESSES, *SHELL, *command]
 

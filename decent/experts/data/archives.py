@@ -16,7 +16,7 @@ from pathlib import Path
 
 from decent.errors import TaskError
 from decent.experts.data import layout
-from decent.experts.data.decoding import Item, Tell, ignore_message, standard_path
+from decent.experts.data.decoding import ImageFile, Tell, ignore_message, standard_path
 
 ZIP = ".zip"
 TAR = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
@@ -34,7 +34,7 @@ def find_archives(folder: Path) -> list[Path]:
     return sorted(path for path in folder.iterdir() if is_archive(path) and path.is_file())
 
 
-def read_archives(paths: Sequence[Path], tell: Tell = ignore_message) -> Iterable[Item]:
+def read_archives(paths: Sequence[Path], tell: Tell = ignore_message) -> Iterable[ImageFile]:
     """Return the images in one zip file, or in one or more tar files."""
     with TaskError.about(paths[0], remedy="copy or download the file again"):
         if paths[0].name.lower().endswith(ZIP):
@@ -48,19 +48,22 @@ def read_archives(paths: Sequence[Path], tell: Tell = ignore_message) -> Iterabl
     return _images_in_tars(paths, tell)
 
 
-def _images_in_zip(path: Path, tell: Tell) -> list[Item]:
+def _images_in_zip(path: Path, tell: Tell) -> list[ImageFile]:
     whole = zipfile.ZipFile(path)
     members = {standard_path(each.filename): each for each in whole.infolist() if not each.is_dir()}
-    texts = {name: whole.read(each) for name, each in members.items() if layout.is_text(name)}
-    found = layout.describe(members, texts)
+    texts = {
+        name: whole.read(each) for name, each in members.items() if layout.is_annotation_file(name)
+    }
+    found = layout.annotate_images(members, texts)
     for remark in found.remarks:
         tell(remark, lasting=True)
     return [
-        Item(each.path, partial(whole.read, members[each.path]), *each[1:]) for each in found.images
+        ImageFile(each.path, partial(whole.read, members[each.path]), *each[1:])
+        for each in found.images
     ]
 
 
-def _images_in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[Item]:
+def _images_in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[ImageFile]:
     """Read the names and texts in all `shards`, then yield the images one after the other."""
     names = list[str]()
     texts = dict[str, bytes]()
@@ -68,16 +71,16 @@ def _images_in_tars(shards: Sequence[Path], tell: Tell) -> Iterator[Item]:
         with TaskError.about(shard, remedy="copy or download the tar file again"):
             for name, read in _archive_files(shard):
                 names.append(name)
-                if layout.is_text(name):
+                if layout.is_annotation_file(name):
                     texts[name] = read()
-    found = layout.describe(names, texts, shards=True)
+    found = layout.annotate_images(names, texts, shards=True)
     for remark in found.remarks:
         tell(remark, lasting=True)
     images = {each.path: each for each in found.images}
     for shard in shards:
         for name, read in _archive_files(shard):
             if name in images:
-                yield Item(name, read(), *images[name][1:])
+                yield ImageFile(name, read(), *images[name][1:])
 
 
 def _archive_files(shard: Path) -> Iterator[tuple[str, partial[bytes]]]:

@@ -73,7 +73,7 @@ def compute_rows(
         remove_rows(path)  # never overwritten: another ensemble may link to the same file
         shape = (count, *encoder(samples(slice(0, 1))).shape[1:])
         mapped = np.lib.format.open_memmap(path, "w+", np.float32, shape)
-    for rows in work_through(
+    for rows in process_rows(
         done, count, size, what, tell, lambda done: _save_rows(path, mapped, pin, done)
     ):
         mapped[rows] = encoder(samples(rows))
@@ -81,7 +81,7 @@ def compute_rows(
     return mapped
 
 
-def work_through(
+def process_rows(
     done: int, count: int, size: int, what: str, tell: Tell, save: Callable[[int], object]
 ) -> Iterator[slice]:
     """Yield slices of `size` rows from `done` to `count`, saving and reporting the progress.

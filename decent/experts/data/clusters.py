@@ -108,7 +108,7 @@ def group_centroids(
         centroids.astype(np.float64), weights.astype(np.float64), experts, balance
     )
     draws = [stream(seed, "coarse", k).integers(2**31) for k in range(RESTARTS)]
-    return min((fitting.found(int(draw)) for draw in draws), key=fitting.cost)
+    return min((fitting.fit(int(draw)) for draw in draws), key=fitting.cost)
 
 
 class _BalancedKMeans:
@@ -122,7 +122,7 @@ class _BalancedKMeans:
         self.least = max(even / (1 + balance), 1)
         self.most = even * (1 + balance)
 
-    def found(self, seed: int) -> Indices:
+    def fit(self, seed: int) -> Indices:
         """Run Lloyd's algorithm within the bounds until nothing changes."""
         from sklearn.cluster import kmeans_plusplus
 

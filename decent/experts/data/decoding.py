@@ -32,7 +32,7 @@ from decent import compat
 from decent.errors import TaskError
 from decent.experts.data import layout
 from decent.files import text_files
-from decent.files.writing import replacing
+from decent.files.writing import replacing_atomically
 
 FILE = "images.npz"
 BATCH = 64
@@ -50,7 +50,7 @@ Tell = Callable[..., object]
 """is called with a message about the progress, or with one that stays visible (`lasting`)"""
 
 
-class Item(NamedTuple):
+class ImageFile(NamedTuple):
     """A file that should be an image."""
 
     name: str
@@ -68,7 +68,7 @@ def ignore_message(text: str, lasting: bool = False) -> None:
 
 
 def write_image_archive(
-    items: Iterable[Item],
+    items: Iterable[ImageFile],
     source: str,
     out: Path,
     tell: Tell = ignore_message,
@@ -107,7 +107,7 @@ def write_image_archive(
             arrays["test_x"] = test.pixels(shape)
         if captions:
             arrays["texts"] = np.array([item.text.encode() for item in train.items])
-        with replacing(out) as temporary, temporary.open("wb") as archive:
+        with replacing_atomically(out) as temporary, temporary.open("wb") as archive:
             np.savez(archive, **compat.add_format_number(arrays))
 
 
@@ -116,7 +116,7 @@ class _DecodedSplit:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self.items: list[Item] = []
+        self.items: list[ImageFile] = []
 
     def __enter__(self) -> _DecodedSplit:
         self._file = self._path.open("wb")
@@ -125,7 +125,7 @@ class _DecodedSplit:
     def __exit__(self, *exception: object) -> None:
         self._file.close()
 
-    def add(self, item: Item, image: Image) -> None:
+    def add(self, item: ImageFile, image: Image) -> None:
         self.items.append(item._replace(file=b""))
         self._file.write(image.data)
 
@@ -153,7 +153,7 @@ def raise_no_images(source: str, skipped: dict[str, str]) -> NoReturn:
     raise TaskError(f"none of the {len(skipped):,} images in {source} can be read: {reason}")
 
 
-def _label_arrays(train: Sequence[Item], test: Sequence[Item]) -> dict[str, Any]:
+def _label_arrays(train: Sequence[ImageFile], test: Sequence[ImageFile]) -> dict[str, Any]:
     """Return `labels` [n], their `names`, and `test_labels`; nothing if an image has no label."""
     given = [item.label for item in (*train, *test)]
     if "" in given:
@@ -175,7 +175,7 @@ def _class_sort_key(name: str) -> tuple[int, int, str]:
 
 
 def _check_image(
-    item: Item, size: tuple[int, ...], expected: tuple[int, ...], captions: bool
+    item: ImageFile, size: tuple[int, ...], expected: tuple[int, ...], captions: bool
 ) -> None:
     """Check the size of an image, and its caption if it needs one."""
     if captions and not item.text and not item.test:
@@ -196,7 +196,7 @@ def _check_image(
 # folders
 
 
-def find_images(folder: Path, tell: Tell = ignore_message) -> list[Item]:
+def find_images(folder: Path, tell: Tell = ignore_message) -> list[ImageFile]:
     """Return the images in `folder` and its subfolders, with their labels and captions."""
     files = {
         standard_path(file.relative_to(folder).as_posix()): file for file in visible_files(folder)
@@ -204,12 +204,12 @@ def find_images(folder: Path, tell: Tell = ignore_message) -> list[Item]:
     texts = {
         name: file.read_bytes()
         for name, file in files.items()
-        if layout.is_text(name) and file.stat().st_size <= TEXT_BYTES
+        if layout.is_annotation_file(name) and file.stat().st_size <= TEXT_BYTES
     }
-    found = layout.describe(files, texts)
+    found = layout.annotate_images(files, texts)
     for remark in found.remarks:
         tell(remark, lasting=True)
-    return [Item(each.path, files[each.path], *each[1:]) for each in found.images]
+    return [ImageFile(each.path, files[each.path], *each[1:]) for each in found.images]
 
 
 def visible_files(folder: Path) -> Iterator[Path]:
@@ -235,8 +235,8 @@ def standard_path(name: str) -> str:
 
 
 def decode_all(
-    items: Iterable[Item], source: str, size: Fit, tell: Tell
-) -> Iterator[tuple[Item, Image]]:
+    items: Iterable[ImageFile], source: str, size: Fit, tell: Tell
+) -> Iterator[tuple[ImageFile, Image]]:
     """Decode `items` in threads, and yield each with its pixels. Skip and report unreadable files.
 
     Raises TaskError at the end if there was no image to train on.
@@ -272,7 +272,7 @@ def _support_heif() -> None:
         pillow_heif.register_heif_opener()
 
 
-def _decode_item(size: Fit, item: Item) -> Image | str:
+def _decode_item(size: Fit, item: ImageFile) -> Image | str:
     """Decode an item. Return the reason if it is not an image, damaged, or so large that it may be
     an attack."""
     try:

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from decent.errors import TaskError
-from decent.experts.data.decoding import Item
-from decent.experts.data.metadata import caption, find_captions
+from decent.experts.data.decoding import ImageFile
+from decent.experts.data.metadata import cell_as_caption, find_captions
 from decent.experts.extras import import_extra
 
 PREFIX = "datasets:"
@@ -29,7 +29,7 @@ def is_data_set(folder: Path) -> bool:
     return saved or next(folder.rglob("*.parquet"), None) is not None
 
 
-def read_data_set(path: str, split: str = "train", text: str = "") -> Iterator[Item]:
+def read_data_set(path: str, split: str = "train", text: str = "") -> Iterator[ImageFile]:
     """Yield the images of the data set at `path`, which is a folder or a name.
 
     Raises MissingExtra if `datasets` is not installed, and TaskError if there are no images.
@@ -60,4 +60,4 @@ def read_data_set(path: str, split: str = "train", text: str = "") -> Iterator[I
     for number, row in enumerate(data):
         file = row[image]["bytes"] or Path(row[image]["path"])
         name = "" if label is None or row[label] is None else name_of(row[label])
-        yield Item(f"{path}/{number}", file, name, caption(row.get(text)))
+        yield ImageFile(f"{path}/{number}", file, name, cell_as_caption(row.get(text)))

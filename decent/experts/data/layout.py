@@ -55,7 +55,7 @@ MASK_FOLDERS = {
 """next to a folder of images, images of the same names that describe them"""
 
 
-class Described(NamedTuple):
+class AnnotatedImage(NamedTuple):
     """An image's path in a data set, with its label, caption and split."""
 
     path: str
@@ -67,10 +67,10 @@ class Described(NamedTuple):
 
 
 @dataclass
-class Collection:
+class ImageCollection:
     """The images of a collection in the order of their paths, and remarks for the user."""
 
-    images: list[Described] = field(default_factory=list)
+    images: list[AnnotatedImage] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
 
 
@@ -80,19 +80,21 @@ def is_hidden(path: str) -> bool:
     return any(part.startswith(".") or part.lower() in OF_SYSTEMS for part in parts)
 
 
-def is_text(path: str) -> bool:
+def is_annotation_file(path: str) -> bool:
     """Return whether `path` names a caption, label or metadata file."""
     return posixpath.basename(path) in metadata.FILES or path.lower().endswith((*CAPTIONS, LABEL))
 
 
-def describe(paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = False) -> Collection:
+def annotate_images(
+    paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = False
+) -> ImageCollection:
     """Find the images among `paths`, with their labels, captions and splits.
 
     `texts` has the contents of all text files.
 
     With `shards`, the first part of each path is the name of a tar file.
     """
-    found = Collection()
+    found = ImageCollection()
     files = sorted(path for path in paths if not is_hidden(path))
     images = _image_files(files)
     own = _CaptionsAndLabels(texts, images, found)
@@ -114,7 +116,7 @@ def describe(paths: Iterable[str], texts: Mapping[str, bytes], shards: bool = Fa
         listed = ", ".join(names[:SHOWN]) + (", …" if len(names) > SHOWN else "")
         found.remarks.append(f"the folders are {len(names):,} classes: {listed}")
     for path, label, test in zip(images, labels, tests, strict=True):
-        found.images.append(Described(path, label, own.caption(path), test))
+        found.images.append(AnnotatedImage(path, label, own.caption(path), test))
     if any(tests):
         found.remarks.append(
             f"{sum(tests):,} of {len(images):,} images are in folders for a test, and are not "
@@ -147,7 +149,7 @@ def _is_mask(stem: str, stems: set[str]) -> bool:
     return False
 
 
-def _note_ignored_files(others: Sequence[str], collection: Collection) -> None:
+def _note_ignored_files(others: Sequence[str], collection: ImageCollection) -> None:
     """Add a note for the user that counts the ignored files by extension."""
     if not others:
         return
@@ -195,7 +197,7 @@ class _CaptionsAndLabels:
     """Finds captions and labels of `images` in the contents of text files."""
 
     def __init__(
-        self, texts: Mapping[str, bytes], images: Sequence[str], found: Collection
+        self, texts: Mapping[str, bytes], images: Sequence[str], found: ImageCollection
     ) -> None:
         stems = {_stem(path) for path in images}
         self._captions: dict[str, str] = {}  # by the stem of the image
@@ -234,7 +236,7 @@ class _CaptionsAndLabels:
         """Return the caption of an image; empty if it has none."""
         own = self._captions.get(_stem(path))
         row = self._rows.get(path, {})
-        return own or metadata.caption(row.get(metadata.find_captions(row) or ""))
+        return own or metadata.cell_as_caption(row.get(metadata.find_captions(row) or ""))
 
     def label(self, path: str) -> str:
         """Return the label that a file or the metadata give an image; empty if there is none."""

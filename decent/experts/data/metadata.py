@@ -93,7 +93,7 @@ def _parse_csv(text: str) -> list[dict[str, Any]]:
     return []
 
 
-def caption(value: Any) -> str:
+def cell_as_caption(value: Any) -> str:
     """Return a table cell as caption text. A list of captions becomes one line for each."""
     if isinstance(value, Sequence) and not isinstance(value, str):
         return "\n".join(" ".join(str(each).split()) for each in value)

@@ -116,12 +116,12 @@ class Data:
         return (rows - low) * (2 / (high - low)) - 1
 
     @property
-    def chunk(self) -> int:
+    def chunk_size(self) -> int:
         """The number of samples that are processed together."""
         return min(CHUNK, max(PIECE // math.prod(self.shape), 1))
 
     @cached_property
-    def some(self) -> NDArray[np.int64]:
+    def statistics_indices(self) -> NDArray[np.int64]:
         """Indices of the samples that statistics are computed from, in ascending order.
 
         These are all samples, or a random choice that has `VALUES` values.
@@ -133,8 +133,8 @@ class Data:
 
     def chunks(self) -> Iterator[Tensor]:
         """Yield the samples that statistics are computed from, in float32 chunks [m, *S]."""
-        for start in range(0, len(self.some), self.chunk):
-            yield self.rows(self.some[start : start + self.chunk])
+        for start in range(0, len(self.statistics_indices), self.chunk_size):
+            yield self.rows(self.statistics_indices[start : start + self.chunk_size])
 
     @cached_property
     def digest(self) -> str:
@@ -180,7 +180,7 @@ def _is_value_range(value: Any) -> bool:
 def _load_source(source: str, options: dict[str, Any]) -> Data:
     path = Path(source).expanduser()
     is_path = path.exists() or path.suffix or path.name != source
-    if is_path and source not in BUILT_IN and not trust.is_reference(source):
+    if is_path and source not in BUILT_IN and not trust.is_import_path(source):
         if not path.exists():
             raise TaskError(f"there is no file or folder {source}", remedy="check the path")
         if not (files := find_array_files(path)):
@@ -298,7 +298,7 @@ def _fashion_mnist(path: str = "") -> Data:
     return Data(*parts[0], test=Data(*parts[1]))
 
 
-class Joined:
+class ConcatenatedArrays:
     """Several arrays [n, *S] that are read like one; each stays in its file."""
 
     def __init__(self, parts: Sequence[NDArray[Any]]) -> None:
@@ -320,7 +320,7 @@ class Joined:
         return found
 
 
-class Files:
+class SampleFiles:
     """Files with one array [*S] each, which are read like one array [n, *S]."""
 
     def __init__(self, files: Sequence[Path]) -> None:
@@ -360,7 +360,7 @@ def _is_one_sample_per_file(files: Sequence[Path]) -> bool:
 def _load_sample_files(files: Sequence[Path], name: str) -> Data:
     stats = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in files]
     with TaskError.about(files[0], remedy="give .npy files of numbers"):
-        x: Any = Files(files)
+        x: Any = SampleFiles(files)
     return Data(x, name=name, stamp=xxhash.xxh3_128_hexdigest(repr(stats).encode()))
 
 
@@ -379,7 +379,7 @@ def _concatenate_data(parts: list[Data], name: str) -> Data:
                 f"{name}/{each.name} has {kind}, but {first.name} has {_describe_data(first)}",
                 remedy="use files of the same kind",
             )
-    x: Any = Joined([each.x for each in parts])
+    x: Any = ConcatenatedArrays([each.x for each in parts])
     labels = [each.labels for each in parts if each.labels is not None]
     texts = [each.texts for each in parts if each.texts is not None]
     return Data(

@@ -31,10 +31,10 @@ from torch import Tensor
 from decent import compat
 from decent.config import Strict
 from decent.errors import DecentError, TaskError
-from decent.experts.data.cache import Indices, work_through
+from decent.experts.data.cache import Indices, process_rows
 from decent.experts.data.decoding import Tell
 from decent.experts.encoding.prompts import Encode, as_text, encode_rows
-from decent.experts.model.captions import Sizes, join_captions
+from decent.experts.model.captions import EmbeddingSizes, join_captions
 from decent.files.writing import read_stored, write_atomic, write_stored
 from decent.inputs.numbers import Whole
 
@@ -64,12 +64,12 @@ class CaptionsRecord(Strict, frozen=True):
     """number of values of the pooled vector; 0 if there is none"""
 
     @property
-    def sizes(self) -> Sizes:
+    def sizes(self) -> EmbeddingSizes:
         """The token count, token width and pooled width of the caption embeddings."""
-        return Sizes(self.tokens, self.width, self.pooled)
+        return EmbeddingSizes(self.tokens, self.width, self.pooled)
 
 
-class Captions:
+class CaptionEmbeddings:
     """Reads the cached caption embeddings in `folder`. Raises TaskError if incomplete or stale."""
 
     def __init__(self, folder: Path, encoder: str) -> None:
@@ -107,7 +107,7 @@ class Captions:
         return join_captions(rows, self.sizes)
 
 
-def read_sizes(folder: Path) -> Sizes | None:
+def read_sizes(folder: Path) -> EmbeddingSizes | None:
     """Return the dimensions of the caption embeddings cached in `folder`; None without a cache."""
     if not (folder / RECORD).exists():
         return None
@@ -147,7 +147,7 @@ def write_captions(
         header = _write_header(file, starts[-1], width)
         file.truncate(header + 2 * width * starts[-1])
         file.seek(0, os.SEEK_END)
-        for part in work_through(len(starts) - 1, count, BATCH, "encoding captions", tell, save):
+        for part in process_rows(len(starts) - 1, count, BATCH, "encoding captions", tell, save):
             wanted = [found.read(texts, number) for number in range(part.start, part.stop)]
             for rows in encode_rows(encode, wanted, width):
                 file.write(rows.numpy().tobytes())
@@ -155,7 +155,7 @@ def write_captions(
         save(count, complete=True)
 
 
-def remark_long_captions(lengths: Indices, longest: float, tell: Tell) -> None:
+def warn_of_long_captions(lengths: Indices, longest: float, tell: Tell) -> None:
     """Say how many captions are truncated, as the encoder reads at most `longest` tokens, and
     whether a few long ones slow down training."""
     if truncated := int((lengths >= longest).sum()):

@@ -9,11 +9,11 @@ z has a mean square of 1 over the data. With one scale for each direction, the l
 noise like content; with one for each expert, their flows would live in different spaces. "none"
 keeps x, divided by s.
 
-Statistics are computed in float64, chunk by chunk, over a random part of large data (`Data.some`).
-Up to `EXACT` dimensions the covariance is decomposed exactly, above that by randomised subspace
-iteration (Halko et al., arXiv 0909.4061). The largest entry of each eigenvector is positive, so
-that signs are reproducible. "diffusers:PATH" is the space of a pretrained autoencoder: see
-`autoencoder`.
+Statistics are computed in float64, chunk by chunk, over a random part of large data
+(`Data.statistics_indices`). Up to `EXACT` dimensions the covariance is decomposed exactly, above
+that by randomised subspace iteration (Halko et al., arXiv 0909.4061). The largest entry of each
+eigenvector is positive, so that signs are reproducible. "diffusers:PATH" is the space of a
+pretrained autoencoder: see `autoencoder`.
 
 Features [n, d] depend on the sample alone, so that new samples can be assigned to clusters later:
 
@@ -122,7 +122,7 @@ def fit_latent_space(text: str, x: Data | Tensor) -> Latent:
     """
     data = convert_to_data(x)
     size = parse_components(text)
-    count = len(data.some)
+    count = len(data.statistics_indices)
     most = min(math.prod(data.shape), count)
     if size is not None and size > most:
         raise ConfigError(
@@ -152,7 +152,7 @@ def kept_variance(latent: Latent, data: Data) -> float:
 
     It is measured on at most `MEASURED` samples. The rest is missing in all samples that are drawn.
     """
-    which = data.some
+    which = data.statistics_indices
     rows = data.rows(which[:: math.ceil(len(which) / MEASURED)]).double()
     lost = (latent.decode(latent.encode(rows)) - rows).square().sum()
     total = (rows - rows.mean(0)).square().sum()
@@ -207,7 +207,7 @@ def _covariance(data: Data, mean: Matrix, basis: Matrix | None = None) -> Matrix
     for chunk in data.chunks():
         centred = chunk.flatten(1).double().numpy() - mean
         image += centred.T @ (centred if basis is None else centred @ basis)
-    return image / len(data.some)
+    return image / len(data.statistics_indices)
 
 
 # features
@@ -241,7 +241,7 @@ def check_features(name: str, setting: str = "partition.features") -> None:
     """Raise ConfigError if `name`, the value of `setting`, is not the name of a feature model."""
     if name.startswith("pca:"):
         parse_components(name)
-    elif name not in ("pixels", "latent") and not trust.is_reference(name):
+    elif name not in ("pixels", "latent") and not trust.is_import_path(name):
         raise ConfigError(f"{setting} = {name!r} is unknown", remedy=f"choose {NAMES}")
 
 

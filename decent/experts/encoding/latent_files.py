@@ -44,11 +44,11 @@ def write_latents(
     table = settings.data
     if table.latent == "none":
         return None
-    size = BATCH if isinstance(encoder, Autoencoder) else data.chunk
+    size = BATCH if isinstance(encoder, Autoencoder) else data.chunk_size
     parts = [(LATENTS, data, encoder.encode)]
     if data.test is not None:
         parts.append((TESTS, data.test, encoder.encode))
-    if variation.has_variation(table):
+    if variation.has_augmentation(table):
         parts.append((VARIED, data, partial(_encode_augmentations, settings, encoder)))
     stored = []
     for name, part, encode in parts:
@@ -62,5 +62,5 @@ def write_latents(
 
 def _encode_augmentations(settings: Settings, encoder: Latent, x: Tensor) -> Tensor:
     """Return the latents [N, V, *Z] of V augmentations of each image in x [N, C, H, W]."""
-    versions = variation.versions(x, settings.data)
+    versions = variation.fixed_augmentations(x, settings.data)
     return torch.stack([encoder.encode(each) for each in versions.unbind(1)], 1)

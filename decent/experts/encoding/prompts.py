@@ -15,15 +15,15 @@ import torch
 from torch import Tensor
 from torch.nn.functional import normalize
 
-from decent.experts.model.captions import Encoded, Sizes, join_captions
+from decent.experts.model.captions import EmbeddingSizes, EncodedCaptions, join_captions
 
 LONGEST = 512
 """most tokens of a caption, for models without a limit of their own"""
 VARIABLE = inspect.Parameter.VAR_KEYWORD
-Encode = Callable[[list[str]], Encoded]
+Encode = Callable[[list[str]], EncodedCaptions]
 
 
-def encode_prompts(encode: Encode, texts: Iterable[Any], sizes: Sizes) -> Tensor:
+def encode_prompts(encode: Encode, texts: Iterable[Any], sizes: EmbeddingSizes) -> Tensor:
     """Return the padded embeddings [n, 1 + T, W] of `texts`, which are str or bytes.
 
     Equal texts are encoded once. An empty text is a caption that was left out.
@@ -65,7 +65,7 @@ def longest_text(model: Any, tokenizer: Any) -> int:
 
 
 @torch.no_grad()
-def encode_with_model(model: Any, tokenizer: Any, texts: Sequence[str]) -> Encoded:
+def encode_with_model(model: Any, tokenizer: Any, texts: Sequence[str]) -> EncodedCaptions:
     """Encode `texts` with a transformers model, and drop the padding tokens."""
     longest = longest_text(model, tokenizer)
     asked = tokenizer(
@@ -74,11 +74,11 @@ def encode_with_model(model: Any, tokenizer: Any, texts: Sequence[str]) -> Encod
     answer = model(input_ids=asked.input_ids, attention_mask=asked.attention_mask)
     is_token = asked.attention_mask.bool()
     tokens = [own[mask] for own, mask in zip(answer.last_hidden_state, is_token, strict=True)]
-    return Encoded(tokens, getattr(answer, "pooler_output", None))
+    return EncodedCaptions(tokens, getattr(answer, "pooler_output", None))
 
 
 @torch.no_grad()
-def encode_with_pipeline(pipeline: Any, texts: Sequence[str]) -> Encoded:
+def encode_with_pipeline(pipeline: Any, texts: Sequence[str]) -> EncodedCaptions:
     """Encode `texts` with the method `encode_prompt` of a pipeline, without guidance.
 
     Pipelines return the tokens [n, t, width] first. Where there are a pooled vector [n, pooled] or
@@ -106,7 +106,7 @@ def encode_with_pipeline(pipeline: Any, texts: Sequence[str]) -> Encoded:
             tokens = [own[mask.bool()] for own, mask in zip(tokens, each, strict=True)]
         elif pooled is None and each.is_floating_point():
             pooled = each
-    return Encoded(tokens, pooled)
+    return EncodedCaptions(tokens, pooled)
 
 
 def make_text_pipeline(

@@ -33,7 +33,7 @@ from decent.experts.encoding.prompts import (
     make_text_pipeline,
 )
 from decent.experts.extras import check_model_path
-from decent.experts.model.captions import Encoded, Sizes, join_captions
+from decent.experts.model.captions import EmbeddingSizes, EncodedCaptions, join_captions
 from decent.experts.model.loading import import_quietly
 from decent.experts.model.records import ROUTER, is_trained, read_record
 from decent.files import digests
@@ -54,12 +54,12 @@ Index = dict[str, Any]
 class Encoder:
     """The base class of text encoders, which turn captions into embeddings."""
 
-    sizes: Sizes
+    sizes: EmbeddingSizes
     """sizes of its captions"""
     longest: float = math.inf
     """number of tokens from which on texts are truncated, if it is known"""
 
-    def encode(self, texts: Sequence[str]) -> Encoded:
+    def encode(self, texts: Sequence[str]) -> EncodedCaptions:
         """Encode `texts`. Long ones are truncated."""
         raise NotImplementedError
 
@@ -102,7 +102,7 @@ class TextEncoder(Encoder):
             self.longest = longest_text(self.model, self.tokenizer)
             self.sizes = self.encode(["a text"]).sizes()
 
-    def encode(self, texts: Sequence[str]) -> Encoded:
+    def encode(self, texts: Sequence[str]) -> EncodedCaptions:
         return encode_with_model(self.model, self.tokenizer, texts)
 
     def save(self, folder: Path) -> str:
@@ -185,10 +185,10 @@ class PipelineEncoder(Encoder):
             self.pipeline = made.to(place, dtype)
             self.sizes = self.encode(["a text"]).sizes()
 
-    def encode(self, texts: Sequence[str]) -> Encoded:
+    def encode(self, texts: Sequence[str]) -> EncodedCaptions:
         return encode_with_pipeline(self.pipeline, texts)
 
-    def empty_caption(self, sizes: Sizes) -> Tensor:
+    def empty_caption(self, sizes: EmbeddingSizes) -> Tensor:
         """Return the unconditional embedding [1 + T, W] for classifier-free guidance."""
         [rows] = self.encode([""]).rows()
         if self._empty_is_zero:
@@ -255,12 +255,12 @@ def load(folder: Path, expected: str, device: str | None = None) -> Encoder:
     return made
 
 
-def _router_caption_sizes(folder: Path) -> Sizes | None:
+def _router_caption_sizes(folder: Path) -> EmbeddingSizes | None:
     """Read the caption embedding sizes from the router's config; None if it takes no tokens."""
     if not is_trained(folder, ROUTER):
         return None
     text = read_record(folder / ROUTER).options.get("text")
-    return Sizes(**text) if isinstance(text, dict) else None
+    return EmbeddingSizes(**text) if isinstance(text, dict) else None
 
 
 def folder_digest(folder: Path) -> str:

@@ -18,28 +18,28 @@ VERSIONS = 8
 """stored versions of each image with random crops; mirrored images alone have 2"""
 
 
-def check_variation(table: DataTable, shape: tuple[int, ...]) -> None:
+def check_augmentation(table: DataTable, shape: tuple[int, ...]) -> None:
     """Raise ConfigError if samples of `shape` are to be mirrored or cropped but are not images."""
-    if has_variation(table) and not are_images(shape):
+    if has_augmentation(table) and not are_images(shape):
         raise ConfigError(
             f"data.flip and data.crop need images, but the samples have the shape {list(shape)}",
             remedy="leave them out",
         )
 
 
-def has_variation(table: DataTable) -> bool:
+def has_augmentation(table: DataTable) -> bool:
     """Return whether images are mirrored or cropped."""
     return table.flip or table.crop < 1
 
 
-def vary(x: Tensor, table: DataTable) -> Tensor:
+def augment_images(x: Tensor, table: DataTable) -> Tensor:
     """Return images x [N, C, H, W], each mirrored and cropped at random, by torch's global
     generator."""
     is_mirrored = torch.rand(len(x)) < 0.5 if table.flip else torch.zeros(len(x), dtype=torch.bool)
     return _mirror_and_crop(x, is_mirrored, table.crop)
 
 
-def versions(x: Tensor, table: DataTable) -> Tensor:
+def fixed_augmentations(x: Tensor, table: DataTable) -> Tensor:
     """Return V deterministic augmentations [N, V, C, H, W] of the images x [N, C, H, W].
 
     Half of them are mirrored, if images are mirrored at all.

@@ -26,13 +26,13 @@ from torch import nn
 from decent import compat
 from decent.errors import ModelError
 from decent.experts.encoding import texts
-from decent.experts.export.card import card
+from decent.experts.export.card import ensemble_model_card
 from decent.experts.export.ordinary import write_ordinary_model
-from decent.experts.export.source import in_one_file
+from decent.experts.export.source import bundle_source
 from decent.experts.extras import import_extra
 from decent.experts.folder import manifest, store
 from decent.experts.folder.single import check_trained
-from decent.experts.folder.store import CONFIG, LATENT, ROUTER, WEIGHTS, Pipeline, Record
+from decent.experts.folder.store import CONFIG, LATENT, ROUTER, WEIGHTS, NetworkRecord, Pipeline
 from decent.experts.model.diffusers import Diffusers
 from decent.experts.model.networks import BUILT_IN
 from decent.experts.model.records import Prediction
@@ -81,10 +81,12 @@ def export(folder: Path, out: Path, single: str = "") -> None:
         "shift": sampling.shift,
     }
     write_json(out / "model_index.json", index)
-    write_atomic(out / "README.md", card(out.absolute().name, pipeline, single).encode())
+    write_atomic(
+        out / "README.md", ensemble_model_card(out.absolute().name, pipeline, single).encode()
+    )
 
 
-def _check_exportable(place: Path, record: Record | None) -> None:
+def _check_exportable(place: Path, record: NetworkRecord | None) -> None:
     """Check that a network can be exported."""
     if record is None:
         raise ModelError(
@@ -129,7 +131,7 @@ def _write_mixture(folder: Path, out: Path, pipeline: Pipeline, experts: Sequenc
     return _write_code(out, MIXTURE, {BUILT_IN[part.network] for part in parts.values()})
 
 
-def _load_merged_network(folder: Path) -> tuple[nn.Module, Record]:
+def _load_merged_network(folder: Path) -> tuple[nn.Module, NetworkRecord]:
     """Load a network, with its adapters merged if it has any."""
     module, record = store.load(folder)
     if record.options.get(ADAPTERS):
@@ -149,7 +151,7 @@ def merge_adapters(module: nn.Module) -> None:
                 setattr(parent, name, layer.get_base_layer())
 
 
-def _network_config(record: Record) -> dict[str, object]:
+def _network_config(record: NetworkRecord) -> dict[str, object]:
     """Return a network's class name and constructor arguments, for the exported config."""
     keys = ("shape", "classes", "outputs")
     return {
@@ -161,7 +163,7 @@ def _network_config(record: Record) -> dict[str, object]:
 
 def _write_code(folder: Path, module: str, also: Iterable[str] = ()) -> str:
     """Bundle `module` and its dependencies into one file, and return the bundle's module name."""
-    code = in_one_file(f"{__name__}.{module}", also).encode()
+    code = bundle_source(f"{__name__}.{module}", also).encode()
     name = f"expert_{module}_{xxhash.xxh3_64_hexdigest(code)}"
     write_atomic(folder / f"{name}.py", code)
     return name

@@ -53,7 +53,7 @@ IMAGES = 'pipeline({prompt}).images[0].save("image.png")'
 OTHERS = 'samples = pipeline(batch_size=4, output_type="pt").images'
 
 
-def card(name: str, pipeline: Pipeline, single: str = "") -> str:
+def ensemble_model_card(name: str, pipeline: Pipeline, single: str = "") -> str:
     """Return the Markdown model card for an exported ensemble, or for its model `single`.
 
     `name` is the name of the exported folder.

@@ -16,12 +16,12 @@ from decent.experts.extras import import_extra
 from decent.experts.folder.store import Pipeline
 from decent.experts.model.conversion import VELOCITY_STEPS
 from decent.experts.model.diffusers import Diffusers
-from decent.experts.model.records import Record
+from decent.experts.model.records import NetworkRecord
 from decent.files.writing import write_atomic
 
 
 def write_ordinary_model(
-    pipeline: Pipeline, name: str, module: Diffusers, record: Record, out: Path
+    pipeline: Pipeline, name: str, module: Diffusers, record: NetworkRecord, out: Path
 ) -> None:
     """Write the model `name` with its scheduler, and the autoencoder if there is one.
 

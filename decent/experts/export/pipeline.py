@@ -27,7 +27,7 @@ from decent.experts.encoding.prompts import (
     encode_with_pipeline,
     make_text_pipeline,
 )
-from decent.experts.model.captions import Sizes
+from decent.experts.model.captions import EmbeddingSizes
 
 ENCODERS = ["text_encoder", "text_encoder_2", "text_encoder_3", "text_encoder_4"]
 TOKENIZERS = ["tokenizer", "tokenizer_2", "tokenizer_3", "tokenizer_4"]
@@ -198,7 +198,7 @@ class ExpertPipeline(DiffusionPipeline):
         given = [texts] if isinstance(texts, str) else texts
         if isinstance(sizes, int):
             return encode_vectors(encode, given)
-        return encode_prompts(encode, given, Sizes(**sizes))
+        return encode_prompts(encode, given, EmbeddingSizes(**sizes))
 
     def _decode_output(self, latents: Tensor, output_type: str) -> Any:
         samples = self.mixture.latent.decode(latents)

@@ -22,7 +22,7 @@ FUTURE = "from __future__ import annotations"
 Imported = ast.Import | ast.ImportFrom
 
 
-def in_one_file(module: str, also: Iterable[str] = ()) -> str:
+def bundle_source(module: str, also: Iterable[str] = ()) -> str:
     """Bundle `module`, the classes in `also` (module:Class) and their dependencies as one source.
 
     The result imports nothing of decent.

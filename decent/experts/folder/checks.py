@@ -15,9 +15,9 @@ from decent.errors import ConfigError, InputWarning, ModelError, TaskError, desc
 from decent.experts.data.decoding import Tell
 from decent.experts.data.sources import Data
 from decent.experts.encoding import latent
-from decent.experts.encoding.variation import check_variation
+from decent.experts.encoding.variation import check_augmentation
 from decent.experts.folder import start, store
-from decent.experts.folder.latent_spaces import is_fitted, open_space
+from decent.experts.folder.latent_spaces import needs_fitting, open_latent_space
 from decent.experts.model import networks
 from decent.experts.model.flow import parse_times
 from decent.experts.model.pretrained import find_model, is_pretrained, read_schedule
@@ -35,7 +35,7 @@ Arrays = dict[str, NDArray[Any]]
 
 def check_names(settings: Settings) -> None:
     """Check every name in the settings, including those that only later commands use."""
-    if is_fitted(settings.data.latent):
+    if needs_fitting(settings.data.latent):
         latent.parse_components(settings.data.latent)
     if settings.data.text and settings.data.conditional:
         raise ConfigError(
@@ -66,7 +66,7 @@ def check_names(settings: Settings) -> None:
 
 def check_first_image(settings: Settings, shape: tuple[int, ...]) -> None:
     """Fail early if the expert or the router cannot run on images of the first one's `shape`."""
-    _try_networks(settings, 1, open_space(settings.data.latent, shape).shape)
+    _try_networks(settings, 1, open_latent_space(settings.data.latent, shape).shape)
 
 
 def check_networks(settings: Settings, classes: int, shape: tuple[int, ...], text: Any = 0) -> None:
@@ -138,7 +138,7 @@ def check_data(settings: Settings, data: Data) -> None:
             f"partition.experts = {experts} is more than the {len(data)} samples",
             remedy="use fewer experts",
         )
-    check_variation(settings.data, data.shape)
+    check_augmentation(settings.data, data.shape)
     needed = {
         "data.conditional = true": settings.data.conditional,
         'partition.method = "labels"': settings.partition.method == "labels",
@@ -173,7 +173,7 @@ def check_brightness(data: Data) -> None:
     """
     if data.x.dtype == np.uint8 or not are_images(data.shape) or min(data.shape[-2:]) < SMALLEST:
         return
-    rows = data.rows(data.some[: data.chunk])
+    rows = data.rows(data.statistics_indices[: data.chunk_size])
     low, high = float(rows.min()), float(rows.max())
     if low < 0 or high == low:
         return

@@ -18,19 +18,19 @@ from decent.experts.folder import store
 ENSEMBLE = "ensemble:"
 
 
-def is_fitted(name: str) -> bool:
+def needs_fitting(name: str) -> bool:
     """Return whether the latent space `name` has to be fitted to the data, rather than loaded."""
     return not name.startswith((PRETRAINED, ENSEMBLE))
 
 
-def open_space(name: str, shape: tuple[int, ...], device: str | None = None) -> Latent:
+def open_latent_space(name: str, shape: tuple[int, ...], device: str | None = None) -> Latent:
     """Return the latent space called `name` for samples of `shape`, before it is fitted to them.
 
     Raises ConfigError if no space has this name, or if it was made for samples of another shape.
     """
     if name.startswith(PRETRAINED):
         return load_autoencoder(name.removeprefix(PRETRAINED), shape, device)
-    if is_fitted(name):
+    if needs_fitting(name):
         return Latent(shape, size=parse_components(name))
     folder = Path(name.removeprefix(ENSEMBLE)) / store.LATENT
     if not (folder / store.CONFIG).is_file():

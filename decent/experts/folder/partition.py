@@ -31,20 +31,20 @@ from torch import Tensor
 from decent.errors import ConfigError, DecentError, TaskError
 from decent.experts.data import archives, cache, clusters, decoding, hub, layout, sources
 from decent.experts.data.cache import LazyRows, Rows, RowsRecord
-from decent.experts.data.decoding import Item, Tell, find_images, visible_files
+from decent.experts.data.decoding import ImageFile, Tell, find_images, visible_files
 from decent.experts.data.sources import Data
 from decent.experts.encoding import caption_file, latent, texts, variation
 from decent.experts.encoding.autoencoder import PRETRAINED
 from decent.experts.encoding.caption_file import (
-    Captions,
+    CaptionEmbeddings,
     CaptionsRecord,
-    remark_long_captions,
+    warn_of_long_captions,
     write_captions,
 )
 from decent.experts.encoding.latent import Features, Latent
 from decent.experts.encoding.latent_files import LATENTS, TESTS, VARIED, write_latents
 from decent.experts.folder import checks, manifest, store
-from decent.experts.folder.latent_spaces import check_start, is_fitted, open_space
+from decent.experts.folder.latent_spaces import check_start, needs_fitting, open_latent_space
 from decent.experts.folder.manifest import Indices, Manifest
 from decent.experts.model import pretrained
 from decent.experts.model import settings as reading
@@ -97,15 +97,15 @@ class Partition:
         """The network option `text` with the caption embedding sizes; empty without captions."""
         if not self.manifest.text:
             return {}
-        if isinstance(self._captions, Captions):
+        if isinstance(self._captions, CaptionEmbeddings):
             return {"text": self._captions.sizes._asdict()}
         return {"text": self._captions.shape[1]}
 
     @cached_property
-    def _captions(self) -> Captions | Rows:
+    def _captions(self) -> CaptionEmbeddings | Rows:
         if caption_file.read_sizes(self.folder) is None:
             return cache.read_rows(self.folder / TEXTS, self.manifest.text)
-        return Captions(self.folder, self.manifest.text)
+        return CaptionEmbeddings(self.folder, self.manifest.text)
 
     def labels(self, indices: Indices, draw: bool = False) -> Tensor | None:
         """Return the conditions (labels or captions) of the samples `indices` [m].
@@ -114,7 +114,7 @@ class Partition:
         several captions it is the first one, or with `draw` a random one.
         """
         if self.manifest.text:
-            if isinstance(self._captions, Captions):
+            if isinstance(self._captions, CaptionEmbeddings):
                 return self._captions.read(indices, draw)
             return torch.from_numpy(self._captions[indices])
         if not self.settings.data.conditional or self.data.labels is None:
@@ -132,12 +132,12 @@ class Partition:
         """Return the latents of the samples `indices` for training, with images that are mirrored
         and cropped at random if the settings say so."""
         table = self.settings.data
-        if not variation.has_variation(table):
+        if not variation.has_augmentation(table):
             return self.latents(indices)
         if (stored := self._stored_latents(VARIED)) is not None:
             versions = torch.randint(stored.shape[1], indices.shape).numpy()
             return torch.from_numpy(stored[indices, versions])
-        return self.latent.encode(variation.vary(self.data.rows(indices), table))
+        return self.latent.encode(variation.augment_images(self.data.rows(indices), table))
 
     def latents(self, indices: Indices, tests: bool = False) -> Tensor:
         """Return the latents float32 [m, *Z] of the samples `indices` [m], or of the test samples
@@ -271,12 +271,12 @@ def partition(
     elif Path(source).is_dir():
         tell(f"{source} are the data of that name; for your folder, write ./{source}", lasting=True)
     latent_name = settings.data.latent
-    if is_fitted(latent_name):
+    if needs_fitting(latent_name):
         tell(f"fitting the latent space {latent_name}")
         encoder = latent.fit_latent_space(latent_name, data)
     else:
         tell(f"loading the latent space {latent_name}")
-        encoder = open_space(latent_name, data.shape, device)
+        encoder = open_latent_space(latent_name, data.shape, device)
     text_sizes: Any = text_encoder.sizes._asdict() if text_encoder else 0
     checks.check_networks(settings, data.classes, encoder.shape, text_sizes)
     saved = store.save_latent(folder / store.LATENT, encoder)
@@ -289,12 +289,12 @@ def partition(
         _, width, pooled = text_encoder.sizes
         record = CaptionsRecord(data.digest, text_digest, width=width, pooled=pooled)
         write_captions(folder, data.texts, text_encoder.encode, record, tell)
-        lengths = Captions(folder, text_digest).lengths()
-        remark_long_captions(lengths, text_encoder.longest, tell)
+        lengths = CaptionEmbeddings(folder, text_digest).lengths()
+        warn_of_long_captions(lengths, text_encoder.longest, tell)
         if isinstance(text_encoder, texts.PipelineEncoder) and pretrained.is_pretrained(
             settings.expert.start
         ):
-            empty = text_encoder.empty_caption(Captions(folder, text_digest).sizes)
+            empty = text_encoder.empty_caption(CaptionEmbeddings(folder, text_digest).sizes)
             pretrained.save_empty_caption(folder, empty)
         text_encoder = None  # which may be larger than the rest
     latents = write_latents(settings, data, encoder, saved.digest, folder, tell)
@@ -350,7 +350,9 @@ def read_data(settings: Settings, folder: Path, tell: Tell = decoding.ignore_mes
     return replace(sources.load(str(archive)), name=source)
 
 
-def find_source_images(source: str, options: dict[str, Any], tell: Tell) -> Iterable[Item] | None:
+def find_source_images(
+    source: str, options: dict[str, Any], tell: Tell
+) -> Iterable[ImageFile] | None:
     """Return the images if `source` is a data set of Hugging Face, a zip or tar file, or a folder
     of such files or of images; None if it is something else.
 
@@ -428,7 +430,7 @@ def _divide_samples(
         else:
             pin = RowsRecord(data=data.digest, encoder=table.features, rows=len(data))
             rows = cache.compute_rows(
-                folder / ROWS, model, data.rows, pin, data.chunk, "computing features", tell
+                folder / ROWS, model, data.rows, pin, data.chunk_size, "computing features", tell
             )
         if share > 0:
             tell("looking for near-duplicates")

@@ -22,8 +22,8 @@ from decent.experts.encoding.latent import Latent
 from decent.experts.folder import store
 from decent.experts.model import pretrained
 from decent.experts.model.diffusers import label_sizes, model_class
-from decent.experts.model.pretrained import Pretrained, is_pretrained
-from decent.experts.model.records import CONFIG, LATENT, PRETRAINED, WEIGHTS, Record
+from decent.experts.model.pretrained import PretrainedModel, is_pretrained
+from decent.experts.model.records import CONFIG, LATENT, PRETRAINED, WEIGHTS, NetworkRecord
 from decent.experts.model.settings import TrainingTable
 from decent.model.model_file import load_state
 
@@ -38,7 +38,7 @@ def describe_network(
     classes: int,
     outputs: int | None,
     more_options: dict[str, Any],
-) -> Record:
+) -> NetworkRecord:
     """Return the architecture, shapes and options of the network that the settings `table` define.
 
     `more_options` are options that depend on the data, such as the size of captions.
@@ -54,10 +54,10 @@ def describe_network(
             )
         network = NETWORK
         options = _pretrained_options(table, shape, classes)
-    return Record(network, shape, classes, outputs, options | more_options)
+    return NetworkRecord(network, shape, classes, outputs, options | more_options)
 
 
-def build_network(record: Record, start: str) -> nn.Module:
+def build_network(record: NetworkRecord, start: str) -> nn.Module:
     """Return a network described by `record`, with the weights in the folder `start` if one is
     given."""
     if is_pretrained(start):
@@ -100,7 +100,7 @@ def _pretrained_options(
     return options | given
 
 
-def fit_options(found: Pretrained, shape: tuple[int, ...], classes: int) -> dict[str, Any]:
+def fit_options(found: PretrainedModel, shape: tuple[int, ...], classes: int) -> dict[str, Any]:
     """Return a pretrained model's config, adapted to the data's `shape` and `classes`."""
     options = found.options
     if len(shape) != 3:
@@ -138,7 +138,7 @@ def _latent_scale(start: str) -> float:
     return store.load_latent(folder).scale.item()
 
 
-def _build_pretrained(record: Record, start: str) -> nn.Module:
+def _build_pretrained(record: NetworkRecord, start: str) -> nn.Module:
     """Return a network with the weights of the pretrained model in the ensemble's folder.
 
     With adapters, all weights that are kept are frozen.

@@ -5,7 +5,7 @@ The names are those of a diffusers pipeline, but diffusers itself cannot load th
     DIR/settings.toml  manifest.json  partition.safetensors  latent/  features/      by `partition`
         expert_0/ … expert_{K−1}/  router/  student/  dense/                         by training
 
-A network's folder contains config.json, which is its `Record`, and
+A network's folder contains config.json, which is its `NetworkRecord`, and
 diffusion_pytorch_model.safetensors; nothing is pickled. The record says how to build the network
 again (`networks.build_network`), what it predicts, and which digest its tensors have. The tensors
 are written first, so a record never names tensors that do not exist. Expert k is written only by
@@ -43,8 +43,8 @@ from decent.experts.model.records import (
     ROUTER,
     STUDENT,
     WEIGHTS,
+    NetworkRecord,
     Prediction,
-    Record,
     expert_name,
     is_trained,
     trained_networks,
@@ -57,10 +57,19 @@ from decent.files.writing import write_stored
 from decent.inputs import trust
 from decent.model.devices import find_device
 from decent.model.model_file import load_metadata, load_state, save_model
-from decent.model.vector import learnable
+from decent.model.vector import learnable_parameters
 
 TEXT = "text"
-__all__ = ["CONFIG", "DENSE", "LATENT", "ROUTER", "STUDENT", "Record", "expert_name", "is_trained"]
+__all__ = [
+    "CONFIG",
+    "DENSE",
+    "LATENT",
+    "ROUTER",
+    "STUDENT",
+    "NetworkRecord",
+    "expert_name",
+    "is_trained",
+]
 __all__ += ["record", "trained_networks"]
 __all__ += ["TEXT", "WEIGHTS", "Pipeline", "lazily", "load", "load_latent", "open_pipeline", "save"]
 __all__ += ["save_latent"]
@@ -69,7 +78,7 @@ __all__ += ["save_latent"]
 # single networks
 
 
-def save(folder: Path, module: nn.Module, description: Record) -> Record:
+def save(folder: Path, module: nn.Module, description: NetworkRecord) -> NetworkRecord:
     """Write a network's weights and its config.json to `folder`, each atomically.
 
     Returns the record with the digest of the tensors, which is the same for the same tensors.
@@ -80,7 +89,7 @@ def save(folder: Path, module: nn.Module, description: Record) -> Record:
     frozen = set[str]()
     if description.options.get("lora"):
         base = digests.compute_digest(folder.parent / PRETRAINED / WEIGHTS)
-        frozen = module.state_dict().keys() - learnable(module).keys() - {"no_caption"}
+        frozen = module.state_dict().keys() - learnable_parameters(module).keys() - {"no_caption"}
     save_model(folder / WEIGHTS, module, without=frozen)
     digest = digests.compute_digest(folder / WEIGHTS)
     complete = msgspec.structs.replace(description, base=base, place=place, digest=digest)
@@ -89,7 +98,9 @@ def save(folder: Path, module: nn.Module, description: Record) -> Record:
     return complete
 
 
-def load(folder: Path, device: str = "cpu", digest: str | None = None) -> tuple[nn.Module, Record]:
+def load(
+    folder: Path, device: str = "cpu", digest: str | None = None
+) -> tuple[nn.Module, NetworkRecord]:
     """Return the network in `folder` in evaluation mode, and its record.
 
     Raises ModelError if there is none, if it is damaged, if its tensors do not match its record or
@@ -115,7 +126,7 @@ def _explaining_damage(folder: Path) -> AbstractContextManager[object]:
     return ModelError.about(folder / WEIGHTS, remedy=remedy)
 
 
-def _read_tensors(folder: Path, found: Record, digest: str | None) -> dict[str, Tensor]:
+def _read_tensors(folder: Path, found: NetworkRecord, digest: str | None) -> dict[str, Tensor]:
     """Return the tensors in a network's folder, if they match its record and the given `digest`."""
     path = folder / WEIGHTS
     if digest is not None and digest != found.digest:
@@ -144,9 +155,11 @@ def _load_base_model_tensors(folder: Path, digest: str, module: nn.Module) -> di
     return fitting_tensors(load_state(path), module)
 
 
-def save_latent(folder: Path, latent: Latent) -> Record:
+def save_latent(folder: Path, latent: Latent) -> NetworkRecord:
     """Write the tensors and config.json of a latent encoder to `folder`."""
-    return save(folder, latent, Record(latent.network, latent.data_shape, options=latent.options))
+    return save(
+        folder, latent, NetworkRecord(latent.network, latent.data_shape, options=latent.options)
+    )
 
 
 def load_latent(folder: Path, digest: str = "") -> Latent:
@@ -192,7 +205,7 @@ class Pipeline:
     manifest: Manifest
     settings: Settings
     latent: Latent
-    records: dict[str, Record]
+    records: dict[str, NetworkRecord]
 
     @property
     def pi(self) -> tuple[float, ...]:
@@ -262,7 +275,7 @@ def open_pipeline(folder: Path, device: str = "cpu", lazy: bool = False) -> Pipe
 
 
 def _load_experts(
-    folder: Path, names: Sequence[str], records: dict[str, Record], device: str
+    folder: Path, names: Sequence[str], records: dict[str, NetworkRecord], device: str
 ) -> list[nn.Module]:
     """Load the experts `names`. LoRA experts share one copy of their base model."""
     first = records[names[0]]
@@ -276,13 +289,13 @@ def _load_experts(
     return [_as_velocity(each, records[name]) for each, name in zip(modules, names, strict=True)]
 
 
-def _with_adapters(module: nn.Module, folder: Path, found: Record) -> nn.Module:
+def _with_adapters(module: nn.Module, folder: Path, found: NetworkRecord) -> nn.Module:
     """Return a network with the adapters in `folder`, which shares the rest with `module`."""
     frozen = {id(each): each for each in module.parameters() if not each.requires_grad}
     made = deepcopy(module, memo=frozen)
     with _explaining_damage(folder):
         tensors = _read_tensors(folder, found, None)
-        if tensors.keys() - {"no_caption"} != learnable(made).keys() - {"no_caption"}:
+        if tensors.keys() - {"no_caption"} != learnable_parameters(made).keys() - {"no_caption"}:
             raise ValueError("this expert's LoRA layers differ from the first expert's")
         made.load_state_dict(tensors, strict=False)
     return made
@@ -292,13 +305,13 @@ def _load_as_velocity(folder: Path, device: str, digest: str | None) -> nn.Modul
     return _as_velocity(*load(folder, device, digest))
 
 
-def _as_velocity(module: nn.Module, found: Record) -> nn.Module:
+def _as_velocity(module: nn.Module, found: NetworkRecord) -> nn.Module:
     """Wrap an expert, if needed, so that it returns flow-matching velocities."""
     return module if found.prediction == Prediction() else AsVelocity(module, found.prediction)
 
 
 def _check_network_fits(
-    folder: Path, name: str, record: Record, encoder: Latent, divided: Manifest, classes: int
+    folder: Path, name: str, record: NetworkRecord, encoder: Latent, divided: Manifest, classes: int
 ) -> None:
     """Raise ModelError unless the network was trained under this name, on this data partition."""
     outputs = divided.experts if name == ROUTER else None

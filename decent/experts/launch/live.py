@@ -27,7 +27,7 @@ from decent.observe.live import (
     SPEED_AFTER_S,
     SPEED_OVER_S,
     STYLES,
-    View,
+    LiveView,
 )
 from decent.runtime.shared.waiting import format_duration
 
@@ -36,14 +36,14 @@ RARELY_S = 60.0
 """the longest time between two lines in a log"""
 
 
-class TrainingsView(View):
+class TrainingsView(LiveView):
     """The live view of independent trainings. Call it with each new status."""
 
     def __init__(
         self, console: Console, title: str, clock: Callable[[], float] = time.perf_counter
     ) -> None:
         super().__init__(console, title, clock=clock)
-        self._speed = Pace(clock)
+        self._speed = TrainingSpeedMeter(clock)
 
     def _print(self, line: str) -> None:
         """Print a progress line, at growing intervals so that logs stay short."""
@@ -100,7 +100,7 @@ def describe_trainings(statuses: Sequence[Status]) -> str:
     return f"{state}: {', '.join(parts)}"
 
 
-class Pace:
+class TrainingSpeedMeter:
     """Measures how fast networks are trained, from the statuses it is called with."""
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:

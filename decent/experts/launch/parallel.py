@@ -26,7 +26,7 @@ from decent.experts.launch.training_settings import check_unchanged, settings_fi
 from decent.experts.task import training_config
 from decent.files.records import Status
 from decent.files.run_folder import RunFolder
-from decent.launcher.resume import Run, read_run_file
+from decent.launcher.resume import RunRecord, read_run_file
 from decent.launcher.supervisor import REFRESH_S, launch
 from decent.launcher.worker_process import STARTING
 from decent.model.devices import find_devices
@@ -129,13 +129,13 @@ class _Training:
             self.status |= {"state": "done", "step": self.status.get("steps") or 0}
             _remove_unfinished(self._folder, self._name)
 
-    def _new_or_resumed_run(self, out: Path) -> Run:
+    def _new_or_resumed_run(self, out: Path) -> RunRecord:
         """Return the run in `out`, which resumes at its newest checkpoint if there is one."""
         newest = Checkpoints(out, 0, 1).newest()
         if newest is None:
-            return Run(self._name, 1, apart=True)
+            return RunRecord(self._name, 1, apart=True)
         began = RunFolder(out).identity.is_file()
-        return Run(
+        return RunRecord(
             id=read_run_file(out).id if began else self._name,  # checkpoints belong to this id
             workers=1,
             apart=True,

@@ -5,8 +5,9 @@
     W              the larger width of the two; the rest of a row is 0
 
 A token that pads the caption is a row of −1. A caption that was left out, which guidance needs, is
-−1 everywhere, like a label of −1. A network gets the true widths as its option `text` (`Sizes`).
-Networks of earlier releases have an integer E there, and their captions are vectors [N, E].
+−1 everywhere, like a label of −1. A network gets the true widths as its option `text`
+(`EmbeddingSizes`). Networks of earlier releases have an integer E there, and their captions are
+vectors [N, E].
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from torch.nn.functional import pad
 LARGEST = 65504.0
 """largest number in half precision"""
 Text = int | Mapping[str, int]
-"""a network's option `text`: `Sizes` as a table, or the size E of one vector"""
+"""a network's option `text`: `EmbeddingSizes` as a table, or the size E of one vector"""
 
 
-class Sizes(NamedTuple):
+class EmbeddingSizes(NamedTuple):
     """The dimensions of caption embeddings: token count, token width and pooled width."""
 
     tokens: int
@@ -40,7 +41,7 @@ class Sizes(NamedTuple):
         return max(self.width, self.pooled)
 
 
-class Encoded(NamedTuple):
+class EncodedCaptions(NamedTuple):
     """A text encoder's output for some captions: token embeddings, and pooled vectors if any."""
 
     tokens: Sequence[Tensor]
@@ -48,11 +49,11 @@ class Encoded(NamedTuple):
     pooled: Tensor | None
     """[n, pooled], or None"""
 
-    def sizes(self) -> Sizes:
+    def sizes(self) -> EmbeddingSizes:
         """Return the sizes of these captions."""
         most = max(1, *map(len, self.tokens))
         pooled = 0 if self.pooled is None else self.pooled.shape[1]
-        return Sizes(most, self.tokens[0].shape[1], pooled)
+        return EmbeddingSizes(most, self.tokens[0].shape[1], pooled)
 
     def rows(self) -> list[Tensor]:
         """Return each caption's pooled vector and tokens as one float16 CPU tensor [1 + t, W]."""
@@ -68,7 +69,7 @@ class Encoded(NamedTuple):
         return found
 
 
-def join_captions(captions: Sequence[Tensor], sizes: Sizes) -> Tensor:
+def join_captions(captions: Sequence[Tensor], sizes: EmbeddingSizes) -> Tensor:
     """Return captions [1 + t, W] as one batch [N, 1 + T, W] of float32.
 
     Longer ones are cut. One without any rows is a caption that was left out.
@@ -83,7 +84,7 @@ def caption_shape(text: Text) -> tuple[int, ...]:
     """Return the shape of one caption, given a network's option `text`."""
     if isinstance(text, int):
         return (text,)
-    sizes = Sizes(**text)
+    sizes = EmbeddingSizes(**text)
     return 1 + sizes.tokens, sizes.row
 
 

@@ -50,7 +50,7 @@ EMPTY_CAPTION = "empty_caption.safetensors"
 REMEDY = "give the folder of a model or a pipeline that save_pretrained of diffusers has written"
 
 
-class Pretrained(NamedTuple):
+class PretrainedModel(NamedTuple):
     """A model of diffusers with trained weights."""
 
     path: str
@@ -80,7 +80,7 @@ def is_pretrained(start: str) -> bool:
     return any(CLASS in json.loads(file.read_bytes()) for file in files if file.is_file())
 
 
-def find_model(start: str) -> Pretrained:
+def find_model(start: str) -> PretrainedModel:
     """Read the configuration, not the weights, of the diffusers model named by `start`.
 
     Raises ConfigError if there is none, or if it is another kind of model.
@@ -117,7 +117,7 @@ def find_model(start: str) -> Pretrained:
         if not part:  # the model may be a part of a pipeline
             places.append(folder.resolve().parent / "scheduler")
         schedulers = [_read_json(place / SCHEDULER) for place in places]
-    return Pretrained(path, part, config, next(filter(None, schedulers), None))
+    return PretrainedModel(path, part, config, next(filter(None, schedulers), None))
 
 
 def _find_folder(path: str) -> Path:
@@ -154,7 +154,7 @@ def _explain_missing(start: str, folder: Path) -> ConfigError:
     return ConfigError(f"{subject} has no model of diffusers", remedy=REMEDY)
 
 
-def read_schedule(found: Pretrained) -> dict[str, Any]:
+def read_schedule(found: PretrainedModel) -> dict[str, Any]:
     """Return the model's noise schedule as `DDPMScheduler` options; empty for flow matching.
 
     Raises ConfigError if its scheduler is of a kind that cannot be converted.
@@ -180,7 +180,7 @@ def read_schedule(found: Pretrained) -> dict[str, Any]:
     return {**different, "clip_sample": bool(made.get("clip_sample"))}
 
 
-def read_shift(found: Pretrained) -> float:
+def read_shift(found: PretrainedModel) -> float:
     """Return the timestep shift of a flow's scheduler; 1 if there is none."""
     scheduler = found.scheduler or {}
     if "FlowMatch" in scheduler.get(CLASS, ""):
@@ -193,7 +193,7 @@ def save_empty_caption(folder: Path, caption: Tensor) -> None:
     write_atomic(folder / PRETRAINED / EMPTY_CAPTION, save({"no_caption": caption.contiguous()}))
 
 
-def load_model(found: Pretrained) -> nn.Module:
+def load_model(found: PretrainedModel) -> nn.Module:
     """Return the model with its weights in float32.
 
     Raises ConfigError if there are no weights, or not all of them.

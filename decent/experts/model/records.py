@@ -39,7 +39,7 @@ class Prediction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     time_scale: float = 1.0
 
 
-class Record(Strict, frozen=True):
+class NetworkRecord(Strict, frozen=True):
     """The content of config.json in a network's folder."""
 
     network: str
@@ -81,7 +81,7 @@ def expert_name(k: int) -> str:
     return f"expert_{k}"
 
 
-def read_record(folder: Path) -> Record:
+def read_record(folder: Path) -> NetworkRecord:
     """Read the record of the network in `folder`.
 
     Raises ModelError if there is none, and DamagedFile if the file does not match its digest.
@@ -89,7 +89,7 @@ def read_record(folder: Path) -> Record:
     path = folder / CONFIG
     digests.check_digest(path)
     with ModelError.about(path, remedy="give a folder that decent has written"):
-        record: Record = read_stored(path, "module", Record)
+        record: NetworkRecord = read_stored(path, "module", NetworkRecord)
         return record
 
 
@@ -98,7 +98,7 @@ def is_trained(folder: Path, name: str) -> bool:
     return (folder / name / CONFIG).is_file()
 
 
-def trained_networks(folder: Path, experts: int) -> dict[str, Record]:
+def trained_networks(folder: Path, experts: int) -> dict[str, NetworkRecord]:
     """Return the records of all trained networks in `folder`, by name."""
     names = [*(expert_name(k) for k in range(experts)), ROUTER, STUDENT, DENSE]
     return {name: read_record(folder / name) for name in names if is_trained(folder, name)}

@@ -194,7 +194,7 @@ SELECTIONS: dict[str, Callable[[Tensor, Any, Trajectories], Tensor]] = {
 NUMBERS = {"top_k": int, "nucleus": float, "threshold": float, "sample": int, "travel": int}
 
 
-class Choice(NamedTuple):
+class RoutingRule(NamedTuple):
     """One routing rule, such as top_k:2, and the diffusion time above which it applies."""
 
     name: str
@@ -244,7 +244,7 @@ class Strategy:
     A subclass with its own `__call__` needs no choices.
     """
 
-    choices: tuple[Choice, ...] = ()
+    choices: tuple[RoutingRule, ...] = ()
 
     @property
     def routed(self) -> bool:
@@ -277,7 +277,7 @@ class Strategy:
     def __str__(self) -> str:
         return ", ".join(map(str, self.choices)) or type(self).__name__
 
-    def _choices_with_rows(self, t: Tensor) -> list[tuple[Choice, Tensor]]:
+    def _choices_with_rows(self, t: Tensor) -> list[tuple[RoutingRule, Tensor]]:
         """Return the routing rules that apply at the times t, each with a mask of its samples."""
         shares = []
         left = torch.ones_like(t, dtype=torch.bool)
@@ -307,7 +307,7 @@ def strategy(text: str | Strategy) -> Strategy:
     return Strategy(tuple(choices))
 
 
-def _parse_choice(text: str) -> Choice:
+def _parse_choice(text: str) -> RoutingRule:
     rule, has_time, above = text.partition("@")
     name, _, number = rule.partition(":")
     if name not in (*SELECTIONS, *NUMBERS):
@@ -317,7 +317,7 @@ def _parse_choice(text: str) -> Choice:
         )
     if number and name not in NUMBERS:
         raise ConfigError(f"strategy {text!r}: {name} takes no number")
-    return Choice(
+    return RoutingRule(
         name,
         _parse_number(text, number, NUMBERS[name]) if name in NUMBERS else None,
         _parse_number(text, above, float) if has_time else -1.0,

@@ -88,7 +88,8 @@ class ImageFolder:
         with explaining_write_errors(self.path):
             for number, image in zip(numbers, x, strict=True):
                 write_atomic(
-                    self.path / _file_name(number), picture_grid.png(image[None], smallest=1)
+                    self.path / _file_name(number),
+                    picture_grid.grid_as_png(image[None], smallest=1),
                 )
 
     def write_metadata(self, rows: Sequence[Mapping[str, str]]) -> None:

@@ -23,7 +23,7 @@ from decent import compat
 from decent.errors import ConfigError, did_you_mean
 from decent.files.outputs import check_file, explaining_write_errors
 from decent.files.text_files import find_name
-from decent.files.writing import replacing, write_atomic, write_stored
+from decent.files.writing import replacing_atomically, write_atomic, write_stored
 from decent.model.model_file import sort_header
 
 SUFFIXES = (".png", ".safetensors")
@@ -83,7 +83,7 @@ def write(path: Path, x: Tensor, metadata: dict[str, Any], labels: Tensor | None
             if labels is not None:
                 tensors["labels"] = labels.cpu()
             texts = {"samples": json.dumps(metadata), **compat.METADATA}
-            with replacing(path) as temporary:
+            with replacing_atomically(path) as temporary:
                 safetensors.save_file(tensors, temporary, texts)
                 sort_header(temporary)
         write_stored(path.with_suffix(".json"), metadata)
@@ -116,10 +116,10 @@ def grid(x: Tensor, columns: int | None = None) -> Tensor:
 
 def save(x: Tensor, path: Path, columns: int | None = None) -> None:
     """Write the grid of `x` to `path` as PNG, completely or not at all."""
-    write_atomic(path, png(x, columns))
+    write_atomic(path, grid_as_png(x, columns))
 
 
-def png(x: Tensor, columns: int | None = None, smallest: int = SEEN) -> bytes:
+def grid_as_png(x: Tensor, columns: int | None = None, smallest: int = SEEN) -> bytes:
     """Return the grid of `x` as PNG.
 
     Images whose height is below `smallest` pixels are enlarged by a whole number.

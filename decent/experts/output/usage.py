@@ -15,7 +15,7 @@ COLUMNS = 12
 """columns of a grid of images"""
 
 
-class Usage:
+class ExpertUsage:
     """Records which expert had the most weight, for the next `count` samples of `ensemble`.
 
     `leaders` [count, PARTS] has the expert with the most weight in each part of the time, noise
@@ -47,5 +47,5 @@ class Usage:
         groups = {}
         for k in sorted({*main_expert.tolist()}):
             own = x[main_expert.to(x.device) == k]
-            groups[k] = (len(own), picture_grid.png(own, COLUMNS) if is_image else b"")
+            groups[k] = (len(own), picture_grid.grid_as_png(own, COLUMNS) if is_image else b"")
         return groups

@@ -23,9 +23,9 @@ from decent.errors import InputWarning, ModelError
 from decent.experts.extras import import_extra
 from decent.experts.model.diffusers import ADAPTED, add_adapters
 from decent.experts.owners import dora
-from decent.experts.owners.base import Base, are_same_weights
+from decent.experts.owners.base import BasePipeline, are_same_weights
 from decent.files.run_folder import DIFFUSERS_ADAPTER
-from decent.files.text_files import printable
+from decent.files.text_files import make_printable
 from decent.files.writing import read_stored, write_atomic, write_stored
 
 CARD = "expert.json"
@@ -36,7 +36,7 @@ CONVOLUTIONS = ("conv1", "conv2")
 """layers that also get adapters in an unconditional model, which has few attention layers"""
 
 
-class Card(msgspec.Struct, frozen=True):
+class ExpertCard(msgspec.Struct, frozen=True):
     """An expert's metadata (expert.json): its base model, number of pictures and captions."""
 
     base: str = ""
@@ -63,10 +63,10 @@ def find_weights(path: Path) -> Path:
     return found[0]
 
 
-def read_card(path: Path) -> Card:
+def read_card(path: Path) -> ExpertCard:
     """Read an expert's metadata from expert.json, or else from the README.md in its folder."""
     if (path / CARD).is_file():
-        card: Card = read_stored(path / CARD, "owners", Card)
+        card: ExpertCard = read_stored(path / CARD, "owners", ExpertCard)
         return card
     readme = path / "README.md"
     text = readme.read_text("utf-8", "replace") if readme.is_file() else ""
@@ -75,32 +75,34 @@ def read_card(path: Path) -> Card:
         found = re.search(rf"^{name}: *['\"]?(.*?)['\"]? *$", text, re.MULTILINE)
         return found[1] if found else ""
 
-    return Card(
+    return ExpertCard(
         readme_field("base_model"), captions=[*filter(None, [readme_field("instance_prompt")])]
     )
 
 
-def write_card(folder: Path, card: Card) -> None:
+def write_card(folder: Path, card: ExpertCard) -> None:
     """Write an expert's metadata to expert.json in `folder`."""
     write_stored(folder / CARD, msgspec.to_builtins(card))
 
 
-def merge_cards(folders: Sequence[Path]) -> Card:
+def merge_cards(folders: Sequence[Path]) -> ExpertCard:
     """Combine the metadata of several experts. Raises ModelError if their base models differ."""
     cards = [*map(read_card, folders)]
     first = cards[0]
     for folder, card in zip(folders, cards, strict=True):
         if card.fingerprint and not are_same_weights(card.fingerprint, first.fingerprint):
             raise ModelError(
-                f"{folder} was trained on {printable(card.base)}, whose weights are not those of "
-                f"the base of {folders[0]}",
+                f"{folder} was trained on {make_printable(card.base)}, whose weights are not "
+                f"those of the base of {folders[0]}",
                 remedy="merge only experts of the same base model",
             )
     captions = dict.fromkeys(caption for card in cards for caption in card.captions)
-    return Card(first.base, first.fingerprint, sum(card.pictures for card in cards), [*captions])
+    return ExpertCard(
+        first.base, first.fingerprint, sum(card.pictures for card in cards), [*captions]
+    )
 
 
-def check_base(name: str, card: Card, base: Base) -> None:
+def check_base(name: str, card: ExpertCard, base: BasePipeline) -> None:
     """Raise ModelError if the expert was trained on another base model. Warn if it names none."""
     if card.fingerprint:
         is_same = are_same_weights(card.fingerprint, base.fingerprint)
@@ -108,7 +110,7 @@ def check_base(name: str, card: Card, base: Base) -> None:
         is_same = not card.base or _model_basename(card.base) == _model_basename(base.name)
     if not is_same:
         raise ModelError(
-            f"{name} was trained on {printable(card.base)}, whose weights are not those of "
+            f"{name} was trained on {make_printable(card.base)}, whose weights are not those of "
             f"{base.name}",
             remedy="combine only experts of the same base model",
         )
@@ -121,7 +123,7 @@ def _model_basename(name: str) -> str:
     return re.split(r"[/\\]", name.rstrip("/\\"))[-1].lower()
 
 
-def add_new(base: Base, rank: int) -> None:
+def add_new_adapter(base: BasePipeline, rank: int) -> None:
     """Add a trainable float32 LoRA adapter to the denoiser. Its output starts at zero."""
     import_extra("peft", "an expert's adapter", "diffusers")
     add_adapters(base.denoiser, rank, ADAPTED if base.has_text else (*ADAPTED, *CONVOLUTIONS))
@@ -130,7 +132,7 @@ def add_new(base: Base, rank: int) -> None:
             parameter.data = parameter.data.float()
 
 
-def save_trained(base: Base, folder: Path, card: Card) -> None:
+def save_trained_adapter(base: BasePipeline, folder: Path, card: ExpertCard) -> None:
     """Write the denoiser's trained LoRA weights and the expert's metadata to `folder`."""
     tensors = {
         f"{base.part}.{name.replace('.default.', '.')}": each.detach().cpu().contiguous()
@@ -141,7 +143,7 @@ def save_trained(base: Base, folder: Path, card: Card) -> None:
     write_card(folder, card)
 
 
-def load(base: Base, file: Path, name: str) -> None:
+def load(base: BasePipeline, file: Path, name: str) -> None:
     """Load the LoRA adapter in `file` into the denoiser. Raises ModelError if it does not fit."""
     library = import_extra("diffusers", str(file))
     import_extra("peft", str(file), "diffusers")
@@ -173,16 +175,16 @@ def load(base: Base, file: Path, name: str) -> None:
         warnings.warn(message, InputWarning, stacklevel=2)
 
 
-def _apply_dora_scales(base: Base, name: str, scales: dict[str, Any]) -> None:
+def _apply_dora_scales(base: BasePipeline, name: str, scales: dict[str, Any]) -> None:
     """Turn the LoRA adapter `name` into a DoRA, with the magnitude vectors in `scales`."""
     for key, scale in scales.items():
         if key.startswith(f"{base.part}.") and scale.any():
             layer, factor = _split_key(base, key)
             is_for_inputs = factor.startswith(("down", "A"))
-            dora.set_gain(base.denoiser.get_submodule(layer), name, scale, is_for_inputs)
+            dora.set_channel_scales(base.denoiser.get_submodule(layer), name, scale, is_for_inputs)
 
 
-def _to_diffusers_format(base: Base, tensors: dict[str, Any]) -> tuple[dict[str, Any], Any]:
+def _to_diffusers_format(base: BasePipeline, tensors: dict[str, Any]) -> tuple[dict[str, Any], Any]:
     """Rename an adapter's tensors to diffusers' format. Return them and their LoRA alphas."""
     if not base.has_text:
         return tensors, None
@@ -194,14 +196,14 @@ def _to_diffusers_format(base: Base, tensors: dict[str, Any]) -> tuple[dict[str,
     return tensors, alphas or None
 
 
-def _split_key(base: Base, key: str) -> tuple[str, str]:
+def _split_key(base: BasePipeline, key: str) -> tuple[str, str]:
     """Return the layer of an adapter's tensor, and the rest of its name, such as "A.weight"."""
     layer, *factor = re.split(r"[._]lora[._]", key.removeprefix(f"{base.part}."))
     layer = re.sub(r"\.processor\.(to_out)$", r".\1.0", layer).replace(".processor", "")
     return layer, "".join(factor)
 
 
-def _check_layers(base: Base, keys: set[str]) -> None:
+def _check_layers(base: BasePipeline, keys: set[str]) -> None:
     """Raise ValueError unless every key names a LoRA matrix for a layer of the denoiser."""
     if not keys:
         raise ValueError(f"it has no adapter for a {base.part}")
@@ -209,4 +211,6 @@ def _check_layers(base: Base, keys: set[str]) -> None:
     for key in sorted(keys):
         layer, factor = _split_key(base, key)
         if not factor or layer not in layers:
-            raise ValueError(f"the base model has no layer for the LoRA tensor {printable(key)}")
+            raise ValueError(
+                f"the base model has no layer for the LoRA tensor {make_printable(key)}"
+            )

@@ -28,14 +28,14 @@ Denoise = Callable[[Tensor, Tensor, Inputs], Tensor]
 """(noised latents [N, C, H, W], timesteps [N] from 0 to 1000, inputs) → prediction [N, C, H, W]"""
 
 
-class Size(NamedTuple):
+class PictureSize(NamedTuple):
     """The width and height of a picture in pixels."""
 
     width: int
     height: int
 
 
-class Noised(NamedTuple):
+class NoisedLatents(NamedTuple):
     """Latents with noise, their `timesteps`, and what a denoiser should predict for them."""
 
     x: Tensor
@@ -51,7 +51,7 @@ def _capture_inputs(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
     raise _InputsCaptured(map_inputs(Tensor.cpu, inputs, shared=True))
 
 
-class Base:
+class BasePipeline:
     """The pretrained diffusers pipeline that experts adapt, from a folder, a file or the hub.
 
     `precision` is that of its weights: "float32", "bfloat16", "float16", or "auto" for the device's
@@ -85,7 +85,7 @@ class Base:
             self.pipeline.to(self.device)
 
     @property
-    def side(self) -> int:
+    def native_side_px(self) -> int:
         """The side length in pixels of the square pictures that the model was trained on."""
         size = (
             getattr(self.pipeline, "default_sample_size", None) or self.denoiser.config.sample_size
@@ -93,7 +93,7 @@ class Base:
         return int((size if isinstance(size, int) else size[0]) * self._factor)
 
     @property
-    def multiple(self) -> int:
+    def size_multiple(self) -> int:
         """The number by which a picture's width and height must be divisible."""
         levels = len(self.denoiser.config.get("block_out_channels", ()))
         halved = 2 ** (levels - 1) if levels else 2  # by a UNet, or into patches
@@ -131,12 +131,12 @@ class Base:
         t = torch.randn(count).sigmoid()
         return 1000 * float(shift) * t / (1 + (float(shift) - 1) * t)
 
-    def add_noise(self, latents: Tensor, timesteps: Tensor, noise: Tensor) -> Noised:
+    def add_noise(self, latents: Tensor, timesteps: Tensor, noise: Tensor) -> NoisedLatents:
         """Add `noise` to `latents` at `timesteps`. Return the result and the training target."""
         schedule = self._schedule
         if schedule is None:
             t = timesteps[:, None, None, None] / 1000
-            return Noised((1 - t) * latents + t * noise, timesteps, noise - latents)
+            return NoisedLatents((1 - t) * latents + t * noise, timesteps, noise - latents)
         steps = timesteps.long()
         targets = {
             "epsilon": noise,
@@ -144,7 +144,7 @@ class Base:
             "sample": latents,
         }
         x = schedule.add_noise(latents, noise, steps)
-        return Noised(x, timesteps, targets[schedule.config.prediction_type])
+        return NoisedLatents(x, timesteps, targets[schedule.config.prediction_type])
 
     def share_of_noise(self, timesteps: Tensor) -> Tensor:
         """Scale timesteps to the range from 0 (clean data) to 1 (pure noise)."""
@@ -166,17 +166,17 @@ class Base:
             self.denoiser, **{name: own}, timestep=timesteps, **given, return_dict=False
         )
         return self._unpack_flux_latents(
-            answer, Size(x.shape[3] * self._factor, x.shape[2] * self._factor)
+            answer, PictureSize(x.shape[3] * self._factor, x.shape[2] * self._factor)
         )
 
-    def _unpack_flux_latents(self, x: Tensor, size: Size) -> Tensor:
+    def _unpack_flux_latents(self, x: Tensor, size: PictureSize) -> Tensor:
         if not self._is_packed:
             return x
         unpacked: Tensor = self.pipeline._unpack_latents(x, size.height, size.width, self._factor)
         return unpacked
 
     @contextmanager
-    def _denoising_with(self, denoise: Denoise, size: Size) -> Iterator[None]:
+    def _denoising_with(self, denoise: Denoise, size: PictureSize) -> Iterator[None]:
         """Let the pipeline call `denoise` in the place of its denoiser."""
         denoiser = self.denoiser
         signature = inspect.signature(type(denoiser).forward)
@@ -204,7 +204,7 @@ class Base:
             if before is not None:
                 vars(denoiser)[name] = before
 
-    def inputs_for(self, caption: str, size: Size) -> Inputs:
+    def conditioning_inputs(self, caption: str, size: PictureSize) -> Inputs:
         """Return the denoiser's conditioning arguments, such as text embeddings, for a caption."""
         found: Inputs = {}
         if self.has_text:
@@ -231,7 +231,7 @@ class Base:
         denoise: Denoise,
         count: int,
         caption: str = "",
-        size: Size | None = None,
+        size: PictureSize | None = None,
         *,
         steps: int | None = None,
         guidance: float | None = None,
@@ -243,7 +243,7 @@ class Base:
 
         What is not given is the pipeline's default. `ddim` replaces its scheduler by that of DDIM.
         """
-        size = size or Size(self.side, self.side)
+        size = size or PictureSize(self.native_side_px, self.native_side_px)
         options: dict[str, Any] = {"generator": generator, "output_type": "np"}
         if steps is not None:
             options["num_inference_steps"] = steps

@@ -15,10 +15,10 @@ from torch import Tensor
 
 SCALE = ".dora_scale"
 GAINS = "dora_gains"
-"""the attribute of a layer of peft that has the `Gain` of each such adapter, by its name"""
+"""the attribute of a peft layer that has the `ChannelScales` of each such adapter, by its name"""
 
 
-class Gain(NamedTuple):
+class ChannelScales(NamedTuple):
     """The per-channel factors by which a DoRA layer multiplies its inputs or its outputs."""
 
     factors: Tensor
@@ -44,7 +44,7 @@ def scales_as_adapter(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 @torch.no_grad()
-def set_gain(layer: Any, adapter: str, scale: Tensor, is_for_inputs: bool) -> None:
+def set_channel_scales(layer: Any, adapter: str, scale: Tensor, is_for_inputs: bool) -> None:
     """Compute a DoRA adapter's factors from its magnitudes `scale`, and store them in `layer`."""
     from peft.utils.integrations import dequantize_module_weight
 
@@ -52,4 +52,4 @@ def set_gain(layer: Any, adapter: str, scale: Tensor, is_for_inputs: bool) -> No
     rows = weight.transpose(0, 1) if is_for_inputs else weight
     norms = rows.flatten(1).norm(dim=1).clamp(min=1e-12)
     factors = (scale.flatten().to(norms) / norms).view(-1, *[1] * (weight.dim() - 2))
-    vars(layer).setdefault(GAINS, {})[adapter] = Gain(factors, is_for_inputs)
+    vars(layer).setdefault(GAINS, {})[adapter] = ChannelScales(factors, is_for_inputs)

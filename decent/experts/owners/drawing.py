@@ -15,7 +15,7 @@ from decent.experts.owners.mixture import Mixture
 from decent.runtime.shared.waiting import format_duration
 
 
-class Drawn(NamedTuple):
+class GeneratedBatch(NamedTuple):
     """A batch of generated pictures [N, 3, H, W], with the index and the main expert of each."""
 
     numbers: range
@@ -25,8 +25,8 @@ class Drawn(NamedTuple):
 
 def draw_batches(
     mixture: Mixture, strategy: str, count: int, at_once: int, seed: int, tell: Tell, **options: Any
-) -> Iterator[Drawn]:
-    """Generate `count` pictures in batches of `at_once`. `options` are passed to `Base.draw`."""
+) -> Iterator[GeneratedBatch]:
+    """Generate `count` pictures in batches of `at_once`; `options` go to `BasePipeline.draw`."""
     generator = torch.Generator().manual_seed(seed)
     steps: list[Tensor] = []
     begun_s = time.perf_counter()
@@ -44,9 +44,9 @@ def draw_batches(
         denoise = mixture.denoiser(Trajectories.of(seed, numbers), strategy, on_step)
         pictures = mixture.base.draw(denoise, len(numbers), generator=generator, **options)
         leaders = torch.stack(steps).sum(0).argmax(1).tolist()
-        yield Drawn(numbers, pictures, [mixture.names[each] for each in leaders])
+        yield GeneratedBatch(numbers, pictures, [mixture.names[each] for each in leaders])
 
 
-def join_pictures(batches: list[Drawn]) -> Tensor:
+def join_pictures(batches: list[GeneratedBatch]) -> Tensor:
     """Return the pictures of all batches."""
     return torch.cat([each.pictures for each in batches])

@@ -27,12 +27,12 @@ from safetensors.torch import load_file, save
 from decent.errors import ConfigError, ModelError, did_you_mean
 from decent.experts.data.decoding import Tell, ignore_message
 from decent.experts.owners import adapters
-from decent.experts.owners.adapters import CARD, WEIGHTS, Card
-from decent.experts.owners.base import Base, Size
+from decent.experts.owners.adapters import CARD, WEIGHTS, ExpertCard
+from decent.experts.owners.base import BasePipeline, PictureSize
 from decent.experts.owners.mixture import Mixture, adapter_name
-from decent.experts.owners.router import Examples, Router, caption_vectors, train_router
+from decent.experts.owners.router import Router, RouterExamples, caption_vectors, train_router
 from decent.files import digests
-from decent.files.text_files import normalise_text, printable
+from decent.files.text_files import make_printable, normalise_text
 from decent.files.writing import read_stored, write_atomic, write_stored
 from decent.system import files
 
@@ -45,7 +45,7 @@ VALUES = 2**18
 """the most pixels in a batch of generated pictures, unless a single picture has more"""
 
 
-class Index(msgspec.Struct, frozen=True):
+class EnsembleIndex(msgspec.Struct, frozen=True):
     """The content of ensemble.json."""
 
     base: str
@@ -55,7 +55,7 @@ class Index(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True)
-class RouterLesson:
+class RouterTrainingOptions:
     """Router training settings: examples per expert, their denoising steps, and training steps."""
 
     examples: int = 32
@@ -68,17 +68,17 @@ def is_owners_folder(folder: Path) -> bool:
     return any((folder / name).is_file() for name in (FILE, f"{NEW}/{FILE}", CARD, WEIGHTS))
 
 
-def read_index(folder: Path) -> Index:
+def read_index(folder: Path) -> EnsembleIndex:
     """Return the index of an ensemble; an empty one if there is none yet."""
     if (folder / NEW / FILE).is_file():
         _commit_staged_files(folder)
     return _read_index_file(folder)
 
 
-def _read_index_file(folder: Path) -> Index:
+def _read_index_file(folder: Path) -> EnsembleIndex:
     if not (folder / FILE).is_file():
-        return Index("", [])
-    index: Index = read_stored(folder / FILE, "owners", Index)
+        return EnsembleIndex("", [])
+    index: EnsembleIndex = read_stored(folder / FILE, "owners", EnsembleIndex)
     for name in index.experts:
         if name in ("", "..") or Path(name).name != name:
             raise ModelError(f"{folder / FILE} is invalid: the expert {name!r} is not a subfolder")
@@ -94,23 +94,23 @@ def name_of_base(folder: Path, experts: Sequence[Path] = ()) -> str:
             return name
     if names:
         raise ConfigError(
-            f"the base model {printable(names[0])} does not exist on this machine",
+            f"the base model {make_printable(names[0])} does not exist on this machine",
             remedy="give your copy of that model with --base",
         )
     raise ConfigError("no expert records its base model", remedy="give it with --base")
 
 
-def batch_size(size: Size) -> int:
+def batch_size(size: PictureSize) -> int:
     """Return how many pictures of this size are drawn at the same time."""
     return max(1, min(16, VALUES // (size.width * size.height)))
 
 
-def combine(
+def combine_experts(
     folder: Path,
-    base: Base,
+    base: BasePipeline,
     added: Sequence[Path],
     removed: Sequence[str] = (),
-    lesson: RouterLesson = RouterLesson(),
+    lesson: RouterTrainingOptions = RouterTrainingOptions(),
     tell: Tell = ignore_message,
 ) -> Mixture:
     """Add and remove experts of the ensemble in `folder`, which may be new, and train its router.
@@ -139,7 +139,7 @@ def combine(
     except BaseException:
         shutil.rmtree(new, ignore_errors=True)
         raise
-    write_stored(new / FILE, msgspec.to_builtins(Index(base.name, [*experts], digest)))
+    write_stored(new / FILE, msgspec.to_builtins(EnsembleIndex(base.name, [*experts], digest)))
     _commit_staged_files(folder)
     return Mixture(base, mixture.names, mixture.shares, router)
 
@@ -165,7 +165,7 @@ def _commit_staged_files(folder: Path) -> None:
     shutil.rmtree(new)
 
 
-def open_mixture(folder: Path, base: Base) -> Mixture:
+def open_mixture(folder: Path, base: BasePipeline) -> Mixture:
     """Load the ensemble or single expert in `folder` on top of the pretrained model `base`."""
     index = read_index(folder)
     experts = {name: folder / EXPERTS / name for name in index.experts}
@@ -201,7 +201,7 @@ def _choose_experts(folder: Path, added: Sequence[Path], removed: Sequence[str])
     return experts | new
 
 
-def _load_experts(base: Base, experts: dict[str, Path]) -> Mixture:
+def _load_experts(base: BasePipeline, experts: dict[str, Path]) -> Mixture:
     """Add the adapters of all `experts` to the base, and return them without a router."""
     counts = []
     for number, (name, path) in enumerate(experts.items()):
@@ -215,11 +215,13 @@ def _load_experts(base: Base, experts: dict[str, Path]) -> Mixture:
     return Mixture(base, [*experts], sizes / sizes.sum(), None)
 
 
-def _copy_expert(path: Path, target: Path, base: Base) -> Path:
+def _copy_expert(path: Path, target: Path, base: BasePipeline) -> Path:
     card = adapters.read_card(path)
     target.mkdir()
     shutil.copyfile(adapters.find_weights(path), target / WEIGHTS)
-    adapters.write_card(target, Card(base.name, base.fingerprint, card.pictures, card.captions))
+    adapters.write_card(
+        target, ExpertCard(base.name, base.fingerprint, card.pictures, card.captions)
+    )
     return target
 
 
@@ -231,19 +233,19 @@ def _router_examples(
     mixture: Mixture,
     expert: int,
     folder: Path,
-    lesson: RouterLesson,
+    lesson: RouterTrainingOptions,
     show: Callable[[int, int], None],
-) -> Examples:
+) -> RouterExamples:
     """Return an expert's cached samples for training the router. Generate them if too few exist."""
     file = folder / EXAMPLES
     if file.is_file():
         with ModelError.about(file, remedy="remove this file"):
-            stored = Examples(**load_file(file))
+            stored = RouterExamples(**load_file(file))
         if len(stored.latents) >= lesson.examples:
             return stored
     base = mixture.base
     captions = adapters.read_card(folder).captions or [""]
-    size = Size(base.side, base.side)
+    size = PictureSize(base.native_side_px, base.native_side_px)
     at_once = min(batch_size(size), -(-lesson.examples // len(captions)))
     generator = torch.Generator().manual_seed(expert)
     latents = []
@@ -255,7 +257,9 @@ def _router_examples(
         options: Any = {"steps": lesson.drawing_steps, "ddim": not base.is_flow, "decoded": False}
         denoise = partial(mixture.denoise_with, expert)
         latents.append(base.draw(denoise, count, caption, generator=generator, **options))
-        vectors.append(caption_vectors(base.inputs_for(caption, size), 1).expand(count, -1))
-    examples = Examples(torch.cat(latents).half(), torch.cat(vectors))
+        vectors.append(
+            caption_vectors(base.conditioning_inputs(caption, size), 1).expand(count, -1)
+        )
+    examples = RouterExamples(torch.cat(latents).half(), torch.cat(vectors))
     write_atomic(file, save({k: each.contiguous() for k, each in examples._asdict().items()}))
     return examples

@@ -18,9 +18,9 @@ from torch import Tensor, nn
 from decent.errors import RuntimeFault
 from decent.experts.data.decoding import Tell, ignore_message
 from decent.experts.owners import adapters
-from decent.experts.owners.base import Base, Inputs, Size, join_inputs
-from decent.experts.owners.pictures import Bucket, read_pictures
-from decent.experts.owners.unfinished import UNFINISHED, Unfinished
+from decent.experts.owners.base import BasePipeline, Inputs, PictureSize, join_inputs
+from decent.experts.owners.pictures import SizeBucket, read_pictures
+from decent.experts.owners.unfinished import UNFINISHED, TrainingCheckpoint
 from decent.learning.recipe import Recipe, learning_rate_factor
 from decent.runtime.shared.waiting import format_duration
 from decent.runtime.training_process.gossip import Gossip
@@ -31,7 +31,7 @@ NO_CAPTION = 0.1
 
 
 @dataclass(frozen=True)
-class Lesson:
+class LoraTrainingOptions:
     """The hyperparameters for training a LoRA expert.
 
     A `side` of 0 means the base model's resolution. Pictures without a caption get the first of the
@@ -48,17 +48,23 @@ class Lesson:
     gradient_checkpointing: bool = False
 
 
-def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignore_message) -> None:
+def train_lora_expert(
+    source: str,
+    base: BasePipeline,
+    out: Path,
+    lesson: LoraTrainingOptions,
+    tell: Tell = ignore_message,
+) -> None:
     """Train a LoRA expert on the pictures in `source`, and write it to the folder `out`.
 
     An interrupted training resumes. The text encoders and the autoencoder of `base` are freed.
     """
     caption = next(iter(lesson.captions), "")
-    buckets = read_pictures(source, base, lesson.side or base.side, caption, tell)
+    buckets = read_pictures(source, base, lesson.side or base.native_side_px, caption, tell)
     inputs = _encode_captions(base, buckets, tell)
     base.keep_only_denoiser()
     torch.manual_seed(lesson.seed)
-    adapters.add_new(base, lesson.rank)
+    adapters.add_new_adapter(base, lesson.rank)
     if lesson.gradient_checkpointing:
         base.denoiser.enable_gradient_checkpointing()
     adapter = _trainable_module(base.denoiser)
@@ -66,7 +72,7 @@ def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignor
     pictures = sum(len(each.latents) for each in buckets)
     facts = asdict(lesson) | {"base": base.name, "pictures": pictures}
     del facts["gradient_checkpointing"]
-    unfinished = Unfinished(out, optimizer, facts)
+    unfinished = TrainingCheckpoint(out, optimizer, facts)
     world = here()
     is_alone = world.folder is None  # a run has checkpoints of its own
     done = unfinished.restore() if is_alone else 0
@@ -77,14 +83,14 @@ def learn(source: str, base: Base, out: Path, lesson: Lesson, tell: Tell = ignor
         if is_alone and steps < lesson.steps and optimizer.state:
             unfinished.save_if_due(steps)
     if world.me == min(world.here, default=0):
-        card = adapters.Card(base.name, base.fingerprint, pictures, [*lesson.captions])
-        adapters.save_trained(base, out, card)
+        card = adapters.ExpertCard(base.name, base.fingerprint, pictures, [*lesson.captions])
+        adapters.save_trained_adapter(base, out, card)
         (out / UNFINISHED).unlink(missing_ok=True)
 
 
 def _encode_captions(
-    base: Base, buckets: Sequence[Bucket], tell: Tell
-) -> dict[tuple[Size, str], Inputs]:
+    base: BasePipeline, buckets: Sequence[SizeBucket], tell: Tell
+) -> dict[tuple[PictureSize, str], Inputs]:
     """Precompute the denoiser's conditioning for each picture size and each line of a caption."""
     needed = {
         (bucket.size, line)
@@ -98,12 +104,14 @@ def _encode_captions(
     for number, (size, caption) in enumerate(sorted(needed)):
         if base.has_text:
             tell(f"encoding captions: {number} of {len(needed)}")
-        inputs[size, caption] = base.inputs_for(caption, size)
+        inputs[size, caption] = base.conditioning_inputs(caption, size)
     return inputs
 
 
 def _batches(
-    buckets: Sequence[Bucket], inputs: dict[tuple[Size, str], Inputs], lesson: Lesson
+    buckets: Sequence[SizeBucket],
+    inputs: dict[tuple[PictureSize, str], Inputs],
+    lesson: LoraTrainingOptions,
 ) -> Iterator[tuple[Tensor, Inputs]]:
     """Yield batches without end, each from one bucket. Each epoch has every picture once."""
     chance = random.Random(f"{lesson.seed} {here().me}")
@@ -121,11 +129,11 @@ def _batches(
 
 
 def _train(
-    base: Base,
+    base: BasePipeline,
     adapter: nn.Module,
     optimizer: torch.optim.Optimizer,
     batches: Iterator[tuple[Tensor, Inputs]],
-    lesson: Lesson,
+    lesson: LoraTrainingOptions,
     done: int,
     tell: Tell,
 ) -> Iterator[int]:

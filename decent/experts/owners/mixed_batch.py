@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from decent.experts.owners.dora import GAINS, Gain
+from decent.experts.owners.dora import GAINS, ChannelScales
 
 
 @contextmanager
@@ -51,7 +51,7 @@ def _lora_output(layer: Any, name: str, x: Tensor) -> Tensor:
     return change
 
 
-def _dora_output(layer: Any, name: str, gain: Gain, x: Tensor, y: Tensor) -> Tensor:
+def _dora_output(layer: Any, name: str, gain: ChannelScales, x: Tensor, y: Tensor) -> Tensor:
     """Return a DoRA layer's output for `x`, given the output `y` of its base layer."""
     factors = gain.factors.to(x.device)
     if gain.is_for_inputs:

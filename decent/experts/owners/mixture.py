@@ -17,7 +17,7 @@ from torch import Tensor
 
 from decent.errors import ConfigError
 from decent.experts.model.strategy import Trajectories, strategy
-from decent.experts.owners.base import Base, Denoise, Inputs, map_inputs
+from decent.experts.owners.base import BasePipeline, Denoise, Inputs, map_inputs
 from decent.experts.owners.mixed_batch import using_adapters
 from decent.experts.owners.router import Router, caption_vectors
 
@@ -39,7 +39,7 @@ class Mixture:
     `shares` are their fractions of all training pictures. A single expert has no `router`.
     """
 
-    base: Base
+    base: BasePipeline
     names: Sequence[str]
     shares: Tensor
     router: Router | None

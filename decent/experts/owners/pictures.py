@@ -14,53 +14,55 @@ from torch import Tensor
 from decent.errors import TaskError
 from decent.experts.data.decoding import Tell, decode_all
 from decent.experts.folder.partition import find_source_images
-from decent.experts.owners.base import Base, Size
+from decent.experts.owners.base import BasePipeline, PictureSize
 
 WIDEST = 2.0
 """the largest ratio of a bucket's sides"""
 
 
 @dataclass
-class Bucket:
+class SizeBucket:
     """Pictures of one `size`: their latents [C, H, W] and captions."""
 
-    size: Size
+    size: PictureSize
     latents: list[Tensor] = field(default_factory=list)
     captions: list[str] = field(default_factory=list)
 
 
-def bucket_sizes(side: int, multiple: int) -> list[Size]:
+def bucket_sizes(side: int, multiple: int) -> list[PictureSize]:
     """Return aspect-ratio buckets of up to `side`² pixels, with sides divisible by `multiple`."""
     sizes = set()
     for short in range(multiple, side + 1, multiple):
         long = side**2 // short // multiple * multiple
         if long <= WIDEST * short:
-            sizes |= {Size(long, short), Size(short, long)}
-    return sorted(sizes | {Size(side, side)})
+            sizes |= {PictureSize(long, short), PictureSize(short, long)}
+    return sorted(sizes | {PictureSize(side, side)})
 
 
-def nearest_size(sizes: list[Size], width: int, height: int) -> Size:
+def nearest_size(sizes: list[PictureSize], width: int, height: int) -> PictureSize:
     """Return the size whose aspect ratio is closest to `width` / `height`."""
     return min(sizes, key=lambda each: abs(math.log(each.width / each.height * height / width)))
 
 
-def read_pictures(source: str, base: Base, side: int, caption: str, tell: Tell) -> list[Bucket]:
+def read_pictures(
+    source: str, base: BasePipeline, side: int, caption: str, tell: Tell
+) -> list[SizeBucket]:
     """Encode the pictures in a folder, an archive or a data set. Those without a caption of their
     own get `caption`. Raises TaskError if there are none."""
-    if side % base.multiple:
+    if side % base.size_multiple:
         raise TaskError(
-            f"--size {side} is not a multiple of {base.multiple}, as {base.name} needs",
-            remedy=f"choose {max(1, round(side / base.multiple)) * base.multiple}",
+            f"--size {side} is not a multiple of {base.size_multiple}, as {base.name} needs",
+            remedy=f"choose {max(1, round(side / base.size_multiple)) * base.size_multiple}",
         )
     name = f"./{source}" if Path(source).is_dir() and "/" not in source else source
     items = find_source_images(name, {}, tell)
     if items is None:
         raise TaskError(f"{source} is not a picture folder or archive", remedy="check the path")
-    fit = partial(nearest_size, bucket_sizes(side, base.multiple))
-    buckets: dict[Size, Bucket] = {}
+    fit = partial(nearest_size, bucket_sizes(side, base.size_multiple))
+    buckets: dict[PictureSize, SizeBucket] = {}
     for item, pixels in decode_all((each for each in items if not each.test), source, fit, tell):
-        size = Size(pixels.shape[2], pixels.shape[1])
-        bucket = buckets.setdefault(size, Bucket(size))
+        size = PictureSize(pixels.shape[2], pixels.shape[1])
+        bucket = buckets.setdefault(size, SizeBucket(size))
         [latent] = base.encode(torch.from_numpy(pixels)[None] / 127.5 - 1)
         bucket.latents.append(latent.half())
         bucket.captions.append(item.text or caption)

@@ -19,7 +19,7 @@ from torch.nn.functional import (
 )
 
 from decent.experts.data.decoding import Tell
-from decent.experts.owners.base import Base, Inputs
+from decent.experts.owners.base import BasePipeline, Inputs
 
 SIDE = 16
 """latents of any size are reduced to so many places in each direction"""
@@ -32,7 +32,7 @@ NO_CAPTION = 0.3
 """the share of the samples whose caption is hidden, so that the pictures have to be looked at"""
 
 
-class Examples(NamedTuple):
+class RouterExamples(NamedTuple):
     """One expert's generated `latents` [n, C, H, W], and the embeddings of their `captions`."""
 
     latents: Tensor
@@ -75,7 +75,9 @@ class Router(nn.Module):
         return logits
 
 
-def train_router(base: Base, examples: Sequence[Examples], steps: int, tell: Tell) -> Router:
+def train_router(
+    base: BasePipeline, examples: Sequence[RouterExamples], steps: int, tell: Tell
+) -> Router:
     """Train a router to predict from a noised latent which expert generated it."""
     with torch.random.fork_rng([]):
         torch.manual_seed(0)

@@ -18,7 +18,7 @@ UNFINISHED = "unfinished.state"
 EVERY_S = 60.0
 
 
-class Unfinished:
+class TrainingCheckpoint:
     """Saves and restores a checkpoint of an `optimizer` and its parameters in `folder`.
 
     `facts` are the settings that must be unchanged to resume.

@@ -29,9 +29,9 @@ import msgspec
 from decent.config import Strict
 from decent.errors import ConfigError
 from decent.experts.folder import store
-from decent.experts.model.records import Record
+from decent.experts.model.records import NetworkRecord
 from decent.experts.remote import protocol
-from decent.experts.remote.caller import ExpertHost, Experts, RemoteExpert
+from decent.experts.remote.caller import ExpertHost, RemoteExpert, RemoteExperts
 from decent.experts.remote.migrate import sample_migrating as sample_migrating
 from decent.files import keys
 from decent.inputs import toml
@@ -42,7 +42,7 @@ from decent.transport.requests import Connection
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=86_400)]
 
 
-class Replica(Strict, frozen=True):
+class ExpertAddress(Strict, frozen=True):
     """An [[expert]] table: one expert at one address."""
 
     number: int
@@ -51,10 +51,10 @@ class Replica(Strict, frozen=True):
     digest: str | None = None
 
 
-class Hosts(Strict, frozen=True):
+class HostsFile(Strict, frozen=True):
     """The content of the hosts file: the addresses of the remote experts, and timeouts."""
 
-    expert: tuple[Replica, ...]
+    expert: tuple[ExpertAddress, ...]
     deadline_s: Seconds = 30.0
     hedge_s: Seconds | None = None
     connect_s: Seconds = 10.0
@@ -62,8 +62,11 @@ class Hosts(Strict, frozen=True):
 
 
 def connect(
-    path: Path, experts: int, records: Mapping[str, Record] | None = None, insecure: bool = False
-) -> Experts:
+    path: Path,
+    experts: int,
+    records: Mapping[str, NetworkRecord] | None = None,
+    insecure: bool = False,
+) -> RemoteExperts:
     """Connect to the servers of all remote experts, as listed in the hosts file at `path`.
 
     The digest of each expert must be in the file, in `records` (by name, as in an opened pipeline),
@@ -73,7 +76,7 @@ def connect(
     serves other weights or refuses our key. A host that does not connect within `connect_s` is not
     waited for: its experts raise ExpertLost until it connects.
     """
-    hosts: Hosts = toml.load(path, Hosts, "hosts")
+    hosts: HostsFile = toml.load(path, HostsFile, "hosts")
     records = records or {}
     digests = {k: _expert_digest(path, hosts, k, records) for k in range(experts)}
     served: dict[tuple[str, str | None], dict[int, str]] = {}
@@ -92,7 +95,7 @@ def connect(
         )
         for (address, key), numbers in served.items()
     }
-    remote = Experts(list(by_address.values()), hosts.hedge_s)
+    remote = RemoteExperts(list(by_address.values()), hosts.hedge_s)
     for k, digest in digests.items():
         replicas = [by_address[each.address, each.key] for each in hosts.expert if each.number == k]
         remote.append(RemoteExpert(remote, k, digest, replicas))
@@ -104,7 +107,9 @@ def connect(
     return remote
 
 
-def _expert_digest(path: Path, hosts: Hosts, k: int, records: Mapping[str, Record]) -> str:
+def _expert_digest(
+    path: Path, hosts: HostsFile, k: int, records: Mapping[str, NetworkRecord]
+) -> str:
     """Return the digest of expert k. Raises ConfigError if it is missing or ambiguous."""
     replicas = [replica for replica in hosts.expert if replica.number == k]
     if not replicas:
@@ -129,7 +134,7 @@ def _expert_digest(path: Path, hosts: Hosts, k: int, records: Mapping[str, Recor
     return digests.pop()
 
 
-def _check_replica(path: Path, replica: Replica, experts: int, insecure: bool) -> None:
+def _check_replica(path: Path, replica: ExpertAddress, experts: int, insecure: bool) -> None:
     """Check number, key and encryption of a replica. Raises ConfigError."""
     if not 0 <= replica.number < experts:
         raise ConfigError(

@@ -191,7 +191,7 @@ class ExpertHost:
         return ""
 
 
-class Experts(list["RemoteExpert"]):
+class RemoteExperts(list["RemoteExpert"]):
     """Experts 0 … K − 1, and the connections to `hosts` that they share.
 
     `close`, or the end of a `with` block, ends the connections. After `hedge_s` without an answer
@@ -213,7 +213,7 @@ class Experts(list["RemoteExpert"]):
             self.start(host.listen())
 
     @property
-    def absent(self) -> dict[str, str]:
+    def unavailable_hosts(self) -> dict[str, str]:
         """The addresses of the hosts that are unavailable, each with the reason."""
         return {host.address: host.problem for host in self.hosts if host.problem}
 
@@ -278,7 +278,7 @@ class RemoteExpert:
     """Expert `number` with the weights of `digest`, served by `hosts`."""
 
     def __init__(
-        self, experts: Experts, number: int, digest: str, hosts: Sequence[ExpertHost]
+        self, experts: RemoteExperts, number: int, digest: str, hosts: Sequence[ExpertHost]
     ) -> None:
         self.number = number
         self.digest = digest

@@ -49,7 +49,7 @@ from decent.experts.remote.protocol import (
 )
 from decent.files.keys import is_key
 from decent.transport.configured import is_local
-from decent.transport.curve import Curve, new_keys, read_key_pair
+from decent.transport.curve import CurveEncryption, new_keys, read_key_pair
 from decent.transport.zeromq import ZeroMQ
 
 SLICE_S = 0.01
@@ -72,7 +72,7 @@ FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 Frames = list[Any]
 
 
-class Served(NamedTuple):
+class ServedExpert(NamedTuple):
     """An expert that the server offers: its model, weight digest and input shapes."""
 
     model: Model
@@ -85,7 +85,7 @@ class Served(NamedTuple):
     """shape of one caption, if the condition is captions"""
 
 
-class Counts:
+class ServerCounters:
     """Counts what a server has done."""
 
     requests = 0
@@ -135,11 +135,11 @@ class CaptionStore:
         while self._bytes > self._limit:
             self._bytes -= self._captions.popitem(last=False)[1].nbytes
 
-    def missing(self, digests: Sequence[str]) -> tuple[str, ...]:
+    def missing_digests(self, digests: Sequence[str]) -> tuple[str, ...]:
         """Return the `digests` that are not in the cache."""
         return tuple(digest for digest in digests if digest not in self._captions)
 
-    def table(self, digests: Sequence[str], shape: tuple[int, ...]) -> Tensor:
+    def stack_embeddings(self, digests: Sequence[str], shape: tuple[int, ...]) -> Tensor:
         """Stack the cached embeddings for `digests`, plus a last row of −1 for "no caption"."""
         for digest in digests:
             self._captions.move_to_end(digest)
@@ -152,12 +152,12 @@ class Server:
 
     def __init__(
         self,
-        experts: Mapping[int, Served],
+        experts: Mapping[int, ServedExpert],
         transport: ZeroMQ,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         self.experts = dict(experts)
-        self.counts = Counts()
+        self.counts = ServerCounters()
         self.address = transport.address
         self._transport = transport
         self._clock = clock
@@ -172,13 +172,13 @@ class Server:
         noted = str(self.counts)
         next_s = self._clock() + NOTE_EVERY_S
         while True:
-            self.round(1.0)
+            self.serve_once(1.0)
             if self._clock() >= next_s and str(self.counts) != noted:
                 noted = str(self.counts)
                 next_s = self._clock() + NOTE_EVERY_S
                 note(noted)
 
-    def round(self, wait_s: float) -> None:
+    def serve_once(self, wait_s: float) -> None:
         """Serve one client for a time slice, then read requests; if idle, wait up to `wait_s`."""
         if not self._serve_next_client():
             self._transport.poller.poll(int(1000 * (SLICE_S if self.queues else wait_s)))
@@ -249,11 +249,11 @@ class Server:
         done = 0
         try:
             if isinstance(request, Captioned):
-                if missing := self._captions.missing(request.captions):
+                if missing := self._captions.missing_digests(request.captions):
                     self._send(client, Missing(request.seq, captions=missing))
                     return
                 shape = self.experts[request.expert].caption
-                captions = self._captions.table(request.captions, shape)
+                captions = self._captions.stack_embeddings(request.captions, shape)
             while done < len(x):
                 rows = slice(done, done + self._slice_rows[request.expert])
                 own = None if condition is None else condition[rows]
@@ -314,7 +314,7 @@ class Server:
 
 
 def check_request(
-    request: Velocity, tensors: Mapping[str, Tensor], experts: Mapping[int, Served]
+    request: Velocity, tensors: Mapping[str, Tensor], experts: Mapping[int, ServedExpert]
 ) -> tuple[Tensor, Tensor, Tensor | None]:
     """Return x, t and condition of a request.
 
@@ -385,7 +385,7 @@ def check_caption(tensors: Mapping[str, Tensor], shapes: Collection[tuple[int, .
 
 def make_encryption(
     listen: str, key: Path | None = None, allow: Sequence[str] = (), insecure: bool = False
-) -> Curve | None:
+) -> CurveEncryption | None:
     """Return the encryption for the address `listen`, which admits the keys in `allow`.
 
     An empty `allow` admits every key. The result is None if nothing is encrypted. Raises
@@ -408,12 +408,12 @@ def make_encryption(
             "public key; --insecure admits everyone, without encryption",
         )
     own = read_key_pair(key) if key else new_keys()
-    return Curve(own, lambda shown: 0 if not allow or shown in allow else None)
+    return CurveEncryption(own, lambda shown: 0 if not allow or shown in allow else None)
 
 
 def load_experts(
     folder: Path, numbers: Sequence[int], device: str = "cpu", threads: int = 1
-) -> dict[int, Served]:
+) -> dict[int, ServedExpert]:
     """Load experts of the ensemble in `folder`, as velocities.
 
     Raises ModelError if one is missing or damaged, or if their samples have different shapes.
@@ -430,7 +430,7 @@ def load_experts(
         model = AsVelocity(module, record.prediction).eval()
         text = record.options.get("text")
         caption = caption_shape(text) if text else ()
-        served[number] = Served(model, record.digest, record.shape, record.classes, caption)
+        served[number] = ServedExpert(model, record.digest, record.shape, record.classes, caption)
     if len(shapes := {each.shape for each in served.values()}) > 1:
         raise ModelError(
             f"{folder} has experts for samples of different shapes, {sorted(shapes)}",
@@ -441,7 +441,7 @@ def load_experts(
 
 @contextmanager
 def open_server(
-    experts: Mapping[int, Served], listen: str, curve: Curve | None = None
+    experts: Mapping[int, ServedExpert], listen: str, curve: CurveEncryption | None = None
 ) -> Iterator[Server]:
     """Open a server at the address `listen`, and close it at the end.
 

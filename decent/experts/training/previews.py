@@ -207,7 +207,7 @@ def _draw_grid(
         guidance=1.0 if condition is None else sampling.guidance,
         shift=sampling.shift,
     )
-    return picture_grid.png(latent.decode(drawn.x))
+    return picture_grid.grid_as_png(latent.decode(drawn.x))
 
 
 def _preview_conditions(conditions: Any, seed: int) -> Tensor | None:

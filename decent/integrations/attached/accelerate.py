@@ -10,21 +10,21 @@ from weakref import WeakKeyDictionary
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.state import PartialState
 
-from decent.runtime.attached.choice import Way
-from decent.runtime.attached.hooks import around, replace_for_others
-from decent.runtime.attached.script import Script
-from decent.runtime.attached.training import Framework
+from decent.runtime.attached.choice import SplitMode
+from decent.runtime.attached.hooks import replace_for_others, wrap_attribute
+from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.attached.training import FrameworkInfo
 
 NAME = "Accelerate"
 
 
-def attach(script: Script, module: ModuleType) -> None:
+def attach(script: ScriptObserver, module: ModuleType) -> None:
     """Observe each `Accelerator` of this module."""
     hooks = _Hooks(script)
     for name in ("prepare_model", "prepare_optimizer", "accumulate", "wait_for_everyone"):
-        around(module.Accelerator, name, getattr(hooks, name))
+        wrap_attribute(module.Accelerator, name, getattr(hooks, name))
     for kind in (DataLoaderShard, DataLoaderDispatcher):
-        around(kind, "__iter__", hooks.iterate)
+        wrap_attribute(kind, "__iter__", hooks.iterate)
     for name in ("is_main_process", "is_local_main_process"):
         replace_for_others(script, PartialState, name, False)
     for name in ("on_main_process", "on_local_main_process"):
@@ -34,7 +34,7 @@ def attach(script: Script, module: ModuleType) -> None:
 class _Hooks:
     """Wrappers for methods of Accelerate. Each gets the original method as its first argument."""
 
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: ScriptObserver) -> None:
         self._script = script
         self._models = WeakKeyDictionary[Any, list[Any]]()  # by Accelerator
         self._accumulating: Any = None  # the Accelerator
@@ -47,7 +47,7 @@ class _Hooks:
     def prepare_optimizer(self, original: Any, accelerator: Any, *more: Any, **options: Any) -> Any:
         models = self._models.setdefault(accelerator, [])
         # The script may count its batches, so it gets all of them if they can be divided.
-        self._script.framework = Framework(NAME, models, prefers_batch=True)
+        self._script.framework = FrameworkInfo(NAME, models, prefers_batch=True)
         return original(accelerator, *more, **options)
 
     def accumulate(self, original: Any, accelerator: Any, *models: Any) -> Any:
@@ -65,8 +65,8 @@ class _Hooks:
         """Yield only this worker's batches of each gradient accumulation window of `loader`."""
         batches = original(loader)
         for batch in batches:
-            training = self._script.running
-            is_divided = training is not None and training.way is Way.ACCUMULATION
+            training = self._script.current_training
+            is_divided = training is not None and training.split_mode is SplitMode.ACCUMULATION
             if training is None or not is_divided or not self._trains_on(loader):
                 yield batch
                 continue

@@ -10,14 +10,14 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from decent.runtime.attached.hooks import around
-from decent.runtime.attached.script import Script
+from decent.runtime.attached.hooks import wrap_attribute
+from decent.runtime.attached.script import ScriptObserver
 
 
-def attach(script: Script, module: ModuleType) -> None:
+def attach(script: ScriptObserver, module: ModuleType) -> None:
     """Let each `TorchOptimizer` of this module make its steps through an optimizer of torch."""
     kind = module.TorchOptimizer
-    around(kind, "apply", partial(_apply, script))
+    wrap_attribute(kind, "apply", partial(_apply, script))
     rate = kind.learning_rate
     kind.learning_rate = rate.getter(
         lambda optimizer: _scaled_rate(rate.fget(optimizer), optimizer)
@@ -25,7 +25,11 @@ def attach(script: Script, module: ModuleType) -> None:
 
 
 def _apply(
-    script: Script, original: Callable[..., None], optimizer: Any, grads: Any, variables: Any = None
+    script: ScriptObserver,
+    original: Callable[..., None],
+    optimizer: Any,
+    grads: Any,
+    variables: Any = None,
 ) -> None:
     if not script.is_observed or not variables:
         return original(optimizer, grads, variables)
@@ -43,7 +47,7 @@ def _apply(
 
 
 @cache
-def _observe_models(script: Script) -> None:
+def _observe_models(script: ScriptObserver) -> None:
     """Tell `script` when a model is tested or saved. Keras has been imported completely by now."""
 
     def look(saves: bool, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -51,7 +55,7 @@ def _observe_models(script: Script) -> None:
         return original(*arguments, **options)
 
     for name in ("evaluate", "save", "save_weights"):
-        around(sys.modules["keras"].Model, name, partial(look, name != "evaluate"))
+        wrap_attribute(sys.modules["keras"].Model, name, partial(look, name != "evaluate"))
 
 
 def _scaled_rate(rate: Any, optimizer: Any) -> Any:

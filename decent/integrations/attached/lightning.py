@@ -11,38 +11,38 @@ from typing import Any
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from decent.integrations import lightning_callbacks as callbacks
-from decent.runtime.attached.hooks import around, replace_for_others, replaced
+from decent.runtime.attached.hooks import patched_method, replace_for_others, wrap_attribute
 from decent.runtime.attached.main_process import is_main
-from decent.runtime.attached.script import Script
-from decent.runtime.attached.training import Framework
+from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.attached.training import FrameworkInfo
 
 ONE_PROCESS = {"strategy": "auto", "devices": 1, "num_nodes": 1, "sync_batchnorm": False}
 """arguments with which Lightning starts no further processes"""
 NOT_MAIN = {"is_global_zero": False, "global_rank": 1, "local_rank": 1}
 
 
-def attach(script: Script, module: ModuleType) -> None:
+def attach(script: ScriptObserver, module: ModuleType) -> None:
     """Observe each `Trainer`, `Tuner` or `Fabric` of this module."""
     if module.__name__.endswith(".tuning"):
         for name in ("lr_find", "scale_batch_size"):
-            around(module.Tuner, name, partial(_tune, script))
+            wrap_attribute(module.Tuner, name, partial(_tune, script))
         return
     is_fabric = module.__name__.endswith(".fabric")
     kind = module.Fabric if is_fabric else module.Trainer
-    around(kind, "__init__", partial(_init_single_process, script))
+    wrap_attribute(kind, "__init__", partial(_init_single_process, script))
     for name, value in NOT_MAIN.items():
         replace_for_others(script, kind, name, value)
     if not is_main():
         rank_zero_only.rank = 1  # type: ignore[attr-defined]
     if is_fabric:
-        around(kind, "barrier", lambda *_, **__: script.wait_for_main("barrier"))
+        wrap_attribute(kind, "barrier", lambda *_, **__: script.wait_for_main("barrier"))
     else:
         package = import_module(module.__name__.removesuffix(".trainer.trainer"))
-        around(kind, "fit", partial(_fit, script, package))
+        wrap_attribute(kind, "fit", partial(_fit, script, package))
 
 
 def _init_single_process(
-    script: Script, original: Callable[..., None], *arguments: Any, **options: Any
+    script: ScriptObserver, original: Callable[..., None], *arguments: Any, **options: Any
 ) -> None:
     """Create a Trainer or a Fabric for a single process."""
     if not script.is_observed:
@@ -65,13 +65,15 @@ def _is_one_device(value: Any) -> bool:
     return isinstance(value, list | tuple) and len(value) == 1
 
 
-def _tune(script: Script, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    with script.unobserved():
+def _tune(
+    script: ScriptObserver, original: Callable[..., Any], *arguments: Any, **options: Any
+) -> Any:
+    with script.ignoring_steps():
         return original(*arguments, **options)
 
 
 def _fit(
-    script: Script,
+    script: ScriptObserver,
     package: ModuleType,
     original: Callable[..., None],
     trainer: Any,
@@ -79,20 +81,20 @@ def _fit(
     **options: Any,
 ) -> None:
     trainer.callbacks = [each for each in trainer.callbacks if not isinstance(each, _StepCallback)]
-    has_gossip = any(isinstance(each, callbacks.Evaluations) for each in trainer.callbacks)
+    has_gossip = any(isinstance(each, callbacks.EvaluationRecorder) for each in trainer.callbacks)
     script.turns.wait_until_prepared()  # only the main process calls `prepare_data`
     if has_gossip or not script.is_observed:
         return original(trainer, *arguments, **options)
     steps = type("Gossip", (_StepCallback, package.Callback), {})(script)
     trainer.callbacks.append(steps)
-    with replaced(trainer.strategy, "training_step", steps.train_on):
+    with patched_method(trainer.strategy, "training_step", steps.train_on):
         original(trainer, *arguments, **options)
 
 
-class _StepCallback(callbacks.Evaluations):
+class _StepCallback(callbacks.EvaluationRecorder):
     """Lightning callback methods that track the training, and skip other workers' batches."""
 
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: ScriptObserver) -> None:
         self._script = script
         self._is_own = True  # the present batch
         self._output: Any = None  # of the latest batch that was
@@ -102,17 +104,17 @@ class _StepCallback(callbacks.Evaluations):
         return type(self).__bases__[1], ()
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
-        framework = Framework("the Trainer of Lightning", [module], prefers_batch=True)
+        framework = FrameworkInfo("the Trainer of Lightning", [module], prefers_batch=True)
         if module.automatic_optimization:
             steps = trainer.estimated_stepping_batches
             framework.planned = int(steps) if 0 < steps < float("inf") else None
             framework.first_step = trainer.global_step
             framework.accumulated = trainer.accumulate_grad_batches
             framework.can_skip = getattr(trainer.precision_plugin, "scaler", None) is None
-        self._script.expect(framework)
+        self._script.expect_new_training(framework)
 
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, number: int) -> None:
-        training = self._script.running
+        training = self._script.current_training
         if training is None or not module.automatic_optimization:
             return
         size = trainer.accumulate_grad_batches
@@ -134,7 +136,7 @@ class _StepCallback(callbacks.Evaluations):
         return None if self._output is None else self._output.detach().requires_grad_()
 
     def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
-        training = self._script.running
+        training = self._script.current_training
         if training is None:
             return
         self.gossip = training.gossip
@@ -149,4 +151,4 @@ class _StepCallback(callbacks.Evaluations):
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         if not callbacks.averages_weights(trainer):  # else the model is their result by now
-            self._script.expect(Framework())
+            self._script.expect_new_training(FrameworkInfo())

@@ -13,17 +13,17 @@ from typing import Any
 
 import torch
 
-from decent.runtime.attached.hooks import around
-from decent.runtime.attached.script import Script
+from decent.runtime.attached.hooks import wrap_attribute
+from decent.runtime.attached.script import ScriptObserver
 
 
-def attach(script: Script, module: ModuleType) -> None:
+def attach(script: ScriptObserver, module: ModuleType) -> None:
     """Observe each `DPOptimizer` of this module."""
-    around(module.DPOptimizer, "__init__", partial(_init_private_optimizer, script))
+    wrap_attribute(module.DPOptimizer, "__init__", partial(_init_private_optimizer, script))
 
 
 def _init_private_optimizer(
-    script: Script, original: Callable[..., None], *arguments: Any, **options: Any
+    script: ScriptObserver, original: Callable[..., None], *arguments: Any, **options: Any
 ) -> None:
     original(*arguments, **options)
     script.has_privacy = True

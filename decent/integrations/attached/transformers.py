@@ -13,24 +13,24 @@ import torch
 from transformers.trainer_utils import get_last_checkpoint
 
 from decent.integrations import transformers as callbacks
-from decent.runtime.attached.hooks import around, replace_for_others, replaced
+from decent.runtime.attached.hooks import patched_method, replace_for_others, wrap_attribute
 from decent.runtime.attached.main_process import is_main
-from decent.runtime.attached.script import Script
-from decent.runtime.attached.training import Framework
+from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.attached.training import FrameworkInfo
 from decent.runtime.world import here
 
 
-def attach(script: Script, module: ModuleType) -> None:
+def attach(script: ScriptObserver, module: ModuleType) -> None:
     """Observe each `Trainer` of this module."""
-    around(module.Trainer, "train", partial(_train, script))
-    around(module.Trainer, "save_model", partial(_save_model, script))
+    wrap_attribute(module.Trainer, "train", partial(_train, script))
+    wrap_attribute(module.Trainer, "save_model", partial(_save_model, script))
     for name in ("is_world_process_zero", "is_local_process_zero"):
         replace_for_others(script, module.Trainer, name, False)
     replace_for_others(script, module.TrainingArguments, "should_save", False)
 
 
 def _train(
-    script: Script,
+    script: ScriptObserver,
     original: Callable[..., Any],
     trainer: Any,
     resume_from_checkpoint: Any = None,
@@ -47,13 +47,13 @@ def _train(
         trainer.args.save_strategy = type(trainer.args.save_strategy)("no")
     checkpoint = _local_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
     with (
-        replaced(trainer, "get_batch_samples", steps.get_batches),
-        replaced(trainer, "training_step", steps.train_on),
+        patched_method(trainer, "get_batch_samples", steps.get_batches),
+        patched_method(trainer, "training_step", steps.train_on),
     ):
         try:
             return original(trainer, checkpoint, *arguments, **options)
         finally:
-            script.framework = Framework()
+            script.framework = FrameworkInfo()
 
 
 def _local_checkpoint(checkpoint: Any, folder: str) -> Any:
@@ -70,7 +70,9 @@ def _local_checkpoint(checkpoint: Any, folder: str) -> Any:
     return checkpoint if exists else None
 
 
-def _save_model(script: Script, original: Callable[..., Any], *given: Any, **options: Any) -> Any:
+def _save_model(
+    script: ScriptObserver, original: Callable[..., Any], *given: Any, **options: Any
+) -> Any:
     """Call `Trainer.save_model`, then wait until the main process has written the files."""
     result = original(*given, **options)
     if script.is_observed and True not in options.values():  # a flag marks a checkpoint
@@ -78,26 +80,26 @@ def _save_model(script: Script, original: Callable[..., Any], *given: Any, **opt
     return result
 
 
-class _StepCallback(callbacks.Evaluations):
+class _StepCallback(callbacks.EvaluationRecorder):
     """A Trainer callback that tracks the training, and skips other workers' batches."""
 
-    def __init__(self, script: Script, trainer: Any) -> None:
+    def __init__(self, script: ScriptObserver, trainer: Any) -> None:
         self._script = script
         self._trainer = trainer
         self._count = 1  # batches in this step
         self._number = 0  # of the next one
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        framework = Framework(
+        framework = FrameworkInfo(
             name=type(self._trainer).__name__,
             models=[given["model"]],
             planned=state.max_steps,
             first_step=state.global_step,
             accumulated=args.gradient_accumulation_steps,
             can_skip=self._trainer.accelerator.scaler is None,  # which needs gradients
-            kept={"trainer": callbacks.Progress(state)},
+            kept={"trainer": callbacks.SavedTrainerState(state)},
         )
-        self._script.expect(framework)
+        self._script.expect_new_training(framework)
 
     def get_batches(self, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         batches, items = original(*arguments, **options)
@@ -106,7 +108,7 @@ class _StepCallback(callbacks.Evaluations):
         return batches, items
 
     def train_on(self, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        training = self._script.running
+        training = self._script.current_training
         number = self._number
         self._number += 1
         if training is None:
@@ -122,7 +124,7 @@ class _StepCallback(callbacks.Evaluations):
         return next((float(each["loss"]) for each in lines if "loss" in each), 0.0)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        training = self._script.running
+        training = self._script.current_training
         if training is None:
             return
         self.gossip = training.gossip
@@ -138,7 +140,7 @@ class _StepCallback(callbacks.Evaluations):
         self._leave_out_repeated_work(control)
 
     def _leave_out_repeated_work(self, control: Any) -> None:
-        training = self._script.running
+        training = self._script.current_training
         if training is not None and training.is_replaying:
             control.should_log = False
             control.should_evaluate = False
@@ -157,4 +159,4 @@ class _StepCallback(callbacks.Evaluations):
                 state.best_model_checkpoint = saved["best_model_checkpoint"]
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._script.expect(Framework())
+        self._script.expect_new_training(FrameworkInfo())

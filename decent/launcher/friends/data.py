@@ -34,7 +34,7 @@ NOT_ON_WINDOWS = re.compile(
 )
 
 
-class File(msgspec.Struct, frozen=True, array_like=True):
+class DataFile(msgspec.Struct, frozen=True, array_like=True):
     """A data file to transfer. `name` is its path on the receiving machine."""
 
     name: str
@@ -42,7 +42,7 @@ class File(msgspec.Struct, frozen=True, array_like=True):
     changed_s: Annotated[int, msgspec.Meta(ge=0, le=2**33)]
 
 
-class Shipment(msgspec.Struct, frozen=True):
+class SentPath(msgspec.Struct, frozen=True):
     """A file or folder that is given with `--send`, and its number of `files` and `size` in bytes.
 
     `name` is its path on other machines. `option` is the script's option that has it as its value,
@@ -56,22 +56,22 @@ class Shipment(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         count = f"{self.files:,} files, " if self.files > 1 else ""
-        return f"{text_files.printable(self.name)} ({count}{format_size(self.size)})"
+        return f"{text_files.make_printable(self.name)} ({count}{format_size(self.size)})"
 
-    def has(self, name: str) -> bool:
+    def contains(self, name: str) -> bool:
         """Return whether the path `name` is the file that is sent, or inside the sent folder."""
         return name == self.name or name.startswith(f"{self.name}/")
 
 
-class Outgoing:
+class OutgoingFiles:
     """The data files that `--send` offers to other machines: those below `paths`.
 
     Raises ConfigError if a path cannot be sent, or a file has a secret.
     """
 
     def __init__(self, paths: Iterable[Path], arguments: Sequence[str] = ()) -> None:
-        self.shipments: list[Shipment] = []
-        self.files: list[File] = []
+        self.shipments: list[SentPath] = []
+        self.files: list[DataFile] = []
         self.sources: list[str] = []
         """where each of the files is on this machine"""
         self.code: list[Path] = []
@@ -81,7 +81,7 @@ class Outgoing:
         self._names: dict[Path, str] = {}
         roots = sorted({Path(os.path.abspath(each)) for each in paths})
         for root in roots:
-            if self.name_of(root) is None:
+            if self.path_at_receiver(root) is None:
                 self._add_path(root, arguments)
         self.listing = msgspec.msgpack.encode(self.files)
 
@@ -90,7 +90,7 @@ class Outgoing:
         """The digest of the list of files, or an empty text if no files are sent."""
         return digest_of_listing(self.listing) if self.files else ""
 
-    def name_of(self, path: str | Path) -> str | None:
+    def path_at_receiver(self, path: str | Path) -> str | None:
         """Return the path that a sent file or folder has on receiving machines; None if unsent."""
         absolute = Path(os.path.abspath(path))
         for root, name in self._names.items():
@@ -116,7 +116,7 @@ class Outgoing:
             if source.suffix == ".py" and source.resolve().is_relative_to(Path.cwd()):
                 self.code.append(source)
             elif source.suffix.lower() in CODE:
-                self.left_out.append(str(self.name_of(source)))
+                self.left_out.append(str(self.path_at_receiver(source)))
             else:
                 self._add_file(source)
         added = self.files[first:]
@@ -125,27 +125,27 @@ class Outgoing:
         if not added:
             raise ConfigError(f"--send {shown} has no file to send", remedy="check the path")
         values = option_values(arguments)
-        option = next((key for key, value in values if self.name_of(value) == name), "")
-        self.shipments.append(Shipment(name, len(added), sum(each.size for each in added), option))
+        option = next((key for key, value in values if self.path_at_receiver(value) == name), "")
+        self.shipments.append(SentPath(name, len(added), sum(each.size for each in added), option))
 
     def _walk(self, path: Path, root: Path) -> Iterator[Path]:
         if path.is_file():
             yield path
             return
         if not path.is_dir():
-            self.left_out.append(str(self.name_of(path)))
+            self.left_out.append(str(self.path_at_receiver(path)))
             return
         for each in sorted(path.iterdir()):
             is_bad_link = each.is_symlink() and not (
                 each.is_file() and each.resolve().is_relative_to(root)
             )
             if is_bad_link or is_hidden(each.name) or each.name in KEYS_OF_RUNS:
-                self.left_out.append(str(self.name_of(each)))
+                self.left_out.append(str(self.path_at_receiver(each)))
             else:
                 yield from self._walk(each, root)
 
     def _add_file(self, source: Path) -> None:
-        name = str(self.name_of(source))
+        name = str(self.path_at_receiver(source))
         if not is_valid_name(name):
             raise ConfigError(f"the file name {name!r} cannot be sent", remedy="rename the file")
         status = source.stat()
@@ -154,10 +154,10 @@ class Outgoing:
         if content and (b"\0" not in content or content[:2] in (b"\xff\xfe", b"\xfe\xff")):
             text = text_files.decode(content) if b"\0" in content else content.decode("latin-1")
             if source.name.endswith(CHECKED_BY_NAMES):
-                check_no_secret(source, text, credentials.find(text))
+                check_no_secret(source, text, credentials.find_secrets(text))
             else:
-                check_no_secret(source, text, credentials.find_by_form(text))
-        self.files.append(File(name, status.st_size, min(max(0, int(status.st_mtime)), 2**33)))
+                check_no_secret(source, text, credentials.find_tokens_by_pattern(text))
+        self.files.append(DataFile(name, status.st_size, min(max(0, int(status.st_mtime)), 2**33)))
         self.sources.append(str(source))
 
 
@@ -197,7 +197,7 @@ def check_names(names: Iterable[str], on_windows: bool = WINDOWS, has_cases: boo
         folders |= parents
 
 
-def path_in(folder: Path, name: str) -> Path:
+def received_file_path(folder: Path, name: str) -> Path:
     """Return the path of a received file in `folder`. Raises DamagedFile if it has a symlink."""
     path = folder
     for part in name.split("/"):

@@ -19,14 +19,14 @@ from decent.errors import ConfigError, DamagedFile, RuntimeFault
 from decent.files.digests import digest_of
 from decent.files.writing import write_atomic
 from decent.launcher.friends import data
-from decent.launcher.friends.data import File, Shipment, format_size
-from decent.launcher.friends.invitation import Code
+from decent.launcher.friends.data import DataFile, SentPath, format_size
+from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.friends.upload import (
     CHANGED,
     DIGEST_BYTES,
     SILENT_S,
-    Wanted,
-    pieces_of,
+    FileRequest,
+    read_in_pieces,
     relay_name,
 )
 from decent.launcher.servers import Place
@@ -48,7 +48,7 @@ LISTED_BYTES = 5000
 """the largest size of one entry in the file list"""
 
 
-class Download:
+class DataDownload:
     """Downloads the data files that the inviting machine offers into `folder`.
 
     `digest` identifies the file list. Files with a name in `sources` are skipped. The list and
@@ -57,7 +57,7 @@ class Download:
 
     def __init__(
         self,
-        shipments: Sequence[Shipment],
+        shipments: Sequence[SentPath],
         digest: str,
         folder: Path,
         state: Path,
@@ -72,7 +72,7 @@ class Download:
         self._sources = sources
         self._listing = state / "files.msgpack"
         self._incomplete = state / "incomplete"
-        self._left: deque[tuple[int, File]] | None = None  # with their places in the list
+        self._left: deque[tuple[int, DataFile]] | None = None  # with their places in the list
         self._done = 0  # bytes of complete files
         self._tell: Callable[[str], None] = lambda text: None
         self._began_s = 0.0
@@ -92,7 +92,9 @@ class Download:
                 remedy="make room, or run this command in a folder on another disk",
             )
 
-    def run(self, code: Code, relays: Sequence[Place], tell: Callable[[str], None]) -> None:
+    def run(
+        self, code: InvitationCode, relays: Sequence[Place], tell: Callable[[str], None]
+    ) -> None:
         """Download the missing files through one of the `relays`; `tell` shows the progress.
 
         Raises DamagedFile for an invalid list, RuntimeFault if the data cannot be had, and OSError
@@ -129,11 +131,12 @@ class Download:
 
     def _load_file_list(self, listing: bytes) -> None:
         with DamagedFile.about("the list of this run's data"):
-            files = msgspec.msgpack.decode(listing, type=list[File])
+            files = msgspec.msgpack.decode(listing, type=list[DataFile])
         wanted = [
             (index, file)
             for index, file in enumerate(files)
-            if file.name not in self._sources and any(s.has(file.name) for s in self._shipments)
+            if file.name not in self._sources
+            and any(s.contains(file.name) for s in self._shipments)
         ]
         data.check_names([*self._sources, *(file.name for _, file in wanted)])
         if any(file.name.lower().endswith(data.CODE) for _, file in wanted):
@@ -151,15 +154,15 @@ class Download:
     def _remove_obsolete_files(self, names: Collection[str]) -> None:
         """Delete the previously downloaded files that are not in `names`."""
         with suppress(OSError, msgspec.DecodeError):
-            for file in msgspec.msgpack.decode(self._listing.read_bytes(), type=list[File]):
+            for file in msgspec.msgpack.decode(self._listing.read_bytes(), type=list[DataFile]):
                 is_gone = file.name not in names and file.name not in self._sources
                 if is_gone and data.is_valid_name(file.name):
                     with suppress(OSError, DamagedFile):
-                        data.path_in(self._folder, file.name).unlink()
+                        data.received_file_path(self._folder, file.name).unlink()
 
-    def _is_downloaded(self, file: File) -> bool:
+    def _is_downloaded(self, file: DataFile) -> bool:
         """Return whether a file was received, and has not changed at either end."""
-        path = data.path_in(self._folder, file.name)
+        path = data.received_file_path(self._folder, file.name)
         if not path.is_file():
             return False
         status = path.stat()
@@ -191,19 +194,21 @@ class Download:
     def _max_listing_bytes(self) -> int:
         return max(1 << 28, LISTED_BYTES * sum(each.files for each in self._shipments))
 
-    def _next_batch_of_files(self) -> Iterator[tuple[int, File]]:
+    def _next_batch_of_files(self) -> Iterator[tuple[int, DataFile]]:
         return islice(self._left or (), BATCH)
 
-    def _incomplete_path(self, file: File) -> Path:
+    def _incomplete_path(self, file: DataFile) -> Path:
         return self._incomplete / hashlib.sha256(file.name.encode()).hexdigest()[:32]
 
-    def _file_to_resume_from(self, file: File) -> Path | None:
+    def _file_to_resume_from(self, file: DataFile) -> Path | None:
         """Return a local file to resume the download from: a partial download, an earlier version,
         or the user's own copy in the current folder."""
         places = self._incomplete_path(file), self._folder / file.name, Path(file.name)
         return next(filter(os.path.isfile, places), None)
 
-    def _receive_file(self, session: _DownloadSession, file: File, beginning: Path | None) -> None:
+    def _receive_file(
+        self, session: _DownloadSession, file: DataFile, beginning: Path | None
+    ) -> None:
         start = session.read_number()
         if start == CHANGED:
             raise RuntimeFault(
@@ -228,12 +233,12 @@ class Download:
                     self._show_progress(out.tell())
                     yield piece
 
-            digest = digest_of(chain(pieces_of(out, start), write_and_yield_chunks()))
+            digest = digest_of(chain(read_in_pieces(out, start), write_and_yield_chunks()))
             out.truncate(file.size)
         if digest != b"".join(session.pieces(DIGEST_BYTES)):
             incomplete.unlink()
             raise RuntimeFault(f"{file.name!r} has arrived damaged. Repeat this command")
-        path = data.path_in(self._folder, file.name)
+        path = data.received_file_path(self._folder, file.name)
         path.parent.mkdir(parents=True, exist_ok=True)
         os.utime(incomplete, (file.changed_s, file.changed_s))
         replace(incomplete, path)
@@ -251,12 +256,12 @@ class Download:
         self._tell(text)
 
 
-def _file_request(index: int, file: File, beginning: Path | None) -> Wanted:
+def _file_request(index: int, file: DataFile, beginning: Path | None) -> FileRequest:
     if beginning is None:
-        return Wanted(index)
+        return FileRequest(index)
     known = min(file.size, beginning.stat().st_size)
     with beginning.open("rb") as opened:
-        return Wanted(index, known, digest_of(pieces_of(opened, known)))
+        return FileRequest(index, known, digest_of(read_in_pieces(opened, known)))
 
 
 class _ConnectionLost(Exception):
@@ -268,13 +273,13 @@ class _DownloadSession:
 
     def __init__(self, connection: socket.socket, token: str) -> None:
         try:
-            self._records = bulk.Records(connection, token)
+            self._records = bulk.EncryptedRecordSocket(connection, token)
         except OSError:
             raise _ConnectionLost from None
         connection.settimeout(SILENT_S)
         self._reader = bulk.Reader(self._records)
 
-    def ask(self, request: list[Wanted]) -> None:
+    def ask(self, request: list[FileRequest]) -> None:
         try:
             self._records.send(msgspec.msgpack.encode(request))
         except OSError:

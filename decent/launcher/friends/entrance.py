@@ -17,7 +17,7 @@ from decent.transport.configured import announced_port
 from decent.transport.local_network import NO_DISCOVERY, discovery_is_allowed
 from decent.transport.port_mapping import PortMapping, address_of_router, map_port
 from decent.transport.rendezvous_server import RendezvousServer
-from decent.transport.routers import NO_ADDRESS, Declined, NoAnswer
+from decent.transport.routers import NO_ADDRESS, ForwardingDeclined, NoAnswer
 
 PORT = 29_400
 """the first port that is tried for the rendezvous server"""
@@ -98,7 +98,7 @@ def free_port(preferred: int | None = None) -> int:
     )
 
 
-class Entrance:
+class ReachableRendezvous:
     """This machine's rendezvous server and port forwarding. It listens on `port` if that is free.
 
     `announced` is the setting runtime.announce. With `maps_port`, the router is asked to forward
@@ -138,7 +138,7 @@ class Entrance:
             return ask(gateway, own)
         except NoAnswer:
             self._why_unmapped = f"your router ({gateway}) answers neither UPnP nor NAT-PMP"
-        except Declined as error:
+        except ForwardingDeclined as error:
             self._why_unmapped = f"your router ({gateway}) declines to forward a port ({error})"
             self._is_behind_provider = str(error) == NO_ADDRESS
         return None

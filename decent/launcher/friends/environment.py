@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from decent.errors import RuntimeFault
-from decent.launcher.friends.requirements import Library, Requirements, is_pin
+from decent.launcher.friends.requirements import RequiredLibrary, Requirements, is_version_pin
 from decent.launcher.worker_process import last_line
 from decent.runtime.shared.project import SITE_FOLDERS
 from decent.system import WINDOWS
@@ -26,13 +26,13 @@ BUILT_FOR_TORCH = ("torchvision", "torchaudio", "torchcodec", "torchao", "xforme
 """Their version has to fit this machine's torch, so pip chooses it."""
 
 
-class Environment:
+class VirtualEnvironment:
     """A virtual environment for the libraries that this machine lacks. It may not exist yet."""
 
     def __init__(self, requirements: Requirements) -> None:
         self._wanted = requirements.missing_from_index()
         self._others = requirements.other_versions()
-        self._versions = [each for each in requirements.versions if is_pin(each)]
+        self._versions = [each for each in requirements.versions if is_version_pin(each)]
         identity = sys.executable, self.pins, [each.pin for each in self._others], self._versions
         digest = hashlib.sha256(repr(identity).encode()).hexdigest()
         self.folder = (ENVIRONMENTS / digest[:12]).resolve()
@@ -83,7 +83,10 @@ class Environment:
         (own / "decent.pth").write_text("".join(lines), "ascii")
 
     def _install(
-        self, libraries: Sequence[Library], versions: Sequence[str], tell: Callable[[str], None]
+        self,
+        libraries: Sequence[RequiredLibrary],
+        versions: Sequence[str],
+        tell: Callable[[str], None],
     ) -> bool:
         """Install `libraries` with pip, constrained to `versions`; return whether it succeeded."""
         kept = [each for each in versions if not each.startswith((*BUILT_FOR_TORCH, "torch=="))]

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from decent.config import Config
 from decent.errors import InputError
-from decent.files.machines import Member, read_machines
+from decent.files.machines import MembershipRecord, read_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json
-from decent.launcher.agreement import Terms
-from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.agreement import LaunchSettings
+from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.resume import config_changes, read_unfinished_run
 from decent.system.files import belongs_to_user
 
@@ -40,19 +40,19 @@ def invited_folders(also: Path | None = None) -> list[Path]:
     return sorted(own, key=lambda each: each.stat().st_mtime, reverse=True)
 
 
-def read_code(folder: Path) -> Code | None:
+def read_invitation_code(folder: Path) -> InvitationCode | None:
     """Return the invitation code stored in a run folder; None if it is missing or invalid."""
     with suppress(OSError, ValueError, InputError):
-        return Code.parse(RunFolder(folder).invitation.read_text("utf-8"))
+        return InvitationCode.parse(RunFolder(folder).invitation.read_text("utf-8"))
     return None
 
 
-def own_machine(folder: Path) -> Member | None:
+def own_machine(folder: Path) -> MembershipRecord | None:
     """Return this machine's membership record from a run folder, or None."""
     return next((each for each in read_machines(folder) if each.here), None)
 
 
-def has_invited(folder: Path) -> bool:
+def is_inviter(folder: Path) -> bool:
     """Return whether this machine started the run in `folder`, as opposed to joining it."""
     own = own_machine(folder)
     return RunFolder(folder).worker(0).log.exists() if own is None else 0 in own.workers
@@ -62,17 +62,17 @@ def folders_of_friend(run: str, also: Path | None = None) -> list[Path]:
     """Return the folders in which this machine joined the `run`, the furthest trained first."""
     steps = {}
     for folder in invited_folders(also):
-        code = read_code(folder)
+        code = read_invitation_code(folder)
         own = own_machine(folder)
-        if code is not None and code.run == run and not has_invited(folder):
+        if code is not None and code.run == run and not is_inviter(folder):
             steps[folder] = own.step if own else 0
     return sorted(steps, key=lambda folder: -steps[folder])
 
 
-def latest_joined_run(also: Path | None = None) -> Code | None:
+def latest_joined_run(also: Path | None = None) -> InvitationCode | None:
     """Return the invitation code of the run last joined here; None if that run has ended."""
-    folder = next((each for each in invited_folders(also) if not has_invited(each)), None)
-    return None if folder is None or _has_run_ended(folder) else read_code(folder)
+    folder = next((each for each in invited_folders(also) if not is_inviter(each)), None)
+    return None if folder is None or _has_run_ended(folder) else read_invitation_code(folder)
 
 
 def _has_run_ended(folder: Path) -> bool:
@@ -86,7 +86,7 @@ def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
     """
     for folder in invited_folders():
         with suppress(OSError, InputError):
-            if not has_invited(folder) or _has_run_ended(folder):
+            if not is_inviter(folder) or _has_run_ended(folder):
                 continue
             if not RunFolder(folder).identity.is_file():
                 continue  # it was interrupted before it began
@@ -96,26 +96,28 @@ def unfinished_runs(config: Config) -> Iterator[tuple[Path, list[str]]]:
                 yield folder, changes
 
 
-def latest_of_line(code: Code, also: Path | None = None) -> Code:
+def latest_run_of_invitation(code: InvitationCode, also: Path | None = None) -> InvitationCode:
     """Return `code`, updated to the newest run that a local folder has for this invitation.
 
     An invitation stays valid when a new run replaces the old one (see `successors`).
     """
-    for known in filter(None, map(read_code, invited_folders(also))):
+    for known in filter(None, map(read_invitation_code, invited_folders(also))):
         if (known.first_name, known.token) == (code.first_name, code.token):
             return replace(code, name=known.name)
     return code
 
 
-def read_offer(folder: Path) -> Offer:
+def read_offer(folder: Path) -> OfferedRun:
     """Read the run's stored source files and requirements. Raises OSError and DamagedFile."""
-    offer: Offer = read_json(RunFolder(folder).offer, Offer)
+    offer: OfferedRun = read_json(RunFolder(folder).offer, OfferedRun)
     return offer
 
 
-def read_terms(folder: Path, own: Member) -> Terms:
+def read_terms(folder: Path, own: MembershipRecord) -> LaunchSettings:
     """Read the settings that this machine ran with. Raises OSError and DamagedFile."""
-    terms: Terms = read_json(RunFolder(folder).worker(min(own.workers, default=0)).terms, Terms)
+    terms: LaunchSettings = read_json(
+        RunFolder(folder).worker(min(own.workers, default=0)).terms, LaunchSettings
+    )
     return terms
 
 

@@ -1,8 +1,8 @@
 """Invitations: what a person pastes to join a run, and what the run then sends.
 
-`Code` is the text in `decent join CODE`. It says where the run is, and contains its token. With it
-a machine can ask the run's rendezvous server for the settings (see `agreement`) and for the source
-files (see `project`), which every machine of the run publishes there.
+`InvitationCode` is the text in `decent join CODE`. It says where the run is, and contains its
+token. With it a machine can ask the run's rendezvous server for the settings (see `agreement`) and
+for the source files (see `project`), which every machine of the run publishes there.
 """
 
 from __future__ import annotations
@@ -25,10 +25,22 @@ from decent.config import NAMED, Config
 from decent.errors import ConfigError, DamagedFile
 from decent.files.writing import write_atomic
 from decent.inputs import credentials, trust
-from decent.inputs.script import KINDS, find_command, is_command, option_values, with_values
-from decent.launcher.agreement import INHERITED, Terms, must_agree
-from decent.launcher.friends.data import Outgoing, Shipment, check_names, is_valid_name, path_in
-from decent.launcher.friends.project import MAX_BYTES, START_EACH, Project, settings_files
+from decent.inputs.script import (
+    KINDS,
+    find_command,
+    is_installed_command,
+    option_values,
+    replace_argument_values,
+)
+from decent.launcher.agreement import INHERITED, LaunchSettings, must_agree
+from decent.launcher.friends.data import (
+    OutgoingFiles,
+    SentPath,
+    check_names,
+    is_valid_name,
+    received_file_path,
+)
+from decent.launcher.friends.project import MAX_BYTES, START_EACH, ProjectFiles, settings_files
 from decent.launcher.friends.requirements import Requirements
 from decent.runtime.shared.project import find_references
 
@@ -45,7 +57,7 @@ NAMES = (*PATHS, "script.module", "script.command", *(f"{table}.name" for table 
 FOR_TRAINING = {"torch", "transformers", "accelerate", "lightning", "pytorch-lightning"}
 
 
-class Code(msgspec.Struct, frozen=True, array_like=True):
+class InvitationCode(msgspec.Struct, frozen=True, array_like=True):
     """An invitation code: the rendezvous addresses, name and secret token of a run.
 
     The addresses are HOST:PORT, in the order in which they are tried.
@@ -75,7 +87,7 @@ class Code(msgspec.Struct, frozen=True, array_like=True):
         return digits
 
     @classmethod
-    def parse(cls, text: str) -> Code:
+    def parse(cls, text: str) -> InvitationCode:
         """Decode an invitation code. Raises ConfigError if it is damaged."""
         number = 0
         for character in text.strip():
@@ -108,7 +120,7 @@ def _incomplete_invitation_error() -> ConfigError:
 # what the run sends
 
 
-class Offer(msgspec.Struct, frozen=True):
+class OfferedRun(msgspec.Struct, frozen=True):
     """The source files and run options that the inviting machine sends to joining machines."""
 
     files: dict[str, bytes] = {}
@@ -128,7 +140,7 @@ class Offer(msgspec.Struct, frozen=True):
     """arguments of the script that name files, such as {"./sft.yaml": "sft.yaml"}"""
     import_path: list[str] = []
     """further folders of the project from which the script imports, such as src"""
-    data: list[Shipment] = []
+    data: list[SentPath] = []
     data_digest: str = ""
     """the digest of the list of data files"""
     data_of_task: dict[str, str] = {}
@@ -138,10 +150,10 @@ class Offer(msgspec.Struct, frozen=True):
     def of(
         cls,
         config: Config,
-        data: Outgoing | None = None,
+        data: OutgoingFiles | None = None,
         opened: Iterable[str] = (),
-        terms: Offer | None = None,
-    ) -> Offer:
+        terms: OfferedRun | None = None,
+    ) -> OfferedRun:
         """Collect the source files and requirements that joining machines need to run `config`.
 
         `opened` are the files that the script has opened. Run options are copied from `terms`.
@@ -153,7 +165,7 @@ class Offer(msgspec.Struct, frozen=True):
                 remedy=f"remove the keys, or {START_EACH}",
             )
         _check_no_secret_settings(config)
-        project = Project(config)
+        project = ProjectFiles(config)
         names = _add_named_files(config, project)
         words = config.script.arguments
         arguments = {path: project.add(Path(path)) for path in settings_files(words)}
@@ -170,19 +182,20 @@ class Offer(msgspec.Struct, frozen=True):
         )
         return offer._with_data_files(data, words) if data and data.files else offer
 
-    def _with_data_files(self, data: Outgoing, words: Sequence[str]) -> Offer:
+    def _with_data_files(self, data: OutgoingFiles, words: Sequence[str]) -> OfferedRun:
         """Return this offer plus the files of `--send`; `words` are the script's arguments."""
         arguments = dict(self.arguments)
         for _, value in option_values(words):
-            name = data.name_of(value) if os.path.exists(value) else None
+            name = data.path_at_receiver(value) if os.path.exists(value) else None
             if name is not None and name != Path(value).as_posix():
                 arguments.setdefault(value, name)
         needs = self.requirements
-        of_task = {key: data.name_of(value) for key, value in needs.settings.items()}
+        of_task = {key: data.path_at_receiver(value) for key, value in needs.settings.items()}
         lacking = [
             each
             for each in needs.data
-            if each.path not in arguments and data.name_of(each.path) != Path(each.path).as_posix()
+            if each.path not in arguments
+            and data.path_at_receiver(each.path) != Path(each.path).as_posix()
         ]
         settings = {key: value for key, value in needs.settings.items() if not of_task[key]}
         return replace(
@@ -199,7 +212,7 @@ class Offer(msgspec.Struct, frozen=True):
         return base64.b64encode(zlib.compress(msgspec.msgpack.encode(self))).decode()
 
     @classmethod
-    def unpack(cls, document: str) -> Offer:
+    def unpack(cls, document: str) -> OfferedRun:
         """Decode an offer that `pack` has serialised. Raises DamagedFile."""
         with DamagedFile.about("the description of the run"):
             packed = zlib.decompressobj().decompress(base64.b64decode(document), 2 * MAX_BYTES)
@@ -221,16 +234,20 @@ class Offer(msgspec.Struct, frozen=True):
         """Tell whether the offer contains code that will run."""
         return self.has_script or any(name.endswith(".py") for name in self.files)
 
-    def store(self, folder: Path) -> None:
+    def write_files(self, folder: Path) -> None:
         """Write the files in `folder`. Raises DamagedFile for a path that leads out of it, and if a
         file is missing."""
         named = {self.names[key] for key in PATHS if key in self.names}
         paths = [*self.arguments.values(), *self.data_of_task.values()]
-        named.update(name for name in paths if not any(each.has(name) for each in self.data))
+        named.update(name for name in paths if not any(each.contains(name) for each in self.data))
         if named - self.files.keys() or (self.names.keys() - {"script.command"} and not self.files):
             raise DamagedFile("invalid invitation: it refers to source files that were not sent")
         command = self.names.get("script.command")
-        if command is not None and is_command(command) and not _is_training_command(command):
+        if (
+            command is not None
+            and is_installed_command(command)
+            and not _is_training_command(command)
+        ):
             raise DamagedFile(
                 f"the invitation would run {command!r}, which is not a training command"
             )
@@ -242,9 +259,9 @@ class Offer(msgspec.Struct, frozen=True):
             )
         for name, content in self.files.items():
             with DamagedFile.about(f"the file {name!r} of this run"):
-                write_atomic(path_in(folder, name), content)
+                write_atomic(received_file_path(folder, name), content)
 
-    def names_in(self, folder: Path) -> dict[str, str]:
+    def settings_for_folder(self, folder: Path) -> dict[str, str]:
         """Return the settings that name source files, with paths rewritten into `folder`."""
         return {
             key: str(folder / name) if key in PATHS or ".py:" in name else name
@@ -252,15 +269,17 @@ class Offer(msgspec.Struct, frozen=True):
             if key in NAMES
         }
 
-    def arguments_in(self, folder: Path, arguments: Sequence[str]) -> list[str]:
+    def arguments_for_folder(self, folder: Path, arguments: Sequence[str]) -> list[str]:
         """Return the script's `arguments`, with paths of received files pointing into `folder`."""
         paths = {word: str(folder / name) for word, name in self.arguments.items()}
-        return with_values(arguments, paths)
+        return replace_argument_values(arguments, paths)
 
     def allow_code(self, folder: Path) -> None:
         """Let this process, and those that it starts, import and run the code that was stored in
         `folder`."""
-        imported = [name for key, name in self.names_in(folder).items() if key not in PATHS]
+        imported = [
+            name for key, name in self.settings_for_folder(folder).items() if key not in PATHS
+        ]
         if not self.has_code:
             return
         places = [str(folder / each) for each in self.import_path]
@@ -273,7 +292,7 @@ class Offer(msgspec.Struct, frozen=True):
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, places))
 
 
-def _add_named_files(config: Config, project: Project) -> dict[str, str]:
+def _add_named_files(config: Config, project: ProjectFiles) -> dict[str, str]:
     """Add the files that `config` names to `project`; return the settings with project paths."""
     names = {}
     script = config.script
@@ -301,10 +320,10 @@ def _add_named_files(config: Config, project: Project) -> dict[str, str]:
 
 def _check_no_secret_settings(config: Config) -> None:
     """Raise ConfigError if a setting that others would read has a secret."""
-    settings = Terms.of(config, [0]).settings | config.task.options
+    settings = LaunchSettings.of(config, [0]).settings | config.task.options
     for key, value in settings.items():
         text = value if isinstance(value, str) else ""
-        if credentials.is_secret(key, text) or any(credentials.find_by_form(text)):
+        if credentials.is_secret(key, text) or any(credentials.find_tokens_by_pattern(text)):
             raise ConfigError(
                 f"the setting {key} has a secret, and the invitation would send it to others",
                 remedy="remove it, and use an environment variable such as HF_TOKEN",
@@ -335,7 +354,7 @@ def _check_module_in_project(module: str, modules: Container[str]) -> None:
 
 
 def received_tables(
-    settings: Mapping[str, Any], offer: Offer, folder: Path = Path()
+    settings: Mapping[str, Any], offer: OfferedRun, folder: Path = Path()
 ) -> dict[str, Any]:
     """Convert received `settings` with dotted keys into a nested configuration dict.
 
@@ -353,7 +372,7 @@ def received_tables(
             if must_agree(key, value) or key in INHERITED:
                 table[name] = value
         tables.pop("script", None)
-        for key, value in offer.names_in(folder).items():
+        for key, value in offer.settings_for_folder(folder).items():
             table_name, _, name = key.partition(".")
             tables.setdefault(table_name, {})[name] = value
     tables.setdefault("runtime", {})["min_workers"] = offer.min_workers

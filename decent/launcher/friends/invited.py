@@ -19,26 +19,26 @@ import msgspec
 from msgspec.structs import replace
 
 from decent.config import Config
-from decent.files.machines import Member, read_machines
+from decent.files.machines import MembershipRecord, read_machines
 from decent.files.records import Outcome
 from decent.files.run_folder import RunFolder
 from decent.files.writing import folder_lock, write_secret, write_stored
 from decent.launcher import driver, supervisor
-from decent.launcher.agreement import Agreement
+from decent.launcher.agreement import SettingsMatchCheck
 from decent.launcher.assigned import with_reachable_host
 from decent.launcher.friends import folders, successors
-from decent.launcher.friends.entrance import Entrance
-from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.entrance import ReachableRendezvous
+from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.join import OFFER
-from decent.launcher.friends.nearby import Reception, announced_servers
-from decent.launcher.friends.offering import Offering
-from decent.launcher.friends.removal import Removals
+from decent.launcher.friends.nearby import JoinRequestHandler, announced_servers
+from decent.launcher.friends.offering import OfferedRunBuilder
+from decent.launcher.friends.removal import MachineRemovals
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import Roster
-from decent.launcher.machine.setup import Setup
-from decent.launcher.mirror import Mirror
+from decent.launcher.machine.setup import MachineSetup
+from decent.launcher.mirror import RunFolderMirror
 from decent.launcher.rendezvous import outer_address
-from decent.launcher.servers import Place, places_in
+from decent.launcher.servers import Place, parse_valid_addresses
 from decent.system.sockets import LOOPBACK
 from decent.transport.local_network import LocalNetwork
 
@@ -56,24 +56,24 @@ class Participant:
     begins when `wait_for` other machines are ready.
     """
 
-    code: Code
-    offer: Offer
-    entrance: Entrance
+    code: InvitationCode
+    offer: OfferedRun
+    entrance: ReachableRendezvous
     network: LocalNetwork
     arguments: Sequence[str] = ()
     invites: bool = False
     wait_for: int = 0
     interface: str | None = None
-    machines: Sequence[Member] = ()
+    machines: Sequence[MembershipRecord] = ()
     servers: Sequence[Place] = ()
     """machines and servers that have been found already"""
     earlier: Path | None = None
     """another folder in which this machine took part before"""
-    offering: Offering | None = None
+    offering: OfferedRunBuilder | None = None
     """completes the offer, on the machine that invites"""
 
     @property
-    def line(self) -> Code:
+    def invitation_code(self) -> InvitationCode:
         """The invitation code with which others join through this machine."""
         if self.offer.has_relay:
             return self.code
@@ -99,24 +99,24 @@ class Participant:
             if self.invites:
                 own.member.workers = [*range(self.offer.workers)]
             stored = driver.read_models(config, out, own.member.workers)
-            own.wait_with(stored, may_start_over=self.invites)
+            own.mark_waiting(stored, may_start_over=self.invites)
             driver.remove_published(out, own.member.workers)
 
             title = config.script.name or config.task.name.rpartition(":")[2]
-            reception = stack.enter_context(closing(Reception(self.network, title, out)))
+            reception = stack.enter_context(closing(JoinRequestHandler(self.network, title, out)))
             connection = _Connection(self, config, out, own, reception)
             stack.callback(connection.mirror.close, "free")
             if self.offering is not None:
                 stack.callback(self.offering.close)
                 self.offering.open(self.code, out)
             connection.open()
-            return driver.Driver(
+            return driver.MachineDriver(
                 self._make_machine_setup(config), config, out, stored, connection, on_status
             ).run()
 
-    def _make_machine_setup(self, config: Config) -> Setup:
+    def _make_machine_setup(self, config: Config) -> MachineSetup:
         workers = config.make_topology().n
-        return Setup(
+        return MachineSetup(
             workers,
             secrets.token_hex(8),
             is_assigned=False,
@@ -130,7 +130,7 @@ class Participant:
 
 
 class _Connection:
-    """Connects an inviting or invited machine to the other machines (`driver.Connection`)."""
+    """Connects an inviting or invited machine to the other machines (`MachineConnection`)."""
 
     def __init__(
         self,
@@ -138,7 +138,7 @@ class _Connection:
         config: Config,
         out: Path,
         own: OwnMachine,
-        reception: Reception,
+        reception: JoinRequestHandler,
     ) -> None:
         self._participant = participant
         self._config = config
@@ -152,13 +152,13 @@ class _Connection:
         roster = Roster(now_s, read_machines(out), config.runtime.dead_s)
         for member in participant.machines:
             if member.id == self._own.id:
-                own.outdate(member.version)
+                own.raise_version_above(member.version)
             else:
-                roster.hear(member, False, now_s)
+                roster.record_status(member, False, now_s)
         code = participant.code
         unpublished = [self._files.worker(0).checkpoint_list.name]  # each machine resumes alone
-        self.mirror = Mirror(code.name, code.token, out, own, roster, True, unpublished)
-        self._removals = Removals(out, self._own, roster)
+        self.mirror = RunFolderMirror(code.name, code.token, out, own, roster, True, unpublished)
+        self._removals = MachineRemovals(out, self._own, roster)
 
     def open(self) -> None:
         """Publish the run's source files, and start syncing with all known rendezvous servers."""
@@ -171,20 +171,20 @@ class _Connection:
         self.mirror.start()
         own = (LOOPBACK, participant.entrance.server.port)
         is_own_code = participant.invites and not participant.offer.has_relay
-        others = [] if is_own_code else places_in(participant.code.addresses)
+        others = [] if is_own_code else parse_valid_addresses(participant.code.addresses)
         servers.exchange(servers.link_to(own))
         for place in (own, *participant.servers, *others):
             servers.keep_in_touch(place)
 
-    def _publish_source_files(self, offer: Offer) -> None:
+    def _publish_source_files(self, offer: OfferedRun) -> None:
         write_stored(self._files.offer, msgspec.to_builtins(offer))
         self._own.documents[OFFER] = self.mirror.servers.add_document(offer.pack())
 
-    def _publish_sources_when_ready(self, offering: Offering) -> None:
+    def _publish_sources_when_ready(self, offering: OfferedRunBuilder) -> None:
         code = self._participant.code
-        servers = [link.place for link in self.mirror.servers.in_use]
+        servers = [link.place for link in self.mirror.servers.active_links]
         for place in {*servers} - self._told if code.name != code.first_name else ():
-            if successors.announce(code, place):
+            if successors.redirect_invitation(code, place):
                 self._told.add(place)
         offer = offering.poll(self._own.state in ("ready", "training", "merging"), servers)
         if offer is not None:
@@ -194,39 +194,39 @@ class _Connection:
         participant = self._participant
         self._own.addresses = participant.entrance.addresses
         self._own.forwards_port = participant.entrance.mapping is not None
-        if str(participant.line) != self._line:  # the router's address may change
-            self._line = str(participant.line)
+        if str(participant.invitation_code) != self._line:  # the router's address may change
+            self._line = str(participant.invitation_code)
             write_secret(self._files.invitation, f"{self._line}\n".encode())
         for place in announced_servers(participant.network, participant.code):
             self.mirror.servers.keep_in_touch(place)
         if participant.offering is not None:
             self._publish_sources_when_ready(participant.offering)
-        self._reception.poll(participant.line)
+        self._reception.poll(participant.invitation_code)
         with self.mirror.lock:
             self._removals.poll()
 
-    def on_place(self) -> Agreement:
+    def on_place(self) -> SettingsMatchCheck:
         participant = self._participant
         script = replace(self._config.script, arguments=tuple(participant.arguments))
         config = replace(self._config, script=script)
-        agreement = Agreement(config, self._files.path, self._own.workers, is_invited=True)
+        agreement = SettingsMatchCheck(config, self._files.path, self._own.workers, is_invited=True)
         agreement.publish()
         self._reception.announce(participant.code, self._own, participant.entrance.server.port)
         return agreement
 
     def reachable(self, config: Config) -> Config:
         participant = self._participant
-        links = self.mirror.servers.in_use
+        links = self.mirror.servers.active_links
         reached = [link.place[0] for link in links if link.server != self._own.server]
         if participant.offer.has_relay:
-            reached.append(places_in(participant.code.addresses)[0][0])
+            reached.append(parse_valid_addresses(participant.code.addresses)[0][0])
         own = [outer_address(), *(each.host for each in participant.entrance.own)]
         hosts = [host for host in (*reached, *own) if host]
         other = min(hosts, key=lambda host: ":" in host, default=LOOPBACK)  # IPv4 if possible
         return with_reachable_host(config, participant.interface, other)
 
 
-def _machine_tag(code: Code) -> str:
+def _machine_tag(code: InvitationCode) -> str:
     """Return an anonymous id of this computer, which is the same in all its folders of one run."""
     computer = f"{code.token} {socket.gethostname()} {uuid.getnode()}"
     return hashlib.sha256(computer.encode()).hexdigest()[:8]

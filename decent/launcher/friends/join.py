@@ -12,17 +12,22 @@ from ipaddress import ip_address
 import msgspec
 
 from decent.errors import RuntimeFault
-from decent.files.machines import Member
-from decent.files.text_files import printable
-from decent.launcher.agreement import Terms
+from decent.files.machines import MembershipRecord
+from decent.files.text_files import make_printable
+from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import successors
 from decent.launcher.friends.entrance import FIREWALL, NEARBY_S, how_to_be_reached
-from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.nearby import announced_servers
 from decent.launcher.machine import succession
 from decent.launcher.machine.roster import Roster
 from decent.launcher.other_versions import TERMS
-from decent.launcher.servers import Message, Place, Servers, places_in
+from decent.launcher.servers import (
+    MachineMessage,
+    Place,
+    RendezvousConnections,
+    parse_valid_addresses,
+)
 from decent.transport.local_network import LocalNetwork
 from decent.transport.versions import PROTOCOL
 
@@ -44,23 +49,23 @@ class NobodyThere(RuntimeFault):
 class FoundRun:
     """A run that can be joined: its settings, source files, machines and reachable servers."""
 
-    terms: Terms
-    offer: Offer
-    machines: Sequence[Member] = ()
+    terms: LaunchSettings
+    offer: OfferedRun
+    machines: Sequence[MembershipRecord] = ()
     servers: Sequence[Place] = ()
 
 
 class HasSuccessor(Exception):
     """The run was replaced by a newer one, which has the invitation `code`."""
 
-    def __init__(self, code: Code) -> None:
+    def __init__(self, code: InvitationCode) -> None:
         self.code = code
 
 
 def find_run(
-    code: Code,
+    code: InvitationCode,
     network: LocalNetwork,
-    known: Sequence[Member] = (),
+    known: Sequence[MembershipRecord] = (),
     tell: Callable[[str], None] = lambda text: None,
 ) -> FoundRun:
     """Locate the run of an invitation `code`, and fetch its settings and source files.
@@ -80,35 +85,41 @@ def find_run(
 class _RunSearch:
     """Reads a run's description from its rendezvous servers, before this machine joins."""
 
-    def __init__(self, code: Code, network: LocalNetwork, known: Sequence[Member]) -> None:
-        self.servers = Servers(code.name, code.token, "", self._on_message)
+    def __init__(
+        self, code: InvitationCode, network: LocalNetwork, known: Sequence[MembershipRecord]
+    ) -> None:
+        self.servers = RendezvousConnections(code.name, code.token, "", self._on_message)
         self.servers.run = code.name
         self._code = code
         self._network = network
         self._roster = Roster(time.perf_counter(), known)
         self._lock = threading.Lock()  # of the roster
-        self._terms: dict[str, Terms] = {}  # by machine
-        self._other_terms: dict[str, Terms] = {}  # of the machines with another protocol
+        self._terms: dict[str, LaunchSettings] = {}  # by machine
+        self._other_terms: dict[str, LaunchSettings] = {}  # of the machines with another protocol
         self._asked: set[Place] = set()  # for a successor
         self._senders: dict[str, str] = {}  # names by id, of the machines that send now
 
-    def _on_message(self, message: Message | None, is_new: bool) -> None:
+    def _on_message(self, message: MachineMessage | None, is_new: bool) -> None:
         if message is None:
             return
         if is_new:
             self._senders[message.sender.id] = message.sender.name
         with self._lock:
             for member in (*message.absent, message.sender):
-                self._roster.hear(member, is_new and member is message.sender, time.perf_counter())
+                self._roster.record_status(
+                    member, is_new and member is message.sender, time.perf_counter()
+                )
         for files in (message.files or {}).values():
             with suppress(KeyError, msgspec.DecodeError):
-                terms = msgspec.json.decode(files[TERMS], type=Terms)
+                terms = msgspec.json.decode(files[TERMS], type=LaunchSettings)
                 known = self._terms if terms.protocol == PROTOCOL else self._other_terms
                 known[message.sender.id] = terms
 
     def run(self, tell: Callable[[str], None]) -> FoundRun:
         began_s = time.perf_counter()
-        are_public = {_is_public_host(host) for host, _ in places_in(self._code.addresses)}
+        are_public = {
+            _is_public_host(host) for host, _ in parse_valid_addresses(self._code.addresses)
+        }
         is_behind_router = len(are_public) == 2 and not self._roster.others
         end_s = began_s + (ROUTER_S if is_behind_router else SEARCH_S)
         has_server = False
@@ -117,9 +128,12 @@ class _RunSearch:
                 self._roster.advance(time.perf_counter())
             others = self._roster.others
             addresses = [*self._code.addresses, *(a for each in others for a in each.addresses)]
-            for place in (*places_in(addresses), *announced_servers(self._network, self._code)):
+            for place in (
+                *parse_valid_addresses(addresses),
+                *announced_servers(self._network, self._code),
+            ):
                 self.servers.keep_in_touch(place)
-            if self.servers.in_use and not has_server:
+            if self.servers.active_links and not has_server:
                 has_server = True
                 end_s = time.perf_counter() + SEARCH_S
             self._check_for_successor()
@@ -138,14 +152,14 @@ class _RunSearch:
         raise self._not_found_error(has_server)
 
     def _check_for_successor(self) -> None:
-        for link in self.servers.in_use:
+        for link in self.servers.active_links:
             if link.place not in self._asked:
                 self._asked.add(link.place)
-                code = successors.latest(self._code, link.place)
+                code = successors.follow_redirects(self._code, link.place)
                 if code != self._code:
                     raise HasSuccessor(code)
 
-    def _starting_inviter(self) -> Member | None:
+    def _starting_inviter(self) -> MembershipRecord | None:
         """Return the inviting machine if it is online but has not published its files yet."""
         present = [each for each in self._roster.present if each.id not in self._other_terms]
         inviters = [each for each in present if 0 in each.workers]
@@ -165,9 +179,9 @@ class _RunSearch:
             offer = self.servers.fetch_document(machine.documents[OFFER])
             if offer is None:
                 continue
-            places = [link.place for link in self.servers.in_use]
+            places = [link.place for link in self.servers.active_links]
             terms = self._terms[machine.id]
-            return FoundRun(terms, Offer.unpack(offer), self._roster.others, places)
+            return FoundRun(terms, OfferedRun.unpack(offer), self._roster.others, places)
         return None
 
     def _check_versions(self) -> None:
@@ -188,8 +202,8 @@ class _RunSearch:
             if newest is not None:
                 text += f", and {newest.name} has its newest model (step {newest.step})"
             return NobodyThere(f"{text}. Try again when one has returned")
-        addresses = printable(" or ".join(self._code.addresses))
-        places = places_in(self._code.addresses)
+        addresses = make_printable(" or ".join(self._code.addresses))
+        places = parse_valid_addresses(self._code.addresses)
         error = NobodyThere(
             f"no answer from {addresses}: the run has ended, or this machine cannot reach it. If "
             "the machine that invited you is off, anybody who still trains can print an invitation "
@@ -199,7 +213,7 @@ class _RunSearch:
             host, port = places[0]
             error.advice = (
                 "This invitation only works in the network of the person who has invited you.\n"
-                + how_to_be_reached(port, printable(host))
+                + how_to_be_reached(port, make_printable(host))
             )
         return error
 

@@ -8,21 +8,21 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from decent.files.machines import Member
+from decent.files.machines import MembershipRecord
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
-from decent.launcher.friends.invitation import Code
+from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.servers import Place
 from decent.system import shell, terminal
 from decent.system.sockets import is_in_local_network
-from decent.transport.door import Door, Newcomer
+from decent.transport.door import JoinRequest, PairingServer
 from decent.transport.local_network import Announcement, LocalNetwork
 
 ACCEPTED = ".accepted"
 """the suffix of the file by which `decent invite` lets a newcomer in"""
 
 
-def announced_servers(network: LocalNetwork, code: Code) -> list[Place]:
+def announced_servers(network: LocalNetwork, code: InvitationCode) -> list[Place]:
     """Return the servers announced in the local network that are signed with this run's token."""
     return [
         (host, each.server)
@@ -32,12 +32,12 @@ def announced_servers(network: LocalNetwork, code: Code) -> list[Place]:
     ]
 
 
-def _sign_announcement(code: Code, hosts: Sequence[str], port: int) -> str:
+def _sign_announcement(code: InvitationCode, hosts: Sequence[str], port: int) -> str:
     signed = f"announces {code.first_name} {sorted(hosts)} {port}".encode()
     return hmac.new(code.token.encode(), signed, hashlib.sha256).hexdigest()[:32]
 
 
-class Reception:
+class JoinRequestHandler:
     """Announces the run in the local network, and asks the user about each request to join.
 
     The user answers in the terminal, or by `decent invite --accept` for the run folder `out`.
@@ -47,8 +47,8 @@ class Reception:
         self._network = network
         self._title = title
         self._out = out
-        self._door = Door(is_in_local_network) if network.is_open else None
-        self._shown: dict[str, Newcomer] = {}  # by number
+        self._door = PairingServer(is_in_local_network) if network.is_open else None
+        self._shown: dict[str, JoinRequest] = {}  # by number
         self._typed = ""
 
     def close(self) -> None:
@@ -57,14 +57,14 @@ class Reception:
         for number in [*self._shown]:
             self._forget_join_request(number)
 
-    def announce(self, code: Code, own: Member, port: int) -> None:
+    def announce(self, code: InvitationCode, own: MembershipRecord, port: int) -> None:
         """Announce this machine, whose rendezvous server has this port."""
         if self._door is not None:
             proof = _sign_announcement(code, self._network.hosts, port)
             where = own.name, own.workers[0], port, self._door.port
             self._network.announce(Announcement(code.run, self._title, *where, proof))
 
-    def poll(self, code: Code) -> None:
+    def poll(self, code: InvitationCode) -> None:
         """Show new requests to join, and send the invitation to machines that the user accepts."""
         waiting = {each.number: each for each in self._door.waiting} if self._door else {}
         for number in self._shown.keys() - waiting.keys():
@@ -81,7 +81,7 @@ class Reception:
                 newcomer.answer("")
                 _print_notice(f"{newcomer.name} is turned away")
 
-    def _show_join_request(self, newcomer: Newcomer) -> None:
+    def _show_join_request(self, newcomer: JoinRequest) -> None:
         number = newcomer.number
         self._shown[number] = newcomer
         write_atomic(
@@ -118,7 +118,7 @@ def waiting_newcomers(out: Path) -> dict[str, str]:
     return {file.name: file.read_text("utf-8") for file in files if not file.suffix}
 
 
-def accept(out: Path, number: str) -> None:
+def accept_join_request(out: Path, number: str) -> None:
     """Accept the join request with the confirmation code `number`, for the run in `out`."""
     (RunFolder(out).newcomers / number).with_suffix(ACCEPTED).touch()
 

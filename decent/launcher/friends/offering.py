@@ -18,12 +18,12 @@ from decent.errors import InputError
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
 from decent.launcher.friends import folders
-from decent.launcher.friends.data import Outgoing
-from decent.launcher.friends.invitation import Code, Offer
+from decent.launcher.friends.data import OutgoingFiles
+from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.requirements import data_name
-from decent.launcher.friends.upload import Upload
+from decent.launcher.friends.upload import DataFileServer
 from decent.launcher.servers import Place
-from decent.runtime.shared.project import library_of, source_of
+from decent.runtime.shared.project import package_of_file, source_file_of
 from decent.system import shell
 
 OBSERVE_S = 40.0
@@ -32,19 +32,19 @@ LOOK_S = 5.0
 """the time between two checks for files that the script opens later"""
 
 
-class Offering:
-    """Builds the `Offer` for joining machines, by watching which files the script opens.
+class OfferedRunBuilder:
+    """Builds the `OfferedRun` for joining machines, by watching which files the script opens.
 
     `terms` are its fields that say how others take part. Raises ConfigError if it cannot be sent.
     """
 
-    def __init__(self, config: Config, data: Outgoing, terms: Offer) -> None:
+    def __init__(self, config: Config, data: OutgoingFiles, terms: OfferedRun) -> None:
         self.data = data
-        self.on_complete: Callable[[Offer], None] = lambda offer: None
+        self.on_complete: Callable[[OfferedRun], None] = lambda offer: None
         self._config = config
         self._terms = terms
         self.offer = self._build_offer([])
-        self._upload: Upload | None = None
+        self._upload: DataFileServer | None = None
         self._files = RunFolder(Path())
         self._noted = 0  # the opened files that have been looked at
         self._began_at = time.time()
@@ -52,8 +52,8 @@ class Offering:
         self._due_s = 0.0
         self._named: set[str] = set()  # files and folders of which the user has been told
 
-    def _build_offer(self, opened: Iterable[str]) -> Offer:
-        return Offer.of(self._config, self.data, opened, self._terms)
+    def _build_offer(self, opened: Iterable[str]) -> OfferedRun:
+        return OfferedRun.of(self._config, self.data, opened, self._terms)
 
     def changed_files(self, out: Path) -> list[str]:
         """Return the source files that have changed since the run in `out` was offered."""
@@ -65,7 +65,7 @@ class Offering:
                 return [name for name in before if now.get(name) != before[name]]
         return []
 
-    def open(self, code: Code, out: Path) -> None:
+    def open(self, code: InvitationCode, out: Path) -> None:
         """Start serving the data and, if the script is new or edited, recording what it opens."""
         self._files = files = RunFolder(out)
         is_known = files.offer.exists() and files.worker(0).opened.exists()
@@ -73,20 +73,20 @@ class Offering:
             write_atomic(files.worker(0).opened, b"")
             self._due_s = time.perf_counter() + OBSERVE_S
         if self.data.files:
-            self._upload = Upload(self.data, code)
+            self._upload = DataFileServer(self.data, code)
 
     def close(self) -> None:
         if self._upload is not None:
             self._upload.close()
 
-    def poll(self, has_started: bool, relays: Iterable[Place]) -> Offer | None:
+    def poll(self, has_started: bool, relays: Iterable[Place]) -> OfferedRun | None:
         """Return the source files for joining machines once their list is complete; else None.
 
         They are returned only once: when the script has started, or after a timeout. Raises
         ConfigError if the script has opened a file with a secret.
         """
         if self._upload is not None:
-            self._upload.wait_at(relays)
+            self._upload.register_at_relays(relays)
         is_due = time.perf_counter() >= self._due_s
         if self._is_complete:
             if is_due:
@@ -106,13 +106,20 @@ class Offering:
         """Warn of input files that the script opened too late to be sent to other machines."""
         self._due_s = time.perf_counter() + LOOK_S
         opened = _read_opened_paths(self._files)
-        later = [each for each in opened[self._noted :] if library_of(source_of(each)) is None]
+        later = [
+            each for each in opened[self._noted :] if package_of_file(source_file_of(each)) is None
+        ]
         self._noted = len(opened)
         sources = {*self.offer.files}
-        for file in map(Path, map(source_of, later)):
+        for file in map(Path, map(source_file_of, later)):
             name = data_name(file, sources) if file.is_relative_to(Path.cwd()) else None
             is_input = file.is_file() and file.stat().st_mtime < self._began_at
-            if name and name not in self._named and is_input and not self.data.name_of(file):
+            if (
+                name
+                and name not in self._named
+                and is_input
+                and not self.data.path_at_receiver(file)
+            ):
                 self._named.add(name)
                 print(
                     f"decent: warning: the script has read {name}, which others do not receive. If "

@@ -18,7 +18,12 @@ from decent.errors import ConfigError
 from decent.files import text_files
 from decent.inputs import credentials
 from decent.inputs.script import option_values
-from decent.runtime.shared.project import MOST_IN_FOLDER, find_imports, library_of, source_of
+from decent.runtime.shared.project import (
+    MOST_IN_FOLDER,
+    find_imports,
+    package_of_file,
+    source_file_of,
+)
 
 MAX_BYTES = 4_000_000
 """the limit on the total size of the source files"""
@@ -32,7 +37,7 @@ ABOUT_SETTINGS = re.compile(r"conf|cfg|setting|param|option|args", re.IGNORECASE
 START_EACH = "copy the files to all machines and start `decent worker` on each"
 
 
-class Project:
+class ProjectFiles:
     """The user's source and configuration files that other machines need to run `config`.
 
     They are in the current folder, or in the script's if that is elsewhere. At first they are the
@@ -77,7 +82,9 @@ class Project:
             self.files[name] = file.read_bytes()
             self._check_size()
             text = text_files.decode(self.files[name])
-            check_no_secret(file, text, credentials.find(text, is_code=file.suffix == ".py"))
+            check_no_secret(
+                file, text, credentials.find_secrets(text, is_code=file.suffix == ".py")
+            )
         return name
 
     def _path_in_project(self, file: Path) -> str | None:
@@ -108,7 +115,7 @@ class Project:
         """The project's folders that receiving machines have to add to `sys.path`."""
         homes = [each.parent for each in filter(None, self._packages.values())]
         for entry in (Path(each).resolve() for each in sys.path):
-            if entry.is_relative_to(self._folder) and library_of(f"{entry}/any") is None:
+            if entry.is_relative_to(self._folder) and package_of_file(f"{entry}/any") is None:
                 homes.append(entry)
         names = [self._path_in_project(home) or PACKAGES for home in homes]
         used = [
@@ -131,8 +138,8 @@ class Project:
 
     def add_opened(self, paths: Iterable[str]) -> None:
         """Add the code and the settings among the files that the script has opened."""
-        for path in map(source_of, paths):
-            library = library_of(path)
+        for path in map(source_file_of, paths):
+            library = package_of_file(path)
             file = Path(path).resolve()
             if library is not None:
                 self.libraries.add(library)
@@ -169,7 +176,7 @@ class Project:
 
 def check_no_secret(file: Path, text: str, secrets: Iterator[credentials.Secret]) -> None:
     """Raise ConfigError if there are `secrets` in the `text` of a file that would be sent."""
-    found = credentials.first_line_with(secrets, text)
+    found = credentials.first_line_with_secret(secrets, text)
     if found is not None:
         line, what = found
         shown = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
@@ -214,7 +221,7 @@ def _find_package(name: str) -> Path | None:
     with suppress(ImportError, ValueError):
         spec = find_spec(name)
         places = [*(spec.submodule_search_locations or [spec.origin or ""])] if spec else []
-        if places and places[0] and library_of(os.path.join(places[0], "")) is None:
+        if places and places[0] and package_of_file(os.path.join(places[0], "")) is None:
             return Path(places[0]).resolve()
     return None
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 from pathlib import Path
 
 from decent.errors import ConfigError, did_you_mean
-from decent.files.machines import Member, read_machines
+from decent.files.machines import MembershipRecord, read_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import write_atomic
 from decent.launcher.machine.roster import Roster
 from decent.runtime.shared.endpoints import REMOVED, Endpoint, Endpoints
 
 
-def ask_to_remove(out: Path, name: str) -> Member:
+def ask_to_remove(out: Path, name: str) -> MembershipRecord:
     """Ask the run in `out` to remove the machine called `name`; return that machine's record.
 
     Raises ConfigError if there is not exactly one, or this machine has not invited.
@@ -42,10 +42,10 @@ def ask_to_remove(out: Path, name: str) -> Member:
     return machine
 
 
-class Removals:
+class MachineRemovals:
     """Publishes requests to remove machines, and makes local workers ignore removed ones."""
 
-    def __init__(self, out: Path, own: Member, roster: Roster) -> None:
+    def __init__(self, out: Path, own: MembershipRecord, roster: Roster) -> None:
         self._out = out
         self._own = own
         self._roster = roster

@@ -26,7 +26,7 @@ from decent.errors import ConfigError
 from decent.extras import EXTRAS
 from decent.inputs.script import option_values
 from decent.launcher.agreement import OWN_FILES
-from decent.launcher.friends.project import Project, is_hidden
+from decent.launcher.friends.project import ProjectFiles, is_hidden
 from decent.runtime.shared.project import parse_source
 from decent.system import shell
 
@@ -37,7 +37,7 @@ SETTING = re.compile(r"""[:=] *["']?([^\s"',#]+)""")
 NOT_DATA = {"", ".", "..", "runs"}
 
 
-class Library(msgspec.Struct, frozen=True):
+class RequiredLibrary(msgspec.Struct, frozen=True):
     """A top-level `module`, with its distribution and version if a package index has it.
 
     One that is not `required` is imported only in a function, under a condition, or by another
@@ -53,10 +53,10 @@ class Library(msgspec.Struct, frozen=True):
     def pin(self) -> str:
         """The pip requirement NAME==VERSION; empty if the name or version is unknown or invalid."""
         pin = f"{self.distribution}=={self.version}"
-        return pin if is_pin(pin) else ""
+        return pin if is_version_pin(pin) else ""
 
 
-class Data(msgspec.Struct, frozen=True):
+class RequiredDataPath(msgspec.Struct, frozen=True):
     """A data path that the script uses on the inviting machine.
 
     `option` is the script's option that overrides the path, such as --data.
@@ -69,8 +69,8 @@ class Data(msgspec.Struct, frozen=True):
 class Requirements(msgspec.Struct, frozen=True):
     """The libraries and the data of a run."""
 
-    libraries: list[Library] = []
-    data: list[Data] = []
+    libraries: list[RequiredLibrary] = []
+    data: list[RequiredDataPath] = []
     settings: dict[str, str] = {}
     """the task's options that each machine sets for itself, such as {"data": "texts/"}"""
     needs_settings: bool = False
@@ -79,7 +79,7 @@ class Requirements(msgspec.Struct, frozen=True):
     """NAME==VERSION of what the libraries depend on"""
 
     @classmethod
-    def of(cls, config: Config, project: Project) -> Requirements:
+    def of(cls, config: Config, project: ProjectFiles) -> Requirements:
         """Collect the libraries and data paths that the run uses on this machine."""
         is_finetune = not config.script.is_set and config.task.name == "finetune"
         required = project.certain_imports.libraries | {"torch"}
@@ -93,7 +93,7 @@ class Requirements(msgspec.Struct, frozen=True):
         for file in project.left_out:
             name = data_name(file, project.files)
             if name and not any(Path(name).is_relative_to(each.path) for each in data):
-                data.append(Data(name))
+                data.append(RequiredDataPath(name))
         own = [key.rpartition(".")[2] for key in OWN_FILES]
         options = {} if config.script.is_set else config.task.options
         return cls(
@@ -106,11 +106,11 @@ class Requirements(msgspec.Struct, frozen=True):
             ),
         )
 
-    def missing_from_index(self) -> list[Library]:
+    def missing_from_index(self) -> list[RequiredLibrary]:
         """Return the libraries that this machine lacks, and that pip can install."""
         return [each for each in self.libraries if each.pin and not _is_installed(each.module)]
 
-    def other_versions(self) -> list[Library]:
+    def other_versions(self) -> list[RequiredLibrary]:
         """Return the libraries of which this machine has another version, apart from torch."""
         return [
             each for each in self.libraries if _has_other_version(each) and each.module != "torch"
@@ -177,8 +177,8 @@ def _is_installed(module: str) -> bool:
     return module in sys.modules or (module.isidentifier() and find_spec(module) is not None)
 
 
-def _describe_libraries(modules: Sequence[str], required: set[str]) -> Iterator[Library]:
-    """Yield a `Library`, with distribution name and version, for each top-level module.
+def _describe_libraries(modules: Sequence[str], required: set[str]) -> Iterator[RequiredLibrary]:
+    """Yield a `RequiredLibrary`, with distribution name and version, for each top-level module.
 
     One that was installed from a folder or a URL gets no name: in an index, that name may belong to
     a stranger.
@@ -190,14 +190,14 @@ def _describe_libraries(modules: Sequence[str], required: set[str]) -> Iterator[
             by_module = by_module or metadata.packages_distributions()  # takes a second
             names = [*{*by_module.get(module, [])}]
         if len(names) != 1 or not _is_from_package_index(names[0]):
-            yield Library(module, module in required)
+            yield RequiredLibrary(module, module in required)
         else:
-            yield Library(module, module in required, names[0], _version_of(names[0]))
+            yield RequiredLibrary(module, module in required, names[0], _version_of(names[0]))
 
 
 def _libraries_beyond_dependencies(
-    modules: Collection[str], known: Sequence[Library]
-) -> list[Library]:
+    modules: Collection[str], known: Sequence[RequiredLibrary]
+) -> list[RequiredLibrary]:
     """Return the libraries of `modules` that pip would not already install as dependencies."""
     public = sorted(each for each in modules if each[:1] != "_" and _is_installed(each))
     found = {canonicalize_name(e.distribution): e for e in _describe_libraries(public, set())}
@@ -244,7 +244,7 @@ def _is_from_package_index(distribution: str) -> bool:
     return not metadata.distribution(distribution).read_text("direct_url.json")
 
 
-def is_pin(text: str) -> bool:
+def is_version_pin(text: str) -> bool:
     """Return whether `text` is NAME==VERSION, except for "decent": on PyPI that is not ours."""
     return bool(PIN.fullmatch(text)) and not text.lower().startswith("decent==")
 
@@ -257,17 +257,17 @@ def _version_of(distribution: str) -> str:
         return ""
 
 
-def _has_other_version(library: Library) -> bool:
+def _has_other_version(library: RequiredLibrary) -> bool:
     """Return whether this machine has another major or minor version of a library."""
     ours = _version_of(library.distribution) if library.pin else ""
     return bool(ours) and ours.split(".")[:2] != library.version.split(".")[:2]
 
 
-def _module_names(libraries: Sequence[Library]) -> str:
+def _module_names(libraries: Sequence[RequiredLibrary]) -> str:
     return ", ".join(each.module for each in libraries)
 
 
-def _how_to_install(libraries: Sequence[Library]) -> str:
+def _how_to_install(libraries: Sequence[RequiredLibrary]) -> str:
     pins = [*dict.fromkeys(filter(None, (each.pin for each in libraries)))]
     unknown = [each for each in libraries if not each.pin]
     steps = []
@@ -298,9 +298,11 @@ def data_name(file: Path, sources: Collection[str]) -> str | None:
     return path.as_posix()
 
 
-def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterator[Data]:
+def _find_data(
+    sources: Mapping[str, bytes], arguments: Sequence[str]
+) -> Iterator[RequiredDataPath]:
     """Yield the strings in the source files and arguments that are paths of local data."""
-    given = [Data(value, option) for option, value in option_values(arguments)]
+    given = [RequiredDataPath(value, option) for option, value in option_values(arguments)]
     replaced = {each.option for each in given} - {""}
     written = [
         each
@@ -310,7 +312,7 @@ def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterat
         if each.option not in replaced
     ]
     written += [
-        Data(value)
+        RequiredDataPath(value)
         for name, source in sources.items()
         if not name.endswith(".py")
         for value in SETTING.findall(source.decode(errors="replace"))
@@ -322,7 +324,7 @@ def _find_data(sources: Mapping[str, bytes], arguments: Sequence[str]) -> Iterat
             yield each
 
 
-def _string_literals_in(tree: ast.Module) -> Iterator[Data]:
+def _string_literals_in(tree: ast.Module) -> Iterator[RequiredDataPath]:
     """Yield each string literal in a module, with the command-line option that defaults to it."""
     options: dict[ast.AST, str] = {}
     for node in ast.walk(tree):  # a call comes before its arguments
@@ -334,7 +336,7 @@ def _string_literals_in(tree: ast.Module) -> Iterator[Data]:
                     if option and keyword.arg == "default":
                         options |= dict.fromkeys(ast.walk(keyword), option)
             case ast.Constant(value=str(text)):
-                yield Data(text, options.get(node, ""))
+                yield RequiredDataPath(text, options.get(node, ""))
 
 
 def _has_content(path: str) -> bool:

@@ -11,24 +11,24 @@ from contextlib import closing, suppress
 
 from msgspec.structs import replace
 
-from decent.launcher.friends.invitation import SUCCESSOR, Code
+from decent.launcher.friends.invitation import SUCCESSOR, InvitationCode
 from decent.launcher.servers import ALL_KNOWN, Place
 from decent.transport.rendezvous_server import RendezvousClient, Request
 from decent.transport.sealing import seal, unseal
 
 
-def new_code(before: Code) -> Code:
+def new_code(before: InvitationCode) -> InvitationCode:
     """Return the invitation code for a run that replaces `before`: same token, new name."""
     return replace(before, name=f"{before.first_name}{SUCCESSOR}{secrets.token_hex(3)}")
 
 
-def announce(code: Code, server: Place) -> bool:
+def redirect_invitation(code: InvitationCode, server: Place) -> bool:
     """Tell a server to redirect the invitation to this run. Return whether it has answered."""
     text = seal(code.name, code.first_name, code.token)
     return _query_redirects(code, server, text, ALL_KNOWN) is not None
 
 
-def latest(code: Code, server: Place) -> Code:
+def follow_redirects(code: InvitationCode, server: Place) -> InvitationCode:
     """Ask a server which run the invitation leads to now, and return that run's code."""
     for sealed in _query_redirects(code, server, "", 0) or ():
         name = unseal(sealed, code.first_name, code.token)
@@ -37,7 +37,9 @@ def latest(code: Code, server: Place) -> Code:
     return code
 
 
-def _query_redirects(code: Code, server: Place, text: str, since: int) -> list[str] | None:
+def _query_redirects(
+    code: InvitationCode, server: Place, text: str, since: int
+) -> list[str] | None:
     location = "inviter" if text else ""
     request = Request(f"{code.first_name}/latest", (), location, text=text, since=since)
     with suppress(OSError), closing(RendezvousClient(*server, code.token)) as client:

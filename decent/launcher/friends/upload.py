@@ -1,7 +1,7 @@
 """Serves the data of `--send` to the machines that join.
 
 They connect through a relay, which every machine of a run has, and speak over `transport.bulk`.
-Each request is one record, a list of `Wanted`:
+Each request is one record, a list of `FileRequest`:
 
     an empty list   the answer is the length of the list of files, and that list
     for each file   the position from which it is sent, its bytes from there on, and the digest of
@@ -23,8 +23,8 @@ from typing import BinaryIO
 import msgspec
 
 from decent.files.digests import PIECE, digest_of
-from decent.launcher.friends.data import Outgoing, Size
-from decent.launcher.friends.invitation import Code
+from decent.launcher.friends.data import OutgoingFiles, Size
+from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.servers import Place
 from decent.system.sockets import LOOPBACK
 from decent.transport import bulk, tcp
@@ -37,7 +37,7 @@ SILENT_S = 600.0
 """the timeout of a connection; hashing a large file takes long"""
 
 
-class Wanted(msgspec.Struct, frozen=True, array_like=True):
+class FileRequest(msgspec.Struct, frozen=True, array_like=True):
     """A request for the file at `index` in the file list. The download resumes after `known` bytes
     if their `digest` matches."""
 
@@ -46,12 +46,12 @@ class Wanted(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes = b""
 
 
-def relay_name(code: Code) -> str:
+def relay_name(code: InvitationCode) -> str:
     """Return the name under which the run's data server registers at relays, as worker 0."""
     return f"data-{code.run}"
 
 
-def pieces_of(file: BinaryIO, count: int) -> Iterator[bytes]:
+def read_in_pieces(file: BinaryIO, count: int) -> Iterator[bytes]:
     """Yield the next `count` bytes of a file. Raises OSError if it is shorter."""
     while count:
         piece = file.read(min(count, PIECE))
@@ -61,10 +61,10 @@ def pieces_of(file: BinaryIO, count: int) -> Iterator[bytes]:
         yield piece
 
 
-class Upload:
+class DataFileServer:
     """Serves the data files to machines that have the invitation `code`, until `close`."""
 
-    def __init__(self, data: Outgoing, code: Code) -> None:
+    def __init__(self, data: OutgoingFiles, code: InvitationCode) -> None:
         self._data = data
         self._code = code
         self._listener = socket.create_server((LOOPBACK, 0))
@@ -74,7 +74,7 @@ class Upload:
         self._thread = threading.Thread(target=self._accept, name="upload", daemon=True)
         self._thread.start()
 
-    def wait_at(self, relays: Iterable[Place]) -> None:
+    def register_at_relays(self, relays: Iterable[Place]) -> None:
         """Register this data server at the `relays`, so that others can download through them."""
         own = LOOPBACK, self._listener.getsockname()[1]
         for place in {*relays} - self._tunnels.keys():
@@ -97,17 +97,17 @@ class Upload:
         with suppress(OSError, IndexError, msgspec.DecodeError), connection:
             tcp.keep_alive(connection)
             connection.settimeout(SILENT_S)
-            records = bulk.Records(connection, self._code.token)
+            records = bulk.EncryptedRecordSocket(connection, self._code.token)
             writer = bulk.Writer(records)
             while True:
-                request = msgspec.msgpack.decode(records.receive(), type=list[Wanted])
+                request = msgspec.msgpack.decode(records.receive(), type=list[FileRequest])
                 if not request:
                     writer.write(len(self._data.listing).to_bytes(8) + self._data.listing)
                 for wanted in request:
                     self._send_file(wanted, writer)
                 writer.flush()
 
-    def _send_file(self, wanted: Wanted, writer: bulk.Writer) -> None:
+    def _send_file(self, wanted: FileRequest, writer: bulk.Writer) -> None:
         size = self._data.files[wanted.index].size
         source = self._data.sources[wanted.index]
         if not (os.path.isfile(source) and os.path.getsize(source) == size):
@@ -115,14 +115,14 @@ class Upload:
             return
         with open(source, "rb") as file:
             start = min(wanted.known, size)
-            if digest_of(pieces_of(file, start)) != wanted.digest:
+            if digest_of(read_in_pieces(file, start)) != wanted.digest:
                 start = 0
             writer.write(start.to_bytes(8))
 
             def send_and_yield_chunks() -> Iterator[bytes]:
-                for piece in pieces_of(file, size - start):
+                for piece in read_in_pieces(file, size - start):
                     writer.write(piece)
                     yield piece
 
             file.seek(0)
-            writer.write(digest_of(chain(pieces_of(file, start), send_and_yield_chunks())))
+            writer.write(digest_of(chain(read_in_pieces(file, start), send_and_yield_chunks())))

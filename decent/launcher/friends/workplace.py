@@ -10,14 +10,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from decent.config.overrides import as_settings
+from decent.config.overrides import format_overrides
 from decent.errors import InputError
 from decent.files.writing import folder_lock, read_json, write_json
 from decent.inputs import credentials
-from decent.inputs.script import option_values, with_values
+from decent.inputs.script import option_values, replace_argument_values
 from decent.launcher.friends import data
-from decent.launcher.friends.download import Download
-from decent.launcher.friends.invitation import Code
+from decent.launcher.friends.download import DataDownload
+from decent.launcher.friends.invitation import InvitationCode
 from decent.launcher.friends.join import FoundRun
 
 SCRIPTS = Path("runs/scripts")
@@ -26,7 +26,7 @@ RECEIVED = Path("runs/received")
 """has a folder for each run that sends more than code"""
 
 
-class Workplace:
+class GuestFolders:
     """The folders in which a joining machine stores received files and runs the script.
 
     `own` are this machine's extra script arguments. The source files are stored at once, to be
@@ -36,14 +36,14 @@ class Workplace:
     arrive, it has to find them at the same relative paths. Then it runs in their `folder`.
     """
 
-    def __init__(self, code: Code, found: FoundRun, own: Sequence[str]) -> None:
+    def __init__(self, code: InvitationCode, found: FoundRun, own: Sequence[str]) -> None:
         self._code = code
         self._found = found
         self._offer = offer = found.offer
         self._own = own
         digest = hashlib.sha256(repr(sorted(offer.files.items())).encode()).hexdigest()
         self.sources = (SCRIPTS / digest[:12]).resolve()
-        offer.store(self.sources)
+        offer.write_files(self.sources)
         self._theirs, self.secret_words = credentials.leave_out_hidden(found.terms.arguments)
         replaced = {option for option, _ in option_values(own)} - {""}
         self.shipments = [each for each in offer.data if each.option not in replaced]
@@ -51,7 +51,7 @@ class Workplace:
         self._is_apart = bool(self.shipments) or lacks_settings
         self._home = (RECEIVED / replace(code, name=code.first_name).run).resolve()
         self.folder = self._home / "project" if self._is_apart else self.sources
-        self.download = Download(
+        self.download = DataDownload(
             self.shipments, offer.data_digest, self.folder, self._home, offer.files
         )
 
@@ -63,18 +63,20 @@ class Workplace:
     @property
     def arguments(self) -> list[str]:
         """All arguments of the script."""
-        theirs = self._offer.arguments_in(self.folder, self._theirs)
+        theirs = self._offer.arguments_for_folder(self.folder, self._theirs)
         paths = {value for _, value in option_values(self._own) if os.path.exists(value)}
         absolute = {each: os.path.abspath(each) for each in paths if self.working_folder}
-        return [*theirs, *with_values(self._own, absolute)]
+        return [*theirs, *replace_argument_values(self._own, absolute)]
 
     @property
     def settings(self) -> list[str]:
         """KEY=VALUE overrides that point the task's data options to the downloaded files."""
         named = self._offer.data_of_task.items()
-        return as_settings({f"task.options.{key}": str(self.folder / name) for key, name in named})
+        return format_overrides(
+            {f"task.options.{key}": str(self.folder / name) for key, name in named}
+        )
 
-    def fill(self, tell: Callable[[str], None]) -> None:
+    def place_files(self, tell: Callable[[str], None]) -> None:
         """Put the source files and data into the folder in which the script will run.
 
         Call it only after the user has consented. The callback `tell` shows the progress.
@@ -84,7 +86,7 @@ class Workplace:
         self.folder.mkdir(parents=True, exist_ok=True)
         with folder_lock(self._home, wait=True):
             self._remove_stale_files()
-            self._offer.store(self.folder)
+            self._offer.write_files(self.folder)
             write_json(self._home / "placed.json", [*self._offer.files])
             if self.shipments:
                 self.download.run(self._code, self._found.servers, tell)
@@ -110,7 +112,7 @@ class Workplace:
         is_in_link = any(each.is_symlink() for each in (there, *there.parents))
         if is_in_link or not own.exists() or self.folder.is_relative_to(own):
             return []
-        if any(each.has(name) for each in self.shipments):
+        if any(each.contains(name) for each in self.shipments):
             return []
         if there.is_dir() and own.is_dir():
             return [

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 
 @dataclass(frozen=True)
-class Say:
+class PrintNotice:
     """An action that tells the driver to print a line for the user."""
 
     text: str
 
 
 @dataclass(frozen=True)
-class Claim:
-    """Reserve these worker numbers at the servers, and pass the result to `Machine.on_claim`."""
+class ClaimWorkers:
+    """Reserve these worker numbers at the servers, then call `MachineLifecycle.on_claim`."""
 
     workers: tuple[int, ...]
 
@@ -34,21 +34,21 @@ class KeepModel:
 
 
 @dataclass(frozen=True)
-class Start:
-    """Call `Machine.on_start`, and start this machine's workers under the run name `run`.
+class StartWorkers:
+    """Call `MachineLifecycle.on_start`, and start this machine's workers under the run name `run`.
 
     They resume at their checkpoints `spans`, or read the model of the generation that the machine
     with the id `follows` is in. With neither, they start from scratch.
     """
 
     run: str
-    spans: dict[int, Span] = field(default_factory=dict)
+    spans: dict[int, CheckpointSpan] = field(default_factory=dict)
     follows: str = ""
 
 
 @dataclass(frozen=True)
-class Finish:
+class FinishTraining:
     """End the training of the workers with a merge, as `decent finish` does."""
 
 
-Action = Say | Claim | SetAside | KeepModel | Start | Finish
+Action = PrintNotice | ClaimWorkers | SetAside | KeepModel | StartWorkers | FinishTraining

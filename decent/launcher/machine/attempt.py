@@ -5,12 +5,18 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-from decent.files.machines import ACTIVE, Member
+from decent.files.machines import ACTIVE, MembershipRecord
 from decent.launcher.machine import succession
-from decent.launcher.machine.choice import Choice
-from decent.launcher.machine.lineage import Lineage
-from decent.launcher.machine.situation import Situation, Wait
-from decent.launcher.machine.succession import has_begun, is_newer, names_of, trainers, training_of
+from decent.launcher.machine.choice import StartDecision
+from decent.launcher.machine.lineage import TrainedStepCounter
+from decent.launcher.machine.situation import DecisionInputs, WaitDecision
+from decent.launcher.machine.succession import (
+    format_machine_names,
+    has_begun_training,
+    is_trained_further,
+    machines_serving_a_model,
+    trained_steps_of,
+)
 
 SPLIT_S = 10.0
 """the time after which the earlier of two generations stops, if neither is clearly ahead"""
@@ -18,17 +24,17 @@ ENDED = "done", "left", "stopped", "failed"
 """the states in which a machine has said that its workers have ended"""
 
 
-class Attempt:
+class StartAttempt:
     """Tracks one start of this machine's workers: when they may train, and when they must stop."""
 
-    def __init__(self, now: Situation, choice: Choice) -> None:
+    def __init__(self, now: DecisionInputs, choice: StartDecision) -> None:
         own = now.own
         self._now = now
         self._start = choice.start
-        self._given_up = training_of(own) if now.stored.spans else -1  # of the stored model
+        self._given_up = trained_steps_of(own) if now.stored.spans else -1  # of the stored model
         self._first_training = choice.trained  # the least that the workers may have begun with
         self._ready_s = math.inf
-        self._lineage: Lineage | None = None
+        self._lineage: TrainedStepCounter | None = None
         self._split: tuple[float, int] | None = None  # since when, and our training then
         own.run = choice.start.run
         if not choice.start.follows:
@@ -37,11 +43,13 @@ class Attempt:
         own.first_cut = choice.cut
         own.trained = None if choice.start.follows else choice.trained
 
-    def count(self, steps: int, exchanged_s: Mapping[int, float], now_s: float) -> None:
+    def update_trained_steps(
+        self, steps: int, exchanged_s: Mapping[int, float], now_s: float
+    ) -> None:
         """Update how many steps of training the model has had, from local steps and exchanges."""
         own = self._now.own
         if self._lineage is None:
-            self._lineage = Lineage(own, self._first_training)
+            self._lineage = TrainedStepCounter(own, self._first_training)
             own.stored_run = own.run
             own.checkpoints = {}
             own.milestones = []
@@ -49,30 +57,34 @@ class Attempt:
 
     # the first step
 
-    def wait_before_first_step(self, now_s: float) -> Wait | None:
+    def wait_before_first_step(self, now_s: float) -> WaitDecision | None:
         """Return why the workers must wait before their first step; None if they may train."""
         peers = self._now.peers
         wait = None
         if self._start.follows:
-            sources = map(training_of, trainers(peers))
+            sources = map(trained_steps_of, machines_serving_a_model(peers))
             self._first_training = min([self._first_training, *sources])
-            if not any(map(has_begun, self._up_to_date_peers(peers))):
-                wait = Wait("waiting until the machine that has the model begins to train")
-        elif not any(map(has_begun, peers)):
+            if not any(map(has_begun_training, self._up_to_date_peers(peers))):
+                wait = WaitDecision("waiting until the machine that has the model begins to train")
+        elif not any(map(has_begun_training, peers)):
             wait = self._wait_for_others(peers, now_s)
         if wait is None and self._now.own.state != "ready":
-            return Wait()
+            return WaitDecision()
         return wait
 
-    def _wait_for_others(self, peers: Sequence[Member], now_s: float) -> Wait | None:
-        """Return a `Wait` if more machines have to get ready before the first step; else None."""
+    def _wait_for_others(
+        self, peers: Sequence[MembershipRecord], now_s: float
+    ) -> WaitDecision | None:
+        """Return a `WaitDecision` if more machines must get ready before the first step."""
         now = self._now
         own = now.own
         setup = now.setup
         ready = [each for each in peers if each.state == "ready"]
         if not self._start.spans and len(ready) < setup.wait_for and not setup.apart:
             noun = "machine has" if setup.wait_for == 1 else "machines have"
-            return Wait(f"training begins when {setup.wait_for} other {noun} joined", quiet_s=0.0)
+            return WaitDecision(
+                f"training begins when {setup.wait_for} other {noun} joined", quiet_s=0.0
+            )
         if own.state == "ready":
             self._ready_s = min(self._ready_s, now_s)
         if now_s > self._ready_s + setup.start_s:
@@ -87,13 +99,15 @@ class Attempt:
         if setup.workers - len(now.missing_workers) < setup.least:
             return now.wait_for_missing()
         if own.state == "ready":
-            return Wait(f"waiting for {names_of(loading)} to get ready")
-        return Wait()
+            return WaitDecision(f"waiting for {format_machine_names(loading)} to get ready")
+        return WaitDecision()
 
-    def _up_to_date_peers(self, machines: Sequence[Member]) -> list[Member]:
+    def _up_to_date_peers(self, machines: Sequence[MembershipRecord]) -> list[MembershipRecord]:
         """Return the peers whose model we may copy, as it is not older than our checkpoint."""
-        ours = [each for each in trainers(machines) if each.run == self._start.run]
-        return [each for each in ours if not is_newer(self._given_up, training_of(each))]
+        ours = [each for each in machines_serving_a_model(machines) if each.run == self._start.run]
+        return [
+            each for each in ours if not is_trained_further(self._given_up, trained_steps_of(each))
+        ]
 
     # an early end
 
@@ -108,21 +122,21 @@ class Attempt:
                 return "the others have stopped training before this machine could begin"
         return ""
 
-    def _machine_with_newer_model(self, now_s: float) -> Member | None:
+    def _machine_with_newer_model(self, now_s: float) -> MembershipRecord | None:
         """Return a machine that trains separately from ours and has a newer model, or None."""
         now = self._now
         run = self._start.run
-        rivals = [each for each in trainers(now.roster.present) if each.run != run]
+        rivals = [each for each in machines_serving_a_model(now.roster.present) if each.run != run]
         if not rivals:
             self._split = None
             return None
-        ours = max(map(training_of, (now.own, *now.peers)))
+        ours = max(map(trained_steps_of, (now.own, *now.peers)))
         newer = succession.superseded_by(run, ours, rivals)
         # Statuses are a little old, so each of two generations may believe that it is ahead.
         self._split = self._split or (now_s, ours)
         since_s, ours_then = self._split
         if newer is None and now_s > since_s + SPLIT_S:
             self._split = None
-            later = [each for each in rivals if succession.is_later(each.run, run)]
+            later = [each for each in rivals if succession.is_later_restart(each.run, run)]
             return succession.superseded_by(run, ours_then, later)
         return newer

@@ -5,31 +5,36 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from decent.errors import ConfigError
-from decent.files.machines import ACTIVE, Member
+from decent.files.machines import ACTIVE, MembershipRecord
 from decent.launcher.machine import succession
-from decent.launcher.machine.actions import Start
-from decent.launcher.machine.situation import Situation, Wait
-from decent.launcher.machine.stored import best_cut, covering
-from decent.launcher.machine.succession import has_begun, is_newer, trainers, training_of
-from decent.worker import Span
+from decent.launcher.machine.actions import StartWorkers
+from decent.launcher.machine.situation import DecisionInputs, WaitDecision
+from decent.launcher.machine.stored import best_cut, checkpoints_in_cut
+from decent.launcher.machine.succession import (
+    has_begun_training,
+    is_trained_further,
+    machines_serving_a_model,
+    trained_steps_of,
+)
+from decent.worker import CheckpointSpan
 
 GATHER_S = 5.0
 """how long a machine looks for others before it does without them"""
 
 
-class Choice(NamedTuple):
+class StartDecision(NamedTuple):
     """A decision on how to start the workers, with the step count of their initial model.
 
-    `cut` is described at `Member.first_cut`. The `lines` are for the user.
+    `cut` is described at `MembershipRecord.first_cut`. The `lines` are for the user.
     """
 
-    start: Start
+    start: StartWorkers
     trained: int = 0
     cut: int | None = 0
     lines: tuple[str, ...] = ()
 
 
-def check_not_too_late(now: Situation) -> None:
+def check_not_too_late(now: DecisionInputs) -> None:
     """Raise ConfigError if the run has progressed too far for this machine to join."""
     if now.setup.apart:
         return
@@ -44,19 +49,22 @@ def check_not_too_late(now: Situation) -> None:
         raise ConfigError(reason, remedy="it is too late to join: ask for a copy of the model")
 
 
-def is_new_run(now: Situation) -> bool:
+def is_new_run(now: DecisionInputs) -> bool:
     """Return whether this machine may start from scratch at once, as no machine has trained yet."""
     if not now.setup.may_start_over or now.stored.spans or now.stored.run == now.setup.name:
         return False
     if not now.setup.is_assigned:
         return not now.stored.run
     return not any(
-        each.checkpoints or each.visits or has_begun(each) or _has_run_our_workers(each, now.own)
+        each.checkpoints
+        or each.visits
+        or has_begun_training(each)
+        or _has_run_our_workers(each, now.own)
         for each in now.roster.others
     )
 
 
-def choose(now: Situation, waited_s: float) -> Choice | Wait:
+def decide_how_to_start(now: DecisionInputs, waited_s: float) -> StartDecision | WaitDecision:
     """Decide whether to start from scratch, resume, copy another machine's model, or wait.
 
     `waited_s` is how long it has waited so far. Raises ConfigError if no model is available.
@@ -64,15 +72,19 @@ def choose(now: Situation, waited_s: float) -> Choice | Wait:
     present = now.roster.present
     if now.setup.apart:  # the workers exchange nothing, and share a name only to see all results
         name = min((each.run for each in present if each.run), default=now.setup.name)
-        return Choice(Start(name, {me: Span(*own[-1]) for me, own in now.stored.spans.items()}))
-    if is_new_run(now) and not trainers(present):
-        return Choice(Start(now.setup.name))
+        return StartDecision(
+            StartWorkers(
+                name, {me: CheckpointSpan(*own[-1]) for me, own in now.stored.spans.items()}
+            )
+        )
+    if is_new_run(now) and not machines_serving_a_model(present):
+        return StartDecision(StartWorkers(now.setup.name))
 
     leader = succession.choose_leader(now.own, present)
     if leader is not None and leader is not now.own:
         return _follow_leader(now, leader)
     resumes_together = now.setup.is_assigned and (leader is None or bool(now.stored.spans))
-    is_patient = waited_s < now.setup.start_s and not trainers(present)
+    is_patient = waited_s < now.setup.start_s and not machines_serving_a_model(present)
     if resumes_together and is_patient and now.missing_workers:
         return now.wait_for_missing()
     if leader is not None:
@@ -83,14 +95,14 @@ def choose(now: Situation, waited_s: float) -> Choice | Wait:
             remedy="start a new run; --checkpoint-every N takes checkpoints",
         )
     if waited_s < GATHER_S:
-        return Wait()
+        return WaitDecision()
     raise ConfigError(
         "no machine of this run trains at the moment, and this one has no model",
         remedy="try again when one has returned",
     )
 
 
-def _start_as_leader(now: Situation) -> Choice:
+def _start_as_leader(now: DecisionInputs) -> StartDecision:
     """Choose to restart the run from this machine's checkpoints, or from scratch if it has none."""
     own = now.own
     stored = now.stored
@@ -102,33 +114,42 @@ def _start_as_leader(now: Situation) -> Choice:
         cut = best_cut(stored.spans, [each.checkpoints for each in together])
         known.insert(0, own.stored_run)  # its checkpoints belong to this id
     known = [*filter(None, known), own.led]
-    name = succession.next_name(known, own.workers[0], now.setup.workers)
+    name = succession.next_run_name(known, own.workers[0], now.setup.workers)
 
     beginning = f"step {stored.step}" if stored.spans else "the start"
     lines = [f"the run continues from {beginning} on this machine"]
     absent = [each for each in now.roster.others if each.state not in (*ACTIVE, "removed")]
-    newest = max(absent, key=training_of, default=None)
-    if newest is not None and is_newer(training_of(newest), training_of(own)):
+    newest = max(absent, key=trained_steps_of, default=None)
+    if newest is not None and is_trained_further(trained_steps_of(newest), trained_steps_of(own)):
         lines.append(
             f"{newest.name} got to step {newest.step}. If it returns with a newer model, the run "
             "continues from that"
         )
-    return Choice(Start(name, covering(stored.spans, cut)), training_of(own), cut, tuple(lines))
+    return StartDecision(
+        StartWorkers(name, checkpoints_in_cut(stored.spans, cut)),
+        trained_steps_of(own),
+        cut,
+        tuple(lines),
+    )
 
 
-def _follow_leader(now: Situation, leader: Member) -> Choice | Wait:
+def _follow_leader(now: DecisionInputs, leader: MembershipRecord) -> StartDecision | WaitDecision:
     """Choose to continue with the `leader`'s model, or wait until the leader has started."""
-    trained = training_of(leader)
+    trained = trained_steps_of(leader)
     cut = leader.first_cut
     if cut is not None and _can_resume_with_leader(now, leader, cut):
-        return Choice(Start(leader.run, covering(now.stored.spans, cut)), trained, cut)
+        return StartDecision(
+            StartWorkers(leader.run, checkpoints_in_cut(now.stored.spans, cut)), trained, cut
+        )
     has_described_model = leader.state != "starting"  # which a friend's worker compares with
     if leader.run and (now.setup.is_assigned or has_described_model):
-        return Choice(Start(leader.run, follows=leader.id), trained, None)
-    return Wait(f"waiting until {leader.name}, which has the model, has started", quiet_s=1.0)
+        return StartDecision(StartWorkers(leader.run, follows=leader.id), trained, None)
+    return WaitDecision(
+        f"waiting until {leader.name}, which has the model, has started", quiet_s=1.0
+    )
 
 
-def _can_resume_with_leader(now: Situation, leader: Member, cut: int) -> bool:
+def _can_resume_with_leader(now: DecisionInputs, leader: MembershipRecord, cut: int) -> bool:
     """Return whether this machine can resume at the `leader`'s checkpoint number, `cut`.
 
     Then it need not copy a model, and keeps the state of its optimizer.
@@ -136,12 +157,14 @@ def _can_resume_with_leader(now: Situation, leader: Member, cut: int) -> bool:
     generation = [each for each in now.roster.others if each.run == leader.run]
     if not now.setup.is_assigned:
         return False
-    if any(has_begun(each) or _has_run_our_workers(each, now.own) for each in generation):
+    if any(has_begun_training(each) or _has_run_our_workers(each, now.own) for each in generation):
         return False
     if not cut:
         return True
-    return bool(covering(now.stored.spans, cut)) and succession.can_resume_together(now.own, leader)
+    return bool(checkpoints_in_cut(now.stored.spans, cut)) and succession.can_resume_together(
+        now.own, leader
+    )
 
 
-def _has_run_our_workers(other: Member, own: Member) -> bool:
+def _has_run_our_workers(other: MembershipRecord, own: MembershipRecord) -> bool:
     return bool(other.run) and not {*other.workers}.isdisjoint(own.workers)

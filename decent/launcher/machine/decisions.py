@@ -1,4 +1,4 @@
-"""`Machine`: the state machine that drives one machine of a run.
+"""`MachineLifecycle`: the state machine that drives one machine of a run.
 
     GATHERING → CLAIMING → CHOOSING → STARTING → TRAINING → COLLECTING → ENDED
         ↑                                  ↓         ↓
@@ -17,16 +17,23 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 
 from decent.errors import RuntimeFault
-from decent.files.machines import Member
+from decent.files.machines import MembershipRecord
 from decent.files.records import Outcome, Status
 from decent.launcher.machine import choice, places, succession
-from decent.launcher.machine.actions import Action, Claim, Finish, KeepModel, Say, SetAside
-from decent.launcher.machine.attempt import Attempt
+from decent.launcher.machine.actions import (
+    Action,
+    ClaimWorkers,
+    FinishTraining,
+    KeepModel,
+    PrintNotice,
+    SetAside,
+)
+from decent.launcher.machine.attempt import StartAttempt
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import SILENT_S, Roster
-from decent.launcher.machine.setup import Setup
-from decent.launcher.machine.situation import Situation, Wait
-from decent.launcher.machine.stored import Stored
+from decent.launcher.machine.setup import MachineSetup
+from decent.launcher.machine.situation import DecisionInputs, WaitDecision
+from decent.launcher.machine.stored import StoredCheckpoints
 
 DISPLACED_S = 6.0
 """the time after which a machine gives up a slot that a server has reserved for another one"""
@@ -34,8 +41,8 @@ RESULTS_S = 60.0
 """how long it waits for the results of machines that were merged with it"""
 
 
-class Stage(Enum):
-    """The states of a `Machine`."""
+class MachineStage(Enum):
+    """The states of a `MachineLifecycle`."""
 
     GATHERING = auto()
     """looks for other machines"""
@@ -53,7 +60,7 @@ class Stage(Enum):
     ENDED = auto()
 
 
-class Machine:
+class MachineLifecycle:
     """The state machine that decides when one machine's workers start, train and stop.
 
     `own` is that machine, and `stored` the checkpoints in its folder.
@@ -64,15 +71,20 @@ class Machine:
     """
 
     def __init__(
-        self, setup: Setup, own: OwnMachine, roster: Roster, stored: Stored, now_s: float
+        self,
+        setup: MachineSetup,
+        own: OwnMachine,
+        roster: Roster,
+        stored: StoredCheckpoints,
+        now_s: float,
     ) -> None:
         self.setup = setup
         self.own = own
         self.roster = roster
-        self.stage = Stage.GATHERING
+        self.stage = MachineStage.GATHERING
         self.waits_for = ""
         """what it has told the user that it waits for; empty if it does not wait"""
-        self._now = Situation(setup, own.member, roster, stored)
+        self._now = DecisionInputs(setup, own.member, roster, stored)
         self._actions: list[Action] = []
         self._now_s = now_s
         self._began_s = now_s
@@ -82,12 +94,12 @@ class Machine:
         self._has_finished = False  # early, for the sake of the others
 
         # each of these is set for one or two stages
-        self._search: places.Search
-        self._choice: choice.Choice
-        self._attempt: Attempt
+        self._search: places.FreeSlotSearch
+        self._choice: choice.StartDecision
+        self._attempt: StartAttempt
         self._stop_reason: str
         self._merged: set[int]
-        own.wait_with(stored, setup.may_start_over)
+        own.mark_waiting(stored, setup.may_start_over)
 
     def advance(self, now_s: float) -> list[Action]:
         """Advance to the time `now_s`, and return the actions that the driver has to execute.
@@ -96,31 +108,31 @@ class Machine:
         """
         self._now_s = now_s
         self.roster.advance(now_s)
-        if self.stage is Stage.GATHERING:
+        if self.stage is MachineStage.GATHERING:
             self._look_for_machines()
-        if self.stage is Stage.CLAIMING:
+        if self.stage is MachineStage.CLAIMING:
             self._claim_workers()
-        elif self.stage is Stage.CHOOSING:
+        elif self.stage is MachineStage.CHOOSING:
             self._choose_start()
-        elif self.stage in (Stage.STARTING, Stage.TRAINING):
+        elif self.stage in (MachineStage.STARTING, MachineStage.TRAINING):
             self._supervise()
-        elif self.stage is Stage.COLLECTING:
+        elif self.stage is MachineStage.COLLECTING:
             self._collect_results()
         actions = self._actions
         self._actions = []
         return actions
 
-    def _enter_stage(self, stage: Stage) -> None:
+    def _enter_stage(self, stage: MachineStage) -> None:
         self.stage = stage
         self.waits_for = ""
         self._stage_s = self._now_s
 
-    def _report_wait(self, wait: Wait) -> None:
+    def _report_wait(self, wait: WaitDecision) -> None:
         """Say once what this machine waits for."""
         is_due = self._now_s >= self._stage_s + wait.quiet_s
         if wait.text and wait.text != self.waits_for and is_due:
             self.waits_for = wait.text
-            self._actions.append(Say(wait.text))
+            self._actions.append(PrintNotice(wait.text))
 
     def _is_removed(self) -> bool:
         return places.is_removed(self.own.member, self.roster.others, self.roster.removed)
@@ -138,16 +150,16 @@ class Machine:
         self._check_not_removed()
         has_waited = self._now_s >= self._stage_s + choice.GATHER_S
         are_all_there = not now.missing_workers and bool(now.own.workers)
-        is_running = bool(succession.trainers(self.roster.present))
+        is_running = bool(succession.machines_serving_a_model(self.roster.present))
         if has_waited or are_all_there or is_running or choice.is_new_run(now):
             choice.check_not_too_late(now)
-            self._search = places.Search(now, self._now_s)
-            self._enter_stage(Stage.CHOOSING if self._has_place else Stage.CLAIMING)
+            self._search = places.FreeSlotSearch(now, self._now_s)
+            self._enter_stage(MachineStage.CHOOSING if self._has_place else MachineStage.CLAIMING)
 
     def _claim_workers(self) -> None:
         workers = self._search.next_claim(self._now_s)
         if workers is not None:
-            self._actions.append(Claim(workers))
+            self._actions.append(ClaimWorkers(workers))
 
     def on_claim(self, workers: Sequence[int], is_granted: bool) -> None:
         """Handle the servers' answer to our request for these worker numbers."""
@@ -157,26 +169,26 @@ class Machine:
             return
         if own.workers and own.workers != [*workers]:
             self._actions.append(SetAside(own.workers[0]))
-            self._mark_waiting(Stored(self._now.stored.run))
+            self._mark_waiting(StoredCheckpoints(self._now.stored.run))
         own.workers = [*workers]
         own.name = places.unique_name(own.name, self.roster.others)
         self._has_place = True
         self._displaced_s = None
-        self._enter_stage(Stage.CHOOSING)
+        self._enter_stage(MachineStage.CHOOSING)
 
-    def _mark_waiting(self, stored: Stored) -> None:
+    def _mark_waiting(self, stored: StoredCheckpoints) -> None:
         self._now.stored = stored
-        self.own.wait_with(stored, self.setup.may_start_over)
+        self.own.mark_waiting(stored, self.setup.may_start_over)
 
     def _choose_start(self) -> None:
         self._check_not_removed()
         choice.check_not_too_late(self._now)
-        chosen = choice.choose(self._now, self._now_s - self._stage_s)
-        if isinstance(chosen, Wait):
+        chosen = choice.decide_how_to_start(self._now, self._now_s - self._stage_s)
+        if isinstance(chosen, WaitDecision):
             self._report_wait(chosen)
             return
         self._choice = chosen
-        self._actions += map(Say, chosen.lines)
+        self._actions += map(PrintNotice, chosen.lines)
         last_cut = max((span.cut for span in chosen.start.spans.values()), default=-1)
         if last_cut < self._now.stored.newest_cut:
             self._actions.append(KeepModel())
@@ -184,8 +196,8 @@ class Machine:
 
     def on_start(self) -> None:
         """Record that the driver has removed outdated files, and is starting the workers."""
-        self._attempt = Attempt(self._now, self._choice)
-        self._enter_stage(Stage.STARTING)
+        self._attempt = StartAttempt(self._now, self._choice)
+        self._enter_stage(MachineStage.STARTING)
 
     # while they run
 
@@ -194,10 +206,12 @@ class Machine:
     ) -> None:
         """Record the local workers' statuses, and when they last exchanged with each peer."""
         self.own.update(statuses, now_s)
-        self.roster.confirm(peer for peer, at_s in exchanged_s.items() if at_s > now_s - SILENT_S)
+        self.roster.confirm_alive(
+            peer for peer, at_s in exchanged_s.items() if at_s > now_s - SILENT_S
+        )
         if any("steps_before" in each for each in statuses):  # which comes with the first step
             steps = max(self.own.steps_of_workers.values(), default=0)
-            self._attempt.count(steps, exchanged_s, now_s)
+            self._attempt.update_trained_steps(steps, exchanged_s, now_s)
 
     def on_plan(self, planned: int) -> None:
         """Finish early if the others have made the `planned` steps and would wait long for us.
@@ -210,7 +224,7 @@ class Machine:
         if succession.keeps_others_waiting(self.own.member, planned, self._now.peers, trained_s):
             self._has_finished = True
             text = "the others have made all steps, so this machine does not make the rest of them"
-            self._actions += [Say(text), Finish()]
+            self._actions += [PrintNotice(text), FinishTraining()]
 
     def on_servers(self, is_displaced: bool) -> None:
         """Record whether a server has given one of our worker numbers to another machine, as may
@@ -223,12 +237,12 @@ class Machine:
     def _supervise(self) -> None:
         self._stop_reason = self._reason_to_stop()
         if self._stop_reason:
-            self._enter_stage(Stage.STOPPING)
-        elif self.stage is Stage.STARTING:
+            self._enter_stage(MachineStage.STOPPING)
+        elif self.stage is MachineStage.STARTING:
             wait = self._attempt.wait_before_first_step(self._now_s)
             if wait is None:
                 self.own.member.first_cut = None
-                self._enter_stage(Stage.TRAINING)
+                self._enter_stage(MachineStage.TRAINING)
             else:
                 self._report_wait(wait)
 
@@ -241,25 +255,25 @@ class Machine:
         if self._displaced_s is not None and self._now_s > self._displaced_s + DISPLACED_S:
             self._has_place = False
             return "another machine has taken this machine's worker number"
-        return self._attempt.reason_to_stop(self.stage is Stage.TRAINING, self._now_s)
+        return self._attempt.reason_to_stop(self.stage is MachineStage.TRAINING, self._now_s)
 
     # when they have ended
 
-    def on_stopped(self, stored: Stored, now_s: float) -> None:
+    def on_stopped(self, stored: StoredCheckpoints, now_s: float) -> None:
         """Record that the workers have stopped for a restart, leaving the checkpoints `stored`."""
         self._now_s = now_s
         self._check_not_removed()
         text = f"{self._stop_reason}, so the script was stopped, and starts again"
-        self._actions.append(Say(text))
+        self._actions.append(PrintNotice(text))
         self.own.end("waiting")
         self._mark_waiting(stored)
-        self._enter_stage(Stage.GATHERING)
+        self._enter_stage(MachineStage.GATHERING)
 
     def on_ended(self, outcome: Outcome) -> None:
         """Note that the workers have ended for good, with this outcome."""
-        self.own.end_with(outcome)
+        self.own.end_with_results(outcome)
         self._merged = {*outcome["merged_among"]}
-        self._enter_stage(Stage.ENDED if outcome["interrupted"] else Stage.COLLECTING)
+        self._enter_stage(MachineStage.ENDED if outcome["interrupted"] else MachineStage.COLLECTING)
 
     def on_results(self, workers: Collection[int]) -> None:
         """Note that the run folder has the final results of these workers."""
@@ -273,7 +287,7 @@ class Machine:
         """
         own = self.own.member
         ours = {*own.workers} & {*own.results} & self._merged
-        awaited: list[Member] = []
+        awaited: list[MembershipRecord] = []
         for worker in sorted(self._merged - {*own.workers}):
             other = self.roster.machine_of(worker, own.run)
             if other is None or other.state == "removed" or other in awaited:
@@ -284,6 +298,10 @@ class Machine:
             if needs_ours or worker not in own.results:
                 awaited.append(other)
         if awaited and self._now_s < self._stage_s + RESULTS_S:
-            self._report_wait(Wait(f"waiting for the results of {succession.names_of(awaited)}"))
+            self._report_wait(
+                WaitDecision(
+                    f"waiting for the results of {succession.format_machine_names(awaited)}"
+                )
+            )
         else:
-            self._enter_stage(Stage.ENDED)
+            self._enter_stage(MachineStage.ENDED)

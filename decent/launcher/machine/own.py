@@ -9,11 +9,11 @@ from statistics import fmean, median_high
 
 from msgspec.structs import replace
 
-from decent.files.machines import ACTIVE, Member, State, Visit
+from decent.files.machines import ACTIVE, MembershipRecord, ParticipationSpan, State
 from decent.files.records import Outcome, Status
-from decent.launcher.machine.lineage import trained_at
-from decent.launcher.machine.roster import with_loss
-from decent.launcher.machine.stored import Stored
+from decent.launcher.machine.lineage import trained_steps_at
+from decent.launcher.machine.roster import extend_loss_curve
+from decent.launcher.machine.stored import StoredCheckpoints
 
 GROUP_S = 1.0
 """the shortest interval over which the speed is measured"""
@@ -39,11 +39,11 @@ class OwnMachine:
     `before` is the record from the previous launch, or has only a name and an id.
     """
 
-    def __init__(self, before: Member) -> None:
+    def __init__(self, before: MembershipRecord) -> None:
         visits = [
             replace(each, end="lost") if each.end in ACTIVE else each for each in before.visits
         ]
-        self.member = Member(
+        self.member = MembershipRecord(
             name=before.name,
             id=before.id,
             workers=before.workers,
@@ -67,23 +67,23 @@ class OwnMachine:
         self._losses: deque[float | None] = deque(maxlen=RECENT)
         self._speeds: deque[float] = deque(maxlen=RECENT)
         self._timed: tuple[float, int] | None = None  # time and own steps when a group began
-        self._visit: Visit | None = None
-        self.outdate(before.version)
+        self._visit: ParticipationSpan | None = None
+        self.raise_version_above(before.version)
 
-    def outdate(self, version: int) -> None:
+    def raise_version_above(self, version: int) -> None:
         """Raise the version of our status above `version`, so that others accept it as newer."""
         if version >= self.member.version:
             self.member.version = min(version // VERSIONS + 1, 1 << 30) * VERSIONS
 
-    def describe(self) -> Member:
+    def describe(self) -> MembershipRecord:
         """Return a copy of this machine's status to send, with a new version number."""
         member = self.member
         member.version += 1
-        member.losses = with_loss(member.losses, member)
+        member.losses = extend_loss_curve(member.losses, member)
         visits = [replace(each) for each in member.visits]
         return replace(member, losses=[], milestones=[], visits=visits)
 
-    def wait_with(self, stored: Stored, may_start_over: bool) -> None:
+    def mark_waiting(self, stored: StoredCheckpoints, may_start_over: bool) -> None:
         """Mark this machine as waiting, and record the checkpoints that it could resume from."""
         member = self.member
         member.state = "waiting"
@@ -93,7 +93,7 @@ class OwnMachine:
         member.checkpoints = {me: [*spans] for me, spans in stored.spans.items()}
         if stored.spans:
             member.stored_run = member.stored_run or stored.run
-            member.trained = trained_at(member.milestones, stored.step)
+            member.trained = trained_steps_at(member.milestones, stored.step)
         else:
             member.trained = 0 if may_start_over else None
 
@@ -119,7 +119,7 @@ class OwnMachine:
         member.batch_size = max(each.get("batch_size", 0) for each in stepping)
         if self._visit is None:
             first = member.step - max(self._counted[each["pid"]] for each in stepping)
-            self._visit = Visit(max(0, first), member.step)
+            self._visit = ParticipationSpan(max(0, first), member.step)
             member.visits.append(self._visit)
         self._visit.last = member.step
         if member.own_steps > before:
@@ -147,7 +147,7 @@ class OwnMachine:
         self._timed = None
         self.steps_of_workers = {}
 
-    def end_with(self, outcome: Outcome) -> None:
+    def end_with_results(self, outcome: Outcome) -> None:
         """Set this machine's final state (done, stopped, left or failed) from the `outcome`."""
         ends = {each.get("ended") for each in outcome["results"]}
         if ends & {"merged", "apart"}:

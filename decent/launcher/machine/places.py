@@ -5,19 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decent.errors import ConfigError
-from decent.files.machines import NAME_LENGTH, Member
-from decent.launcher.machine.situation import Situation
-from decent.launcher.machine.succession import is_newer, rank_as_leader, trainers, training_of
+from decent.files.machines import NAME_LENGTH, MembershipRecord
+from decent.launcher.machine.situation import DecisionInputs
+from decent.launcher.machine.succession import (
+    is_trained_further,
+    machines_serving_a_model,
+    rank_as_leader,
+    trained_steps_of,
+)
 
 PATIENCE_S = 4.0
 """how long a machine asks for its former place: servers keep that for a process that has died"""
 AGAIN_S = 0.5
 
 
-class Search:
+class FreeSlotSearch:
     """Chooses which worker numbers a joining machine requests from the servers, with retries."""
 
-    def __init__(self, now: Situation, now_s: float) -> None:
+    def __init__(self, now: DecisionInputs, now_s: float) -> None:
         self._now = now
         self._patient_until_s = now_s + PATIENCE_S
         self._next_s = now_s
@@ -34,7 +39,9 @@ class Search:
         former = tuple(now.own.workers)
         choices = [former]
         if now.setup.places:
-            free = free_places(now.setup.places, now.own, now.roster.others, now.roster.present)
+            free = free_worker_slots(
+                now.setup.places, now.own, now.roster.others, now.roster.present
+            )
             choices = [(place,) for place in free]
         workers = next((each for each in choices if each not in self._refused), None)
         if former and workers != former:
@@ -62,8 +69,10 @@ class Search:
                 f"worker {place} of this run has been started again elsewhere",
                 remedy="stop the other process first",
             )
-        newest = max(map(training_of, trainers(now.roster.present)), default=-1)
-        if now.stored.spans and is_newer(training_of(now.own), newest):
+        newest = max(
+            map(trained_steps_of, machines_serving_a_model(now.roster.present)), default=-1
+        )
+        if now.stored.spans and is_trained_further(trained_steps_of(now.own), newest):
             raise ConfigError(
                 f"this machine has the newest model (step {now.stored.step}), but another one has "
                 f"taken over its worker {place}",
@@ -71,8 +80,11 @@ class Search:
             )
 
 
-def free_places(
-    places: Sequence[int], own: Member, others: Sequence[Member], present: Sequence[Member]
+def free_worker_slots(
+    places: Sequence[int],
+    own: MembershipRecord,
+    others: Sequence[MembershipRecord],
+    present: Sequence[MembershipRecord],
 ) -> list[int]:
     """Return the unused worker numbers in `places`, in the order that machine `own` prefers.
 
@@ -90,14 +102,16 @@ def free_places(
     return sorted((place for place in places if place not in taken), key=rank)
 
 
-def unique_name(name: str, others: Sequence[Member]) -> str:
+def unique_name(name: str, others: Sequence[MembershipRecord]) -> str:
     """Return `name`, with a numeric suffix if another machine of the run already uses it."""
     taken = {each.name for each in others if each.workers}
     numbered = (f"{name[: NAME_LENGTH - 4]}-{number}" for number in range(2, len(taken) + 2))
     return next(each for each in (name, *numbered) if each not in taken)
 
 
-def is_removed(own: Member, others: Sequence[Member], removed: set[str]) -> bool:
+def is_removed(
+    own: MembershipRecord, others: Sequence[MembershipRecord], removed: set[str]
+) -> bool:
     """Return whether the machine `own` was removed from the run.
 
     A removal also covers new run folders on the same computer, unless that is the inviter's.

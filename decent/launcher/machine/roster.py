@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from decent.files.machines import ACTIVE, Member, State
+from decent.files.machines import ACTIVE, MembershipRecord, State
 
 STATUS_S = 1.0
 """the time between two statuses of a machine"""
@@ -24,7 +24,9 @@ class Roster:
     """Tracks the other machines' statuses, starting with those `known` from the run folder. A
     machine that has sent no status for `lost_s` is lost."""
 
-    def __init__(self, now_s: float, known: Iterable[Member] = (), lost_s: float = 15.0) -> None:
+    def __init__(
+        self, now_s: float, known: Iterable[MembershipRecord] = (), lost_s: float = 15.0
+    ) -> None:
         self._members = {each.id: each for each in known if not each.here}
         self._heard_s: dict[str, float] = {}
         self._lost_s = lost_s
@@ -32,9 +34,9 @@ class Roster:
         self._now_s = now_s
         self.removed = {id for each in known for id in each.removed}
         """the ids of machines that were removed from the run"""
-        self.others: list[Member] = []
+        self.others: list[MembershipRecord] = []
         """all other machines, in the state in which this one sees them"""
-        self.present: list[Member] = []
+        self.present: list[MembershipRecord] = []
         """the machines that take part now, sorted by worker number"""
         self._update_lists()
 
@@ -48,20 +50,22 @@ class Roster:
         self._set_time(now_s)
         self._update_lists()
 
-    def hear(self, member: Member, is_new: bool, now_s: float) -> None:
+    def record_status(self, member: MembershipRecord, is_new: bool, now_s: float) -> None:
         """Record another machine's status. It `is_new` if that machine has just sent it."""
         self._set_time(now_s)
         before = self._members.get(member.id)
         if before is None or member.version > before.version:
             losses = before.losses if before and before.losses else member.losses
-            self._members[member.id] = replace(member, here=False, losses=with_loss(losses, member))
+            self._members[member.id] = replace(
+                member, here=False, losses=extend_loss_curve(losses, member)
+            )
             if member.id not in self.removed:
                 self.removed |= {*member.removed}
         if is_new and (before is None or member.version >= before.version):
             self._heard_s[member.id] = self._now_s
         self._update_lists()
 
-    def confirm(self, workers: Iterable[int]) -> None:
+    def confirm_alive(self, workers: Iterable[int]) -> None:
         """Treat exchanges with `workers` as heartbeats, so that their machines do not time out.
 
         This does not apply to a machine whose worker number another one has taken.
@@ -71,12 +75,12 @@ class Roster:
             if each.state == "silent" and each.id in self._heard_s and heard & {*each.workers}:
                 self._heard_s[each.id] = self._now_s - MISSED * self.status_s
 
-    def machine_of(self, worker: int, run: str) -> Member | None:
+    def machine_of(self, worker: int, run: str) -> MembershipRecord | None:
         """Return the machine that most recently reported running `worker` in `run`, or None."""
         had_it = [each for each in self.others if worker in each.workers and each.run == run]
         return max(had_it, key=lambda each: self._heard_s.get(each.id, -math.inf), default=None)
 
-    def _is_lost(self, member: Member) -> bool:
+    def _is_lost(self, member: MembershipRecord) -> bool:
         silent_s = MISSED * self.status_s
         if member.id not in self._heard_s:
             return self._now_s >= self._began_s + silent_s
@@ -97,7 +101,7 @@ class Roster:
         present = [each for each in others if each.state in ACTIVE]
         self.present = sorted(present, key=lambda each: each.workers)
 
-    def _state_of(self, member: Member) -> State:
+    def _state_of(self, member: MembershipRecord) -> State:
         if member.id in self.removed:
             return "removed"
         if member.state not in ACTIVE and member.state != "silent":
@@ -108,7 +112,9 @@ class Roster:
         return "lost" if self._is_lost(member) else "silent"
 
 
-def with_loss(losses: Sequence[tuple[int, float]], member: Member) -> list[tuple[int, float]]:
+def extend_loss_curve(
+    losses: Sequence[tuple[int, float]], member: MembershipRecord
+) -> list[tuple[int, float]]:
     """Return the loss curve with the machine's current loss, thinned to MOST_LOSSES points."""
     if member.state != "training" or member.loss is None:
         return [*losses]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Setup:
+class MachineSetup:
     """The fixed settings that tell one machine how to join a run and when to start training."""
 
     workers: int

@@ -1,20 +1,20 @@
-"""The input of the launcher's decisions (`Situation`), and the decision to wait (`Wait`)."""
+"""The input of the launcher's decisions, and the decision to wait."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from decent.files.machines import Member
+from decent.files.machines import MembershipRecord
 from decent.launcher.machine.roster import Roster
-from decent.launcher.machine.setup import Setup
-from decent.launcher.machine.stored import Stored
+from decent.launcher.machine.setup import MachineSetup
+from decent.launcher.machine.stored import StoredCheckpoints
 
 QUIET_S = 15.0
 """shorter waits are usually not mentioned"""
 
 
-class Wait(NamedTuple):
+class WaitDecision(NamedTuple):
     """A decision to wait. The user sees `text`, if any, after `quiet_s` in the same stage."""
 
     text: str = ""
@@ -22,16 +22,16 @@ class Wait(NamedTuple):
 
 
 @dataclass
-class Situation:
+class DecisionInputs:
     """The inputs to a machine's start decisions: settings, all machines' statuses, checkpoints."""
 
-    setup: Setup
-    own: Member
+    setup: MachineSetup
+    own: MembershipRecord
     roster: Roster
-    stored: Stored
+    stored: StoredCheckpoints
 
     @property
-    def peers(self) -> list[Member]:
+    def peers(self) -> list[MembershipRecord]:
         """The online machines that train together with this one, under the same run name."""
         return [each for each in self.roster.present if each.run == self.own.run]
 
@@ -41,7 +41,7 @@ class Situation:
         there = {worker for each in (self.own, *self.roster.present) for worker in each.workers}
         return [worker for worker in range(self.setup.workers) if worker not in there]
 
-    def wait_for_missing(self) -> Wait:
-        """Return a `Wait` whose message lists the workers that no machine has started."""
+    def wait_for_missing(self) -> WaitDecision:
+        """Return a `WaitDecision` whose message lists the workers that no machine has started."""
         numbers = ", ".join(map(str, self.missing_workers))
-        return Wait(f"waiting for worker {numbers}, which no machine has started yet")
+        return WaitDecision(f"waiting for worker {numbers}, which no machine has started yet")

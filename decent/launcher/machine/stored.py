@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 Spans = Mapping[int, Sequence[tuple[int, int]]]
-"""the checkpoints of some workers, by worker; the oldest first. Each is a `Span`"""
+"""the checkpoints of some workers, by worker; the oldest first. Each is a `CheckpointSpan`"""
 
 
 @dataclass(frozen=True)
-class Stored:
+class StoredCheckpoints:
     """The recent checkpoints of the workers in a run folder.
 
     `step` is the run's step at the newest checkpoint, and `run` is the name in run.json.
@@ -32,10 +32,10 @@ class Stored:
         return max((spans[-1][1] for spans in self.spans.values()), default=0)
 
 
-def covering(spans: Spans, cut: int) -> dict[int, Span]:
+def checkpoints_in_cut(spans: Spans, cut: int) -> dict[int, CheckpointSpan]:
     """Return each worker's checkpoint in the consistent snapshot number `cut`, if it has one."""
     return {
-        worker: Span(since, last)
+        worker: CheckpointSpan(since, last)
         for worker, own in spans.items()
         for since, last in own
         if since < cut <= last
@@ -52,6 +52,6 @@ def best_cut(own: Spans, others: Iterable[Spans] = ()) -> int:
     cuts = {cut for machine in machines for spans in machine.values() for _, cut in spans}
 
     def rank(cut: int) -> tuple[int, int]:
-        return sum(len(covering(machine, cut)) for machine in machines), cut
+        return sum(len(checkpoints_in_cut(machine, cut)) for machine in machines), cut
 
-    return max((cut for cut in cuts if covering(furthest, cut)), key=rank)
+    return max((cut for cut in cuts if checkpoints_in_cut(furthest, cut)), key=rank)

@@ -15,7 +15,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 
-from decent.files.machines import Member
+from decent.files.machines import MembershipRecord
 
 FEW_STEPS = 10
 SMALL_SHARE = 0.01
@@ -30,100 +30,110 @@ MOST_NAMES = 3
 """the most names of machines in one message"""
 
 
-def generation(run: str) -> int:
+def restart_number(run: str) -> int:
     """Return the restart number in a run's name, such as 7 for "id+7"; 0 if it has none."""
     number = run.partition("+")[2]
     return int(number) if number.isdecimal() else 0
 
 
-def next_name(known: Sequence[str], worker: int, workers: int) -> str:
+def next_run_name(known: Sequence[str], worker: int, workers: int) -> str:
     """Return a name "id+N" for a restarted run, with N higher than in all `known` names.
 
     The id is that of the first name. N modulo `workers` is `worker`, so no other worker chooses it.
     """
     id = known[0].partition("+")[0]
-    latest = max(map(generation, known))
+    latest = max(map(restart_number, known))
     return f"{id}+{(latest // workers + 1) * workers + worker}"
 
 
-def training_of(machine: Member) -> int:
+def trained_steps_of(machine: MembershipRecord) -> int:
     """Return the steps of training that a machine's model has had; -1 if it has no model."""
     return -1 if machine.trained is None else machine.trained
 
 
-def is_newer(trained: int, other: int) -> bool:
+def is_trained_further(trained: int, other: int) -> bool:
     """Return whether a model with `trained` steps is clearly ahead of one with `other` steps."""
     if other <= 0:
         return trained > other
     return trained - other > max(FEW_STEPS, SMALL_SHARE * trained)
 
 
-def trainers(machines: Sequence[Member]) -> list[Member]:
+def machines_serving_a_model(machines: Sequence[MembershipRecord]) -> list[MembershipRecord]:
     """Return the machines from which others can read a model, now or soon."""
     return [each for each in machines if each.run and each.trained is not None]
 
 
-def has_begun(machine: Member) -> bool:
+def has_begun_training(machine: MembershipRecord) -> bool:
     """Return whether a machine's workers have begun to train."""
     return bool(machine.run) and machine.trained is not None and machine.first_cut is None
 
 
-def rank_as_leader(machine: Member) -> tuple[int, int, str]:
+def rank_as_leader(machine: MembershipRecord) -> tuple[int, int, str]:
     """Return the sort key for electing a leader: most training, then lowest worker, then id."""
-    return training_of(machine), -min(machine.workers, default=0), machine.id
+    return trained_steps_of(machine), -min(machine.workers, default=0), machine.id
 
 
-def choose_leader(own: Member, present: Sequence[Member]) -> Member | None:
+def choose_leader(
+    own: MembershipRecord, present: Sequence[MembershipRecord]
+) -> MembershipRecord | None:
     """Return the machine whose model `own` continues with, which may be itself; None if no machine
     has one."""
     waiting = [each for each in (own, *present) if not each.run and each.trained is not None]
     candidate = max(waiting, key=rank_as_leader, default=None)
-    trainer = max(trainers(present), key=rank_as_leader, default=None)
+    trainer = max(machines_serving_a_model(present), key=rank_as_leader, default=None)
     if candidate is None or trainer is None:
         return candidate or trainer
-    return candidate if is_newer(training_of(candidate), training_of(trainer)) else trainer
+    return (
+        candidate
+        if is_trained_further(trained_steps_of(candidate), trained_steps_of(trainer))
+        else trainer
+    )
 
 
-def can_resume_together(own: Member, leader: Member) -> bool:
+def can_resume_together(own: MembershipRecord, leader: MembershipRecord) -> bool:
     """Return whether machine `own` has checkpoints of the `leader`'s run that are not far behind.
 
     Their numbers do not tell: machines that cannot reach each other count on by themselves.
     """
-    lacking = training_of(leader) - training_of(own)
+    lacking = trained_steps_of(leader) - trained_steps_of(own)
     allowed = max(FEW_STEPS, IN_TOUCH_S * (leader.steps_per_s or math.inf))
     return own.stored_run == leader.stored_run and lacking <= allowed
 
 
-def is_later(run: str, other: str) -> bool:
+def is_later_restart(run: str, other: str) -> bool:
     """Return whether the run name `run` belongs to a later restart than the name `other`."""
-    return (generation(run), run) > (generation(other), other)
+    return (restart_number(run), run) > (restart_number(other), other)
 
 
-def superseded_by(run: str, trained: int, rivals: Sequence[Member]) -> Member | None:
+def superseded_by(
+    run: str, trained: int, rivals: Sequence[MembershipRecord]
+) -> MembershipRecord | None:
     """Return a machine in `rivals` whose model has had more than `trained` steps, or None.
 
     In a tie, the rival wins if its generation is later than `run`.
     """
     for rival in rivals:
-        lead = training_of(rival) - trained
-        if lead > 0 or (lead == 0 and is_later(rival.run, run)):
+        lead = trained_steps_of(rival) - trained
+        if lead > 0 or (lead == 0 and is_later_restart(rival.run, run)):
             return rival
     return None
 
 
-def reason_of_end(others: Sequence[Member], present: Sequence[Member]) -> str:
+def reason_of_end(others: Sequence[MembershipRecord], present: Sequence[MembershipRecord]) -> str:
     """Return why it is too late to join the run; an empty string if it is not."""
     merging = [each for each in present if each.state == "merging"]
     done = [each for each in others if each.state == "done"]
     if merging:
-        return f"training has finished, and {names_of(merging)} will have the merged model"
-    if done and not trainers(present):
-        return f"this run has ended, and {names_of(done)} received the merged model"
+        return (
+            f"training has finished, and {format_machine_names(merging)} will have the merged model"
+        )
+    if done and not machines_serving_a_model(present):
+        return f"this run has ended, and {format_machine_names(done)} received the merged model"
     return ""
 
 
 def keeps_others_waiting(
-    own: Member, planned: int, present: Sequence[Member], trained_s: float
+    own: MembershipRecord, planned: int, present: Sequence[MembershipRecord], trained_s: float
 ) -> bool:
     """Return whether other machines have finished, and would have to wait long for `own`.
 
@@ -145,7 +155,7 @@ def keeps_others_waiting(
     return left_s > max(SHORT_WAIT_S, SHORT_WAIT_SHARE * trained_s)
 
 
-def names_of(machines: Sequence[Member]) -> str:
+def format_machine_names(machines: Sequence[MembershipRecord]) -> str:
     """List machines briefly for a message, such as "pc, vm (4 machines), mac and 2 more"."""
     shown = [*Counter(each.name for each in machines).items()][:MOST_NAMES]
     parts = [name if count == 1 else f"{name} ({count} machines)" for name, count in shown]

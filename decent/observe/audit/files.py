@@ -20,18 +20,18 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
 from decent.inputs import toml
 from decent.observe.audit import models
-from decent.observe.audit.ledgers import Finding, Ledgers, Unchecked, WorkerEpoch
+from decent.observe.audit.ledgers import Finding, Ledgers, SkippedCheck, WorkerEpoch
 from decent.worker.ledger.entries import Count, Merge
 
 
-def check_files(run: Path, ledgers: Ledgers) -> Iterator[Finding | Unchecked]:
+def check_files(run: Path, ledgers: Ledgers) -> Iterator[Finding | SkippedCheck]:
     """Yield what is missing in the folder or was modified. `ledgers` are those in it.
 
     Raises DamagedFile for a file that cannot be read.
     """
     yield from _check_digests(run)
     results = {
-        worker.me: read_stored(worker.result, "result", Result)
+        worker.me: read_stored(worker.result, "result", AuditedResult)
         for worker in RunFolder(run).existing_workers()
         if worker.result.exists()
     }
@@ -39,7 +39,7 @@ def check_files(run: Path, ledgers: Ledgers) -> Iterator[Finding | Unchecked]:
     for (worker, _), ledger in sorted(ledgers.items()):
         if ledger.opened.late:
             step = ledger.opened.step
-            yield Unchecked(f"worker {worker}: steps up to {step} are not in its ledger")
+            yield SkippedCheck(f"worker {worker}: steps up to {step} are not in its ledger")
     merges = {end: ledger.merge for end, ledger in ledgers.items() if ledger.merge is not None}
     yield from _check_single_merge(merges, results)
     yield from models.check_models(run, ledgers, merges)
@@ -59,14 +59,14 @@ def _check_digests(run: Path) -> Iterator[Finding]:
 # workers
 
 
-class Result(msgspec.Struct):
+class AuditedResult(msgspec.Struct):
     """The parts of a worker's result.json that the audit reads."""
 
     merged_among: list[Count] | None = None
     steps: Count | None = None
 
 
-Results = dict[int, Result]
+Results = dict[int, AuditedResult]
 
 
 def _check_workers(run: Path, ledgers: Ledgers, results: Results) -> Iterator[Finding]:
@@ -88,7 +88,7 @@ def _check_workers(run: Path, ledgers: Ledgers, results: Results) -> Iterator[Fi
         activity = _describe_activity(me, ledgers, results)
         if not kept and activity:
             yield Finding(f"worker {me}: {file} is empty or missing, but {activity}", [me])
-        if kept and not kept[-1].closed and results.get(me, Result()).merged_among:
+        if kept and not kept[-1].closed and results.get(me, AuditedResult()).merged_among:
             yield Finding(f"worker {me}: the end of {file} is missing, with its merge", [me])
 
 
@@ -105,7 +105,7 @@ def _count_workers(run: Path) -> int | None:
 
 def _describe_activity(me: int, ledgers: Ledgers, results: Results) -> str:
     """Describe the evidence that worker `me` trained or exchanged; empty if there is none."""
-    if steps := results.get(me, Result()).steps:
+    if steps := results.get(me, AuditedResult()).steps:
         return f"the worker has made {steps} steps"
     others = {other for (other, _), b in ledgers.items() if any(me in key[:2] for key in b.chunks)}
     return f"worker {min(others)} has exchanged with it" if others else ""

@@ -85,7 +85,7 @@ class Finding:
     exchange: ChunkKey | None = None
 
 
-class Unchecked(str):
+class SkippedCheck(str):
     """A message about something that could not be checked, and why."""
 
 

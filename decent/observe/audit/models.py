@@ -23,12 +23,12 @@ from decent.observe.audit.ledgers import (
     SLACK,
     Finding,
     Ledgers,
-    Unchecked,
+    SkippedCheck,
     WorkerEpoch,
     largest_magnitude,
 )
 from decent.worker.ledger.entries import Merge, Opened, Sums
-from decent.worker.ledger.probes import PROBES, Probes
+from decent.worker.ledger.probes import PROBES, RandomProjections
 from decent.worker.slots import Array
 
 ORDER, ALIASES, WORKER = "decent.order", "decent.aliases", "decent.worker"
@@ -38,7 +38,7 @@ COARSE = {"BF16": 2.0**-8, "F16": 2.0**-11}
 STATISTICS = "running_mean", "running_var", "num_batches_tracked"
 """buffers of norm layers, which a merge may recompute"""
 
-Found = Iterator[Finding | Unchecked]
+Found = Iterator[Finding | SkippedCheck]
 Merges = Mapping[WorkerEpoch, Merge]
 
 
@@ -65,11 +65,13 @@ def _check_merged_model(run: Path, path: Path, ledgers: Ledgers, merges: Merges)
         return
     with _open_model(path) as model:
         if ADAPTERS in model.texts:
-            yield Unchecked(f"{name} was not compared: the ledgers have the mean of the factors")
+            yield SkippedCheck(f"{name} was not compared: the ledgers have the mean of the factors")
             return
     opened = ledgers[next(iter(merges))].opened
     if opened.chunk is None:
-        yield Unchecked(f"{name} was not compared: the ledgers do not record the size of a chunk")
+        yield SkippedCheck(
+            f"{name} was not compared: the ledgers do not record the size of a chunk"
+        )
         return
     vector = _read_parameters(path)
     sums = _model_checksums(run, opened, vector)
@@ -80,7 +82,9 @@ def _check_merged_model(run: Path, path: Path, ledgers: Ledgers, merges: Merges)
     if vector.ordered or _is_parameter_order_right(run, opened, merges):
         yield Finding(f"{name} is not the mean in the ledgers", off=off, bound=bound)
     else:
-        yield Unchecked(f"{name} was not compared: it does not record the order of its parameters")
+        yield SkippedCheck(
+            f"{name} was not compared: it does not record the order of its parameters"
+        )
 
 
 def _model_checksums(run: Path, opened: Opened, vector: _FlatParameters) -> Sums:
@@ -89,7 +93,7 @@ def _model_checksums(run: Path, opened: Opened, vector: _FlatParameters) -> Sums
     seed = opened.seed
     if seed is None:
         seed = int(toml.read(RunFolder(run).config).get("seed", 0))
-    probes = Probes(seed, opened.dense)
+    probes = RandomProjections(seed, opened.dense)
     total = np.zeros(PROBES)
     for start in range(0, vector.values.size, opened.chunk):
         total += probes(start // opened.chunk, vector.values[start : start + opened.chunk])
@@ -142,20 +146,20 @@ class _ModelFile:
         self._path = path
         self._file = file
 
-    def type_of(self, name: str) -> str:
+    def dtype_of(self, name: str) -> str:
         """Return a tensor's dtype, such as "F32"."""
         return str(self._file.get_slice(name).get_dtype())
 
     def __getitem__(self, name: str) -> Array:
-        if self.type_of(name) != "BF16":
+        if self.dtype_of(name) != "BF16":
             found: Array = self._file.get_tensor(name)
             return found
         with safe_open(self._path, framework="pt") as file:  # numpy has no such type
             return np.asarray(file.get_tensor(name).float().numpy())
 
-    def coarseness(self, names: Iterable[str]) -> float:
+    def relative_rounding_error(self, names: Iterable[str]) -> float:
         """Return the largest relative rounding error of the numbers in these tensors."""
-        return max((COARSE.get(self.type_of(name), 0.0) for name in names), default=0.0)
+        return max((COARSE.get(self.dtype_of(name), 0.0) for name in names), default=0.0)
 
 
 @contextmanager
@@ -176,7 +180,7 @@ def _read_parameters(path: Path) -> _FlatParameters:
         names = recorded or sorted(model.parameters, key=_parameter_sort_key)
         flat = [model[name].reshape(-1) for name in names]
         values = np.concatenate(flat) if flat else np.zeros(0)
-        return _FlatParameters(values, model.coarseness(names), ordered=bool(recorded))
+        return _FlatParameters(values, model.relative_rounding_error(names), ordered=bool(recorded))
 
 
 def _parameter_sort_key(name: str) -> list[tuple[int, str]]:

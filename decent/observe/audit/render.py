@@ -15,7 +15,7 @@ from decent import compat
 from decent.files.run_folder import RunFolder
 from decent.observe.audit.balance import AuditReport, EdgeBalance, audit
 from decent.observe.audit.files import check_files
-from decent.observe.audit.ledgers import Unchecked, build_ledgers, read_entries
+from decent.observe.audit.ledgers import SkippedCheck, build_ledgers, read_entries
 from decent.observe.formatting import format_count, format_workers, make_table
 from decent.observe.summary import without_non_finite
 
@@ -35,7 +35,7 @@ def audit_run(run: Path) -> AuditReport:
     if took_part:
         report.unchecked.append(f"not checked: {format_workers(took_part)}, on other machines")
     for each in check_files(run, build_ledgers(entries)):
-        if isinstance(each, Unchecked):
+        if isinstance(each, SkippedCheck):
             report.unchecked.append(each)
         else:
             report.findings.append(each)

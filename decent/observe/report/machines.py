@@ -7,13 +7,13 @@ from typing import Any
 from decent.observe import machines, style
 from decent.observe.report import markup
 from decent.observe.report.measures import Plot, Runs
-from decent.observe.report.runs import Run
+from decent.observe.report.runs import ReportedRun
 
 ENDS = {"left": "o", "stopped": "s", "lost": "X", "failed": "v", "removed": "P"}
 """the markers of the ways in which a machine goes before the end"""
 
 
-def machines_section(run: Run, says_work: bool = True) -> str:
+def machines_section(run: ReportedRun, says_work: bool = True) -> str:
     """Return the HTML table of a run's machines; empty for a single-machine run."""
     if not run.machines:
         return ""

@@ -14,10 +14,10 @@ import numpy as np
 
 from decent.observe import style
 from decent.observe.curves import Curve
-from decent.observe.report.runs import DISTANCE, Run
+from decent.observe.report.runs import DISTANCE, ReportedRun
 
 Array = np.ndarray[Any, Any]
-Runs = Sequence[Run]
+Runs = Sequence[ReportedRun]
 POINTS = 80
 """the most points of a curve; each is the mean of what was measured around it"""
 SINGLE = 5
@@ -102,12 +102,12 @@ def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
     caption = plot.caption
     merged_loss = None
     if plot is LOSS and not several:
-        merged_loss = runs[0].merged.get("loss")
+        merged_loss = runs[0].merged_metrics.get("loss")
         if merged_loss is not None:
             caption += " The diamond is the merged model's loss on the task's test data."
     first = next(iter(groups.values()))
     if len(groups) == 1 and not several and 1 < len(first) <= SINGLE:
-        groups = {f"worker {runs[0].worker(each.worker or 0)}": [each] for each in first}
+        groups = {f"worker {runs[0].worker_name(each.worker or 0)}": [each] for each in first}
         caption += " One line for each worker."
     elif any(len(each) > 1 for each in groups.values()):
         caption += " Lines are the median of the workers; the band contains 80 % of them."
@@ -130,7 +130,7 @@ def plot_over_steps(runs: Runs, plot: OverSteps) -> Plot | None:
     return Plot(plot.title, caption, draw)
 
 
-def _curves_of_metric(run: Run, measure: str) -> list[Curve]:
+def _curves_of_metric(run: ReportedRun, measure: str) -> list[Curve]:
     """Return a run's curves of the metric `measure` that have at least two points."""
     return [each for each in run.curves if each.measure == measure and len(each.steps) > 1]
 
@@ -174,10 +174,10 @@ def _resample_curves(curves: Sequence[Curve]) -> tuple[Array, Array]:
 
 def plot_results(runs: Runs) -> Plot | None:
     """Plot the accuracy (or else the loss) of the merged model and of each worker's own model."""
-    merged = [run for run in runs if run.merged]
-    names = [name for run in merged for name in run.merged]
+    merged = [run for run in runs if run.merged_metrics]
+    names = [name for run in merged for name in run.merged_metrics]
     name = next((each for each in names if "accuracy" in each), next(iter(names), ""))
-    rows = [run for run in merged if run.merged.get(name) is not None]
+    rows = [run for run in merged if run.merged_metrics.get(name) is not None]
     if not rows:
         return None
 
@@ -187,7 +187,7 @@ def plot_results(runs: Runs) -> Plot | None:
             own = [value for value in metrics if value is not None]
             labels = ("", "") if row else ("a worker's own model", "merged model")
             axes.plot(own, [row] * len(own), "o", color=style.BLUE, alpha=0.5, label=labels[0])
-            value = run.merged[name]
+            value = run.merged_metrics[name]
             axes.plot(value, row, "D", color=style.BLACK, markersize=8, label=labels[1])
         axes.set_yticks(range(len(rows)), [run.name if len(runs) > 1 else "" for run in rows])
         axes.set_ylim(len(rows) - 0.5, -1.2)

@@ -15,7 +15,7 @@ from decent.observe.live import describe_statuses
 from decent.observe.report import machines, markup, measures, times
 from decent.observe.report.measures import Plot
 from decent.observe.report.previews import render_previews
-from decent.observe.report.runs import Run
+from decent.observe.report.runs import ReportedRun
 from decent.observe.result_tables import (
     describe_duration,
     describe_faults,
@@ -40,7 +40,7 @@ AUDITED = 16 << 20
 """the most bytes of a run folder for which the report includes the audit"""
 
 
-def render_report(runs: Sequence[Run]) -> str:
+def render_report(runs: Sequence[ReportedRun]) -> str:
     """Return the report on one run, or on several next to each other."""
     if len(runs) == 1:
         [run] = runs
@@ -54,7 +54,7 @@ def render_report(runs: Sequence[Run]) -> str:
     return markup.html_document(f"{len(runs)} runs", "".join(body))
 
 
-def describe_outcome(run: Run) -> str:
+def describe_outcome(run: ReportedRun) -> str:
     """Return one or two sentences that say how the run ended."""
     summary = run.summary
     if not summary:
@@ -91,7 +91,7 @@ def _describe_merged_workers(summary: Summary) -> str:
     return f"Only {len(among)} of {n} workers were merged into one model"
 
 
-def _outcome_paragraph(run: Run, name: str = "") -> str:
+def _outcome_paragraph(run: ReportedRun, name: str = "") -> str:
     """Return the outcome as a coloured paragraph."""
     colour = "green"
     if not run.summary:
@@ -101,11 +101,11 @@ def _outcome_paragraph(run: Run, name: str = "") -> str:
     return markup.html_paragraph(name + describe_outcome(run), f"verdict {colour}")
 
 
-def _uses_continuous_averaging(run: Run) -> bool:
+def _uses_continuous_averaging(run: ReportedRun) -> bool:
     return run.summary is not None and run.summary["schedule"] == "continuous"
 
 
-def _first_plots(run: Run) -> list[Plot]:
+def _first_plots(run: ReportedRun) -> list[Plot]:
     """Return the plots for the top of the report; none unless the run averages continuously."""
     if not _uses_continuous_averaging(run):
         return []
@@ -113,7 +113,7 @@ def _first_plots(run: Run) -> list[Plot]:
     return [each for each in (loss, machines.plot_visits([run])) if each is not None]
 
 
-def _single_run_sections(run: Run, first_plots: Sequence[Plot]) -> Iterator[str]:
+def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Iterator[str]:
     """Yield the results of a single run: its outcome, warnings, and tables."""
     yield _outcome_paragraph(run)
     summary = run.summary
@@ -124,7 +124,7 @@ def _single_run_sections(run: Run, first_plots: Sequence[Plot]) -> Iterator[str]
     yield markup.html_paragraph(headline(summary))
     yield markup.html_paragraph(describe_duration(summary), "dim")
     here = sum(len(each.workers) for each in run.machines if each.here) or len(run.workers)
-    speed = sooner.describe(summary.get("sooner"), here)
+    speed = sooner.describe_speedup(summary.get("sooner"), here)
     if speed:
         yield markup.html_paragraph(f"{speed[:1].upper()}{speed[1:]}.", "bold")
     yield machines.machines_section(run, says_work=not speed)
@@ -159,9 +159,9 @@ def _single_run_sections(run: Run, first_plots: Sequence[Plot]) -> Iterator[str]
     yield markup.html_folding_section(title, table, len(members) <= FEW)
 
 
-def _compare_runs(runs: Sequence[Run]) -> Iterator[str]:
+def _compare_runs(runs: Sequence[ReportedRun]) -> Iterator[str]:
     """Yield the outcome of each of several runs, and a table with a row for each."""
-    names = list(dict.fromkeys(name for run in runs for name in run.merged))
+    names = list(dict.fromkeys(name for run in runs for name in run.merged_metrics))
     table = make_table("run", "workers", "steps", "seconds", "MB sent", *names)
     for run in runs:
         steps = None
@@ -176,14 +176,14 @@ def _compare_runs(runs: Sequence[Run]) -> Iterator[str]:
             format_value(steps, ","),
             format_value(took_s, ".1f"),
             format_value(sum(sent) / 1e6 if any(sent) else None, ".1f"),
-            *(format_metric(name, run.merged.get(name)) for name in names),
+            *(format_metric(name, run.merged_metrics.get(name)) for name in names),
         )
         yield _outcome_paragraph(run, f"{run.name}: ")
         yield _audit_paragraph(run)
     yield markup.html_table(table)
 
 
-def _plots_section(runs: Sequence[Run], without: Sequence[Plot] = ()) -> str:
+def _plots_section(runs: Sequence[ReportedRun], without: Sequence[Plot] = ()) -> str:
     """Return the plots for which these runs have data, the most important first."""
     drawings = [
         machines.plot_visits(runs),
@@ -199,7 +199,7 @@ def _plots_section(runs: Sequence[Run], without: Sequence[Plot] = ()) -> str:
     return markup.html_plots(each for each in drawings if each and each.title not in shown)
 
 
-def _configuration_section(run: Run, name: str = "") -> str:
+def _configuration_section(run: ReportedRun, name: str = "") -> str:
     """Return the section with the versions and the configuration of the run, closed at first."""
     versions = ""
     if run.summary:
@@ -211,7 +211,7 @@ def _configuration_section(run: Run, name: str = "") -> str:
     return markup.html_folding_section(title, f"{versions}<pre>{escape(run.configuration)}</pre>\n")
 
 
-def _audit_paragraph(run: Run) -> str:
+def _audit_paragraph(run: ReportedRun) -> str:
     """Return a paragraph with the result of the audit, or with the command if it may take long.
 
     It is empty if the run has no ledger.

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from decent.files.machines import Member, read_machines
+from decent.files.machines import MembershipRecord, read_machines
 from decent.files.records import Figures, Status, Summary, WorkerSummary
 from decent.files.run_folder import RunFolder
 from decent.files.writing import is_locked, read_stored
@@ -21,7 +21,7 @@ from decent.observe.summary import read_summary
 from decent.observe.traces import (
     ROUTINE,
     Event,
-    Exchange,
+    TracedExchange,
     check_run_folder,
     find_exchanges,
     read_events,
@@ -48,13 +48,13 @@ class Timeline:
     read_s: float = 0.0
     trained_s: float = 0.0
     ended_s: float = 0.0
-    exchanges: list[Exchange] = field(default_factory=list)
+    exchanges: list[TracedExchange] = field(default_factory=list)
     """the exchanges that this worker has started and completed"""
     events: list[tuple[float, str]] = field(default_factory=list)
 
 
 @dataclass
-class Run:
+class ReportedRun:
     """The data read from a run folder for the report. `summary` is None until the run has ended."""
 
     folder: Path
@@ -65,10 +65,10 @@ class Run:
     status: list[Status]
     curves: list[Curve]
     timelines: dict[int, Timeline]
-    machines: list[Member] = field(default_factory=list)
+    machines: list[MembershipRecord] = field(default_factory=list)
     """empty unless there are several"""
 
-    def worker(self, me: int) -> str:
+    def worker_name(self, me: int) -> str:
         """Return the name of a worker."""
         return self.workers[me]["name"] if me < len(self.workers) else str(me)
 
@@ -78,7 +78,7 @@ class Run:
         return [] if self.summary is None else self.summary["workers"]
 
     @property
-    def merged(self) -> Figures:
+    def merged_metrics(self) -> Figures:
         """The metrics of the merged model; empty if there is none yet."""
         return {} if self.summary is None else self.summary["merged"]
 
@@ -89,7 +89,7 @@ class Run:
         return max((each.read_s for each in timelines if each.read_s > each.began_s), default=0.0)
 
     @property
-    def traffic(self) -> Counter[tuple[int, int]]:
+    def exchange_counts(self) -> Counter[tuple[int, int]]:
         """The number of exchanges between each pair of workers, counted from the loaded traces."""
         edges = Counter[tuple[int, int]]()
         for me, timeline in self.timelines.items():
@@ -98,7 +98,7 @@ class Run:
         return edges
 
 
-def read_run(folder: Path, name: str = "") -> Run:
+def read_run(folder: Path, name: str = "") -> ReportedRun:
     """Read the run in a folder. `name` is what the report calls it, by default the folder's name.
 
     Raises ConfigError if the folder has no run, and DamagedFile for a file that cannot be read.
@@ -115,11 +115,11 @@ def read_run(folder: Path, name: str = "") -> Run:
     for machine in machines:  # earlier releases have stored secrets
         machine.arguments = [*credentials.hide_in_arguments(machine.arguments)]
     configuration = files.config.read_text(errors="replace")
-    return Run(
+    return ReportedRun(
         folder=folder,
         name=name or folder.resolve().name,
         is_running=is_locked(folder),
-        configuration=credentials.hide(configuration),
+        configuration=credentials.hide_secrets(configuration),
         summary=read_summary(files.summary) if files.summary.exists() else None,
         status=status,
         curves=read_curves(folder) + _distance_curve(known.values()),

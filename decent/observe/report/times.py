@@ -14,7 +14,7 @@ import numpy as np
 from decent.files.run_folder import RunFolder
 from decent.observe import style
 from decent.observe.report.measures import Plot, Runs
-from decent.observe.report.runs import Run
+from decent.observe.report.runs import ReportedRun
 from decent.observe.traces import RESTARTED
 
 MOST_BARS = 64
@@ -54,7 +54,7 @@ LABELS = {
 def plot_traffic(runs: Runs) -> Plot | None:
     """Plot the workers' communication graph, with thicker edges for more exchanges."""
     run = runs[0]
-    edges = run.traffic
+    edges = run.exchange_counts
     n = len(run.workers) or max(run.timelines, default=0) + 1
     if len(runs) > 1 or not edges or n > LARGEST_GRAPH:
         return None
@@ -71,13 +71,13 @@ def plot_traffic(runs: Runs) -> Plot | None:
         for me, position in enumerate(positions):
             colour = style.BLUE if me in merged else style.VERMILION
             axes.plot(*position, "o", color=colour, markersize=14 if n <= MOST_NAMED else 4)
-            name = run.worker(me)
+            name = run.worker_name(me)
             if name and me % (1 + n // MOST_NAMED) == 0:
                 _draw_worker_name(axes, name, position, inside=len(name) < 3 and n <= MOST_NAMED)
         axes.set(aspect="equal", xlim=(-1.6, 1.6), ylim=(-1.2, 1.2))
         axes.set_axis_off()
 
-    caption = f"Thickest line: {run.worker(i)}–{run.worker(j)}, {most:,} exchanges"
+    caption = f"Thickest line: {run.worker_name(i)}–{run.worker_name(j)}, {most:,} exchanges"
     sent = sum(each["bytes"]["sent"] or 0 for each in run.workers)
     if sent:
         caption += f", about {most * sent / edges.total() / 1e6:.3g} MB"
@@ -101,7 +101,7 @@ def plot_time_use(runs: Runs) -> Plot | None:
     if len(runs) == 1:
         run = runs[0]
         shown = [*run.timelines][:: 1 + len(run.timelines) // (MOST_BARS + 1)]
-        rows = {run.worker(me): _seconds_by_activity(run, [me]) for me in shown}
+        rows = {run.worker_name(me): _seconds_by_activity(run, [me]) for me in shown}
     else:
         rows = {
             run.name: _seconds_by_activity(run, [*run.timelines]) for run in runs if run.timelines
@@ -132,7 +132,7 @@ def plot_time_use(runs: Runs) -> Plot | None:
     return Plot("How workers spent their time", caption, draw, height)
 
 
-def _seconds_by_activity(run: Run, ids: Sequence[int]) -> dict[str, float]:
+def _seconds_by_activity(run: ReportedRun, ids: Sequence[int]) -> dict[str, float]:
     """Return the mean seconds that these workers spent starting, computing, waiting and merging."""
     members = run.workers
     parts = []
@@ -216,7 +216,7 @@ def plot_events(runs: Runs) -> Plot | None:
     return Plot("Events", caption, draw, 1.3 + 0.25 * rows)
 
 
-def _rare_events(run: Run) -> dict[str, set[tuple[float, int]]]:
+def _rare_events(run: ReportedRun) -> dict[str, set[tuple[float, int]]]:
     """Return the (time, worker) pairs of unusual events, such as crashes, by their label."""
     found: dict[str, set[tuple[float, int]]] = {}
     deaths = [] if run.summary is None else run.summary["faults"] + run.summary["restarts"]

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from decent.runtime.attached.loaders import Source
+from decent.runtime.attached.loaders import LoaderUsage
 
 LEAST_FOR_NORM = 8
 """samples for batch norm; with fewer, its statistics are too noisy"""
@@ -16,7 +16,7 @@ SMALLER = "give each of the {workers} workers a smaller batch, such as 1/{worker
 FEWER_STEPS = "train for fewer steps: each one now has {workers} times the samples"
 
 
-class Way(Enum):
+class SplitMode(Enum):
     """What the workers split in a training step: accumulated batches, one batch, or nothing."""
 
     ACCUMULATION = "the batches that each step accumulates"
@@ -24,14 +24,14 @@ class Way(Enum):
     NOTHING = "nothing"
 
 
-class Choice(NamedTuple):
+class StepSplit(NamedTuple):
     """The decision on how workers split each training step, and into how many samples or batches.
 
     A worker takes at least `least` items. If nothing is divided, `because` is the reason, and
     `remedy` the advice for the user.
     """
 
-    way: Way
+    way: SplitMode
     items: int = 1
     least: int = 1
     because: str = ""
@@ -39,7 +39,7 @@ class Choice(NamedTuple):
 
     def describe(self, workers: int) -> str:
         """Explain to the user how the steps are divided, or why they are not."""
-        if self.way is not Way.NOTHING:
+        if self.way is not SplitMode.NOTHING:
             return f"every worker makes every step, and they divide {self.way.value} ({self.items})"
         return (
             f"the steps are not divided, because {self.because}. Each worker takes whole batches "
@@ -48,19 +48,19 @@ class Choice(NamedTuple):
         )
 
 
-def whole(because: str, remedy: str = FEWER_STEPS) -> Choice:
-    """Return the `Choice` that every worker takes whole batches, for the reason `because`."""
-    return Choice(Way.NOTHING, because=because, remedy=remedy)
+def whole_batches(because: str, remedy: str = FEWER_STEPS) -> StepSplit:
+    """Return the `StepSplit` that every worker takes whole batches, for the reason `because`."""
+    return StepSplit(SplitMode.NOTHING, because=because, remedy=remedy)
 
 
-def choose(
-    sources: Sequence[Source],
+def choose_step_split(
+    sources: Sequence[LoaderUsage],
     accumulated: int,
     compared: Collection[int],
     has_batch_norm: bool,
     workers: int,
     prefers_batch: bool = False,
-) -> Choice:
+) -> StepSplit:
     """Decide whether workers split each batch, the accumulated batches, or nothing.
 
     A framework can leave out some of the step's `accumulated` batches; with `prefers_batch`, only
@@ -73,23 +73,23 @@ def choose(
         return by_batch
     pieces = by_batch.items // by_batch.least
     is_finer = accumulated >= min(pieces, FINE * workers)
-    if by_batch.way is Way.NOTHING or (is_finer and (pieces < workers or not prefers_batch)):
-        return Choice(Way.ACCUMULATION, accumulated)
+    if by_batch.way is SplitMode.NOTHING or (is_finer and (pieces < workers or not prefers_batch)):
+        return StepSplit(SplitMode.ACCUMULATION, accumulated)
     return by_batch
 
 
 def _choose_batch_split(
-    sources: Sequence[Source], compared: Collection[int], has_batch_norm: bool
-) -> Choice:
+    sources: Sequence[LoaderUsage], compared: Collection[int], has_batch_norm: bool
+) -> StepSplit:
     if not sources:
-        return whole("the script's batches do not come from a DataLoader", SMALLER)
+        return whole_batches("the script's batches do not come from a DataLoader", SMALLER)
     size = min(each.size for each in sources)
     if size < 2:
-        return whole("a step has only one sample", f"{FEWER_STEPS}, or use a larger batch")
+        return whole_batches("a step has only one sample", f"{FEWER_STEPS}, or use a larger batch")
     if any(each.has_groups for each in sources):
-        return whole("a batch has groups of equal samples")
+        return whole_batches("a batch has groups of equal samples")
     if size in compared or 2 * size in compared:
-        return whole("the loss compares the samples of a batch with each other")
+        return whole_batches("the loss compares the samples of a batch with each other")
     if has_batch_norm and size < 2 * LEAST_FOR_NORM:
-        return whole(f"a part of a batch of {size} samples is too small for batch norm")
-    return Choice(Way.BATCH, size, LEAST_FOR_NORM if has_batch_norm else 1)
+        return whole_batches(f"a part of a batch of {size} samples is too small for batch norm")
+    return StepSplit(SplitMode.BATCH, size, LEAST_FOR_NORM if has_batch_norm else 1)

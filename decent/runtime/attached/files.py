@@ -126,7 +126,7 @@ class OwnFiles:
     def _hidden_path(self, real: str) -> str:
         return os.path.join(self._root, real.replace(":", "", os.name == "nt").lstrip(os.sep))
 
-    def for_reading(self, path: Any) -> Any:
+    def path_for_reading(self, path: Any) -> Any:
         """Return the path to read: the redirected copy of `path` if there is one, else `path`."""
         real = self._absolute_if_redirected(path)
         if real is None:
@@ -141,7 +141,7 @@ class OwnFiles:
             self._wait()
         return path
 
-    def for_writing(self, path: Any, is_temporary: bool = False, keeps: bool = False) -> Any:
+    def path_for_writing(self, path: Any, is_temporary: bool = False, keeps: bool = False) -> Any:
         """Return the path that a write to `path` goes to. `keeps` copies the old content there."""
         real = self._absolute_if_redirected(path)
         if real is None:
@@ -220,9 +220,9 @@ class OwnFiles:
     def _open(self, original: Any, file: Any, mode: str = "r", *more: Any, **options: Any) -> Any:
         if options.get("opener") is None:  # which would call os.open
             if {*"wax+"}.isdisjoint(mode):
-                file = self.for_reading(file)
+                file = self.path_for_reading(file)
             else:
-                file = self.for_writing(file, keeps="r" in mode)
+                file = self.path_for_writing(file, keeps="r" in mode)
         return original(file, mode, *more, **options)
 
     def _open_descriptor(
@@ -230,19 +230,19 @@ class OwnFiles:
     ) -> Any:
         if flags & WRITING and not os.path.isdir(path):
             is_temporary = bool(flags & os.O_EXCL) and mode == PRIVATE_FILE
-            path = self.for_writing(path, is_temporary, keeps=not flags & os.O_CREAT)
+            path = self.path_for_writing(path, is_temporary, keeps=not flags & os.O_CREAT)
         else:
-            path = self.for_reading(path)
+            path = self.path_for_reading(path)
         return original(path, flags, mode, **options)
 
     def _redirect_read(self, original: Any, path: Any, *more: Any, **options: Any) -> Any:
-        return original(self.for_reading(path), *more, **options)
+        return original(self.path_for_reading(path), *more, **options)
 
     def _redirect_destination(self, original: Any, first: Any, *more: Any, **options: Any) -> Any:
         if more:
-            more = (self.for_writing(more[0]), *more[1:])
+            more = (self.path_for_writing(more[0]), *more[1:])
         for name in options.keys() & {"f", "dst", "filename"}:
-            options[name] = self.for_writing(options[name])
+            options[name] = self.path_for_writing(options[name])
         return original(first, *more, **options)
 
     def _change_metadata(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
@@ -255,7 +255,7 @@ class OwnFiles:
             raise FileNotFoundError(2, os.strerror(2), path)
 
     def _make_folder(self, original: Any, path: Any, mode: int = 0o777, **options: Any) -> None:
-        original(self.for_writing(path, is_temporary=mode == PRIVATE_FOLDER), mode, **options)
+        original(self.path_for_writing(path, is_temporary=mode == PRIVATE_FOLDER), mode, **options)
         if self._is_main:  # which may write there after the steps that it repeats
             with suppress(OSError):
                 original(path, mode, **options)
@@ -272,8 +272,8 @@ class OwnFiles:
 
     def _rename(self, original: Any, src: Any, dst: Any, **options: Any) -> None:
         real = self._absolute_if_redirected(src)
-        source = src if real is None else self.for_writing(src, keeps=True)
-        target = self.for_writing(dst)
+        source = src if real is None else self.path_for_writing(src, keeps=True)
+        target = self.path_for_writing(dst)
         if source is src and target is dst:
             original(src, dst, **options)
             return
@@ -291,9 +291,9 @@ class OwnFiles:
     def _scan_folder(self, original: Any, path: Any) -> Any:
         real = self._absolute_if_redirected(path)
         if real is None or not (self._removed or _exists(self._hidden_path(real))):
-            return original(path if real is None else self.for_reading(path))
+            return original(path if real is None else self.path_for_reading(path))
         found = {}
-        with original(self.for_reading(path)) as entries:
+        with original(self.path_for_reading(path)) as entries:
             for each in entries:
                 if os.path.join(real, each.name) not in self._removed:
                     found[each.name] = each

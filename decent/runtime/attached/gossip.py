@@ -10,16 +10,16 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from decent.files.records import Sooner
-from decent.learning.scaled_rates import power_of
-from decent.runtime.attached.parts import Peer
+from decent.files.records import SpeedupEstimate
+from decent.learning.scaled_rates import lr_scaling_power
+from decent.runtime.attached.parts import PeerProgress
 from decent.runtime.training_process.gossip import REPORT_S, Gossip
 from decent.runtime.training_process.session import PeerSession
 from decent.runtime.world import World
 from decent.worker.wire.messages import Part
 
 KEPT = "attached"
-"""the name under which checkpoints have what a `Training` keeps"""
+"""the name under which checkpoints have what a `ScriptTraining` keeps"""
 
 
 class AttachedGossip(Gossip):
@@ -49,7 +49,7 @@ class AttachedGossip(Gossip):
         self.continue_at(self.world.first_step)
 
     def _end_script(self) -> None:
-        """Do not exit the script when the run is over: `Training._end_early` handles that."""
+        """Do not exit the script when the run is over: `ScriptTraining._end_early` handles that."""
 
     @property
     def has_ended(self) -> bool:
@@ -72,7 +72,7 @@ class AttachedGossip(Gossip):
         is_allowed = (
             getattr(self._state.settings.method.schedule, "scale_lr", True) and self._session.joined
         )
-        return is_allowed and all(power_of(each) == 1 for each in self._state.optimizers)
+        return is_allowed and all(lr_scaling_power(each) == 1 for each in self._state.optimizers)
 
     # checkpoints
 
@@ -92,23 +92,23 @@ class AttachedGossip(Gossip):
 
     # between two steps
 
-    def count(self, step: int, loss: Any, lr_factor: float) -> None:
+    def count_step(self, step: int, loss: Any, lr_factor: float) -> None:
         """Record that the script has finished `step`, and scale the next learning rate."""
         self._state.progress.begin(step - 1, self._state.progress.own_steps)
         self.step(loss=loss)
         self._state.rates.set_factor(lr_factor * self._state.group.lr_factor)
 
-    def idle(self, step: int) -> None:
+    def advance_without_training(self, step: int) -> None:
         """Advance to `step` and take the peers' updates, without training at this worker."""
         self._state.has_stepped = True
         self._state.progress.begin(step, self._state.progress.own_steps)
         if time.perf_counter() > self._idle_s + REPORT_S:
             self._idle_s = time.perf_counter()
             self._session.sync()
-            self.attend()
+            self.poll_while_waiting()
             self._control.leave_if_asked()
 
-    def attend(self) -> None:
+    def poll_while_waiting(self) -> None:
         """Report the status, and handle checkpoints and stop requests, while this worker waits."""
         self._state.progress.look_for_end()
         self._while_waiting()
@@ -119,7 +119,7 @@ class AttachedGossip(Gossip):
         return self._state.progress.is_over
 
     @property
-    def target(self) -> int:
+    def catch_up_step(self) -> int:
         """The step at which a loop that can skip steps continues (see `Gossip.range`)."""
         return self._state.progress.target
 
@@ -134,13 +134,13 @@ class AttachedGossip(Gossip):
         """Set the data set's fingerprint, by which peers tell whether they have the same data."""
         self._state.progress.data = fingerprint
 
-    def tell(self, part: Part, batch_size: int) -> None:
+    def send_progress(self, part: Part, batch_size: int) -> None:
         """Send the peers this worker's step, and its share of each batch."""
         self._state.progress.part = part
         self._state.progress.batch = batch_size
-        self._state.progress.tell(at_once=True, always=True)
+        self._state.progress.send_progress(at_once=True, always=True)
 
-    def peers(self, wait_s: float | None) -> Mapping[int, Peer]:
+    def peers(self, wait_s: float | None) -> Mapping[int, PeerProgress]:
         """Return the living peers that have the same data, waiting at most `wait_s` for updates."""
         own = self._state.progress.data_told
         found = {}
@@ -148,10 +148,12 @@ class AttachedGossip(Gossip):
             if report is None or is_dead or report.training.part is None:
                 continue
             if report.training.data in (0, own) or not own:
-                found[worker] = Peer(report.step, report.step_s, report.training.part, report.ended)
+                found[worker] = PeerProgress(
+                    report.step, report.step_s, report.training.part, report.ended
+                )
         return found
 
-    def is_past(self, worker: int, step: int) -> bool:
+    def is_peer_past(self, worker: int, step: int) -> bool:
         """Return whether the peer `worker` is beyond `step`, has ended, or is dead."""
         if worker not in self._state.progress.neighbours:
             return False
@@ -168,7 +170,7 @@ class AttachedGossip(Gossip):
 
     # what the user is told
 
-    def show(self, sooner: Sooner | None) -> None:
+    def show_speedup(self, sooner: SpeedupEstimate | None) -> None:
         """Show the estimated speed-up over a single worker in the live view and the summary."""
         if sooner is not None:
             self._reporter.status["sooner"] = sooner

@@ -14,10 +14,10 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent.runtime.attached.main_process import is_main
-from decent.runtime.attached.script import Script
+from decent.runtime.attached.script import ScriptObserver
 
 
-def around(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
+def wrap_attribute(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
     """Patch `owner.name`, so that a call runs `replacement(original, *arguments)`."""
     original = getattr(owner, name)
 
@@ -29,10 +29,10 @@ def around(owner: Any, name: str, replacement: Callable[..., Any]) -> None:
 
 
 @contextmanager
-def replaced(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
+def patched_method(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
     """Patch a method of one object during the block; `replacement` gets the original first."""
     own = vars(owner).get(name)
-    around(owner, name, replacement)
+    wrap_attribute(owner, name, replacement)
     try:
         yield
     finally:
@@ -41,7 +41,7 @@ def replaced(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator
             setattr(owner, name, own)
 
 
-def replace_for_others(script: Script, kind: type, name: str, value: Any) -> None:
+def replace_for_others(script: ScriptObserver, kind: type, name: str, value: Any) -> None:
     """Let a method or property return `value`, unless this worker is the main process."""
     if is_main():
         return
@@ -56,18 +56,20 @@ def replace_for_others(script: Script, kind: type, name: str, value: Any) -> Non
     setattr(kind, name, property(answer) if is_property else answer)
 
 
-def observe(script: Script) -> None:
+def install_hooks(script: ScriptObserver) -> None:
     """Tell `script` what happens with optimizers, losses, loaders and models from now on."""
     _observe_optimizers(script)
     _observe_losses(script)
     _observe_models(script)
-    around(DataLoader, "__iter__", lambda _, loader: script.on_pass(loader))
+    wrap_attribute(DataLoader, "__iter__", lambda _, loader: script.on_pass(loader))
     if distributed.is_available():
-        around(distributed, "init_process_group", partial(_init_single_process_group, script))
-        around(DistributedSampler, "__init__", partial(_init_unsharded_sampler, script))
+        wrap_attribute(
+            distributed, "init_process_group", partial(_init_single_process_group, script)
+        )
+        wrap_attribute(DistributedSampler, "__init__", partial(_init_unsharded_sampler, script))
 
 
-def _observe_optimizers(script: Script) -> None:
+def _observe_optimizers(script: ScriptObserver) -> None:
     observed = set[type]()
 
     def create(original: Any, optimizer: Any, *arguments: Any, **options: Any) -> None:
@@ -76,9 +78,9 @@ def _observe_optimizers(script: Script) -> None:
         kind = type(optimizer)
         if kind not in observed:
             observed.add(kind)
-            around(kind, "step", step)
+            wrap_attribute(kind, "step", step)
             if hasattr(kind, "eval"):  # a schedule-free optimizer changes the model there
-                around(kind, "eval", evaluate)
+                wrap_attribute(kind, "eval", evaluate)
 
     def step(original: Any, optimizer: Any, *arguments: Any, **options: Any) -> Any:
         closure = arguments[0] if arguments else options.get("closure")
@@ -96,11 +98,11 @@ def _observe_optimizers(script: Script) -> None:
             script.after_step(optimizer)
         return result
 
-    around(Optimizer, "__init__", create)
-    around(GradScaler, "step", scaled_step)
+    wrap_attribute(Optimizer, "__init__", create)
+    wrap_attribute(GradScaler, "step", scaled_step)
 
 
-def _observe_losses(script: Script) -> None:
+def _observe_losses(script: ScriptObserver) -> None:
     def backward(
         original: Any, loss: Tensor, gradient: Any = None, *more: Any, **options: Any
     ) -> Any:
@@ -113,11 +115,11 @@ def _observe_losses(script: Script) -> None:
         script.on_scale(outputs)
         return original(scaler, outputs)
 
-    around(Tensor, "backward", backward)
-    around(GradScaler, "scale", scale)
+    wrap_attribute(Tensor, "backward", backward)
+    wrap_attribute(GradScaler, "scale", scale)
 
 
-def _observe_models(script: Script) -> None:
+def _observe_models(script: ScriptObserver) -> None:
     def train(original: Any, module: nn.Module, mode: bool = True) -> Any:
         if not mode:
             script.on_look(module, saves=False)
@@ -128,17 +130,17 @@ def _observe_models(script: Script) -> None:
             script.on_look(obj, saves=True)
         return original(obj, *arguments, **options)
 
-    around(nn.Module, "train", train)
-    around(nn.Module, "state_dict", save)
-    around(nn.Module, "load_state_dict", save)
-    around(torch, "save", save)
+    wrap_attribute(nn.Module, "train", train)
+    wrap_attribute(nn.Module, "state_dict", save)
+    wrap_attribute(nn.Module, "load_state_dict", save)
+    wrap_attribute(torch, "save", save)
 
 
 # A script that was written for torchrun does the job of one process.
 
 
 def _init_single_process_group(
-    script: Script, original: Any, backend: Any = None, *arguments: Any, **options: Any
+    script: ScriptObserver, original: Any, backend: Any = None, *arguments: Any, **options: Any
 ) -> Any:
     if not script.is_observed:
         return original(backend, *arguments, **options)
@@ -147,7 +149,7 @@ def _init_single_process_group(
 
 
 def _init_unsharded_sampler(
-    script: Script,
+    script: ScriptObserver,
     original: Any,
     sampler: Any,
     dataset: Any,

@@ -19,8 +19,8 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from decent.runtime.attached.parts import WHOLE, Bounds
-from decent.runtime.attached.random_numbers import Stream
+from decent.runtime.attached.parts import WHOLE, BatchSlice
+from decent.runtime.attached.random_numbers import RandomStream
 
 REMEMBERED = 16
 """loaders that have trained"""
@@ -28,7 +28,7 @@ DELAY = 8
 """If a stream's batches are whole, each worker reads so many further ahead than the one before."""
 
 
-class Steps(Protocol):
+class TrainingPosition(Protocol):
     """The interface through which data loaders read the training step and their batch slice."""
 
     step: int
@@ -41,12 +41,12 @@ class Steps(Protocol):
     def is_over(self) -> bool: ...
     @property
     def place(self) -> tuple[int, int]: ...
-    def bounds_of_batch(self, step: int) -> Bounds: ...
+    def bounds_of_batch(self, step: int) -> BatchSlice: ...
     def on_batch(self) -> None: ...
 
 
 @dataclass(eq=False)
-class Source:
+class LoaderUsage:
     """The observed batch size and usage of a DataLoader, kept even if each epoch recreates it."""
 
     dataset: Any
@@ -64,12 +64,12 @@ class Source:
     """the batches that its own processes load in advance"""
 
     @property
-    def ahead(self) -> int:
+    def prefetched_batches(self) -> int:
         """The number of batches that the script fetches ahead of the step that uses them."""
         return max(0, self.first_step - self.per_step) if self.per_step else 0
 
 
-class Loaders:
+class LoaderTracker:
     """Tracks the script's iterations over DataLoaders, to find those that feed training.
 
     `iterate` is torch's `DataLoader.__iter__`.
@@ -81,27 +81,27 @@ class Loaders:
     def __init__(self, iterate: Callable[[Any], Any], on_pass_end: Callable[[bool], None]) -> None:
         self.iterate = iterate
         self.on_pass_end = on_pass_end
-        self.steps: Steps | None = None
+        self.steps: TrainingPosition | None = None
         """None while no training has begun"""
-        self.numbers: Callable[[int, int], Stream] | None = None
+        self.numbers: Callable[[int, int], RandomStream] | None = None
         """see `RandomNumbers.for_sampler`; None while the global generators agree"""
-        self.training: list[Source] = []
+        self.training: list[LoaderUsage] = []
         """those on which the latest step with a new batch has trained"""
         self.first_batch_s: float | None = None
         """when the pass that began last had loaded its first batch"""
-        self._passes: list[Pass] = []  # that are open, or have ended since the latest step
-        self._sources: dict[tuple[object, ...], Source] = {}
-        self._doubtful: list[Pass] = []  # which the next step has to confirm
+        self._passes: list[LoaderPass] = []  # that are open, or have ended since the latest step
+        self._sources: dict[tuple[object, ...], LoaderUsage] = {}
+        self._doubtful: list[LoaderPass] = []  # which the next step has to confirm
         self._proxies = WeakKeyDictionary[Any, _SamplerProxy]()
 
     def begin_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Start an observed iteration over `loader`, and return its iterator."""
         sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
         key = id(loader.dataset), type(sampler), getattr(loader.batch_sampler, "batch_size", None)
-        source = self._sources.get(key) or Source(loader.dataset)
+        source = self._sources.get(key) or LoaderUsage(loader.dataset)
         proxy = self._proxies.setdefault(loader, _SamplerProxy())
         self._passes = [each for each in self._passes if each.is_open or each.is_pending]
-        began = Pass(self, loader, key, source, proxy, len(self._passes))
+        began = LoaderPass(self, loader, key, source, proxy, len(self._passes))
         self._passes.append(began)
         return _LoaderIterator(began)
 
@@ -124,7 +124,7 @@ class Loaders:
         """Return whether the latest iteration over `loader` is used for training."""
         return next((each.trains for each in self._passes[::-1] if each.loader is loader), False)
 
-    def forget(self) -> None:
+    def forget_training_loaders(self) -> None:
         """Forget which loaders feed training, before the script starts another training."""
         self._sources.clear()
         self.training = []
@@ -145,7 +145,7 @@ class Loaders:
             self._doubtful = self._passes[-1:]
             used = [each for each in self._doubtful if each.key in doubted]
         for each in used:
-            each.confirm()
+            each.mark_as_training()
             self._sources[each.key] = self._sources.pop(each.key, each.source)
         while len(self._sources) > REMEMBERED:
             del self._sources[next(iter(self._sources))]
@@ -162,7 +162,7 @@ class Loaders:
         return any(each.was_refused and each.trains for each in self._passes)
 
 
-class Pass:
+class LoaderPass:
     """One iteration over a DataLoader, which yields this worker's slice of each training batch.
 
     `number` counts the other iterations that were open when it began.
@@ -170,10 +170,10 @@ class Pass:
 
     def __init__(
         self,
-        loaders: Loaders,
+        loaders: LoaderTracker,
         loader: Any,
         key: tuple[object, ...],
-        source: Source,
+        source: LoaderUsage,
         proxy: _SamplerProxy,
         number: int,
     ) -> None:
@@ -196,7 +196,7 @@ class Pass:
         self.loader = loader
         self._proxy = proxy
         self._number = number
-        self._numbers: Stream | None = None
+        self._numbers: RandomStream | None = None
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         self._name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         self._sampler = getattr(loader, self._name)
@@ -219,7 +219,7 @@ class Pass:
         stand_in: Any = self._proxy
         if self._is_stream:
             name = "collate_fn"
-            stand_in = self._proxy.collating(loader)
+            stand_in = self._proxy.slicing_collate_fn(loader)
         own = vars(loader)[name]
         vars(loader)[name] = stand_in
         try:
@@ -233,7 +233,7 @@ class Pass:
             self._numbers = self._loaders.numbers(self.began_at, self._number)
         return nullcontext() if self._numbers is None else self._numbers.drawn_from()
 
-    def confirm(self) -> None:
+    def mark_as_training(self) -> None:
         """Mark this iteration as feeding training, because an optimizer step has used its batch."""
         source = self.source
         steps = self._loaders.steps
@@ -271,7 +271,7 @@ class Pass:
             steps.on_batch()
         return batch
 
-    def _batch_slice(self, number: int) -> Bounds:
+    def _batch_slice(self, number: int) -> BatchSlice:
         """Return this worker's part of the batch with this number."""
         steps = self._loaders.steps
         if steps is None or not self.trains:
@@ -295,7 +295,7 @@ class Pass:
         ):
             steps = self._loaders.steps
             if steps is not None and _count_indices(batch) > 1:
-                own = self._batch_slice(number).of(len(batch), steps.least)
+                own = self._batch_slice(number).to_indices(len(batch), steps.least)
                 yield batch if own == slice(0, len(batch)) else batch[own]
             else:
                 yield batch
@@ -347,7 +347,7 @@ class Pass:
         if self._proxy.indices == self._indices:
             self._proxy.indices = None
         self.is_abandoned = not is_complete and 0 < self.unused <= 2 and self._given <= 2
-        is_used_up = not self.unused and not (is_complete and self.source.ahead)
+        is_used_up = not self.unused and not (is_complete and self.source.prefetched_batches)
         self.is_pending = self.trains and not is_used_up
         if self.trains and is_used_up:
             self._loaders.on_pass_end(is_complete)
@@ -356,7 +356,7 @@ class Pass:
 class _LoaderIterator:
     """The script's iterator over a loader. It closes the pass when the script drops it."""
 
-    def __init__(self, watched: Pass) -> None:
+    def __init__(self, watched: LoaderPass) -> None:
         self._pass = watched
 
     def __iter__(self) -> _LoaderIterator:
@@ -394,7 +394,7 @@ class _SamplerProxy:
     def __len__(self) -> int:
         return len(self.sampler)
 
-    def collating(self, loader: Any) -> Callable[[Any], Any]:
+    def slicing_collate_fn(self, loader: Any) -> Callable[[Any], Any]:
         """Return the function that collates this worker's part of a stream's batch."""
         if self._part is None:
             self._part = torch.zeros(4, dtype=torch.float64, device="cpu")
@@ -405,7 +405,7 @@ class _SamplerProxy:
             return loader.collate_fn  # type: ignore[no-any-return]
         return _CollateBatchSlice(loader.collate_fn, self._part)
 
-    def set_part(self, bounds: Bounds, least: int) -> None:
+    def set_part(self, bounds: BatchSlice, least: int) -> None:
         """Set the slice of each batch that is collated from now on, and its minimum size."""
         assert self._part is not None
         self._part.numpy()[:] = *bounds, least
@@ -418,7 +418,9 @@ class _CollateBatchSlice:
 
     def __call__(self, samples: list[Any]) -> Any:
         low, high, rounding, least = self.part.tolist()
-        return self.collate(samples[Bounds(low, high, rounding).of(len(samples), int(least))])
+        return self.collate(
+            samples[BatchSlice(low, high, rounding).to_indices(len(samples), int(least))]
+        )
 
 
 def _count_indices(batch: Any) -> int:

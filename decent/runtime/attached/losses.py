@@ -15,7 +15,7 @@ SUM = 2
 """torch's number for reduction="sum\""""
 
 
-def is_sum(loss: Tensor) -> bool:
+def is_summed_loss(loss: Tensor) -> bool:
     """Return whether the loss is a sum over samples, or adds such a sum to other terms."""
     terms: list[Any] = [loss.grad_fn]
     while terms:

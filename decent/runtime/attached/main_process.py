@@ -30,7 +30,7 @@ UPLOADS = ("create_commit", "upload_folder", "upload_large_folder", "create_tag"
 """methods of Hugging Face's HfApi"""
 
 
-def first_here() -> int:
+def first_local_worker() -> int:
     """Return the lowest worker id on this machine; a `--compare` baseline gets its own id."""
     world = here()
     return world.me if world.is_baseline else min(world.here, default=0)
@@ -38,10 +38,10 @@ def first_here() -> int:
 
 def is_main() -> bool:
     """Return whether this worker is the main process of its machine."""
-    return here().me == first_here()
+    return here().me == first_local_worker()
 
 
-class Turns:
+class LocalBarriers:
     """Lets the workers of one machine wait for each other, through files in the run folder."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class Turns:
     def _announce_once(self, moment: str) -> None:
         if moment not in self._said:
             self._said.add(moment)
-            preparing.say(moment)
+            preparing.announce_milestone(moment)
 
     def say_prepared(self) -> None:
         """Tell the other workers of this machine that the script's data are prepared."""
@@ -66,7 +66,7 @@ class Turns:
         """Wait until the main process has its data."""
         if not self._is_prepared and not is_main():
             self._is_prepared = True
-            preparing.wait_for(first_here(), PREPARED)
+            preparing.wait_for_milestone(first_local_worker(), PREPARED)
 
     def wait_for_all(self) -> None:
         """Wait until all workers of this machine have reached their first step."""
@@ -77,7 +77,7 @@ class Turns:
             for worker in (
                 () if world.rejoins or world.config.apart else world.here or range(world.n)
             ):
-                preparing.wait_for(worker, ARRIVED)
+                preparing.wait_for_milestone(worker, ARRIVED)
 
     def wait_for_main(self, name: str, is_worth_it: Callable[[int], bool]) -> None:
         """Wait until the machine's main process has reached the barrier `name`, or has ended.
@@ -88,12 +88,12 @@ class Turns:
         if world.folder is None or len(world.here or range(world.n)) == 1:
             return
         self._calls[name] += 1
-        first = first_here()
+        first = first_local_worker()
         path = RunFolder(world.folder).worker(first).barrier
         if is_main():
             path.write_text(json.dumps(self._calls), "utf-8")
             return
-        while not preparing.has_ended(first):
+        while not preparing.has_worker_ended(first):
             with suppress(OSError, ValueError):
                 if json.loads(path.read_text("utf-8")).get(name, 0) >= self._calls[name]:
                     return
@@ -103,7 +103,7 @@ class Turns:
             time.sleep(POLL_S)
 
 
-def keep_from_servers() -> None:
+def disable_uploads() -> None:
     """Turn off the trackers and uploads of this worker."""
     os.environ.update(TRACKERS_OFF)
     after_import(["huggingface_hub.hf_api"], _turn_off_uploads)

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decent.model.modules import unfrozen
-from decent.runtime.attached.model import Model
+from decent.runtime.attached.model import ScriptModel
 from decent.runtime.training_process.session import PeerSession, Vector
 from decent.worker.continuous.sender import end_s
 
@@ -34,7 +34,7 @@ WATCHED = 8
 """parameters that show whether the script has written to the model"""
 
 
-class Meetings:
+class ModelSyncPoints:
     """Synchronises this worker's `model` with all peers before the script evaluates or saves it.
 
     `meanwhile` is called while it waits, and returns whether a peer has yet to reach its step.
@@ -43,7 +43,7 @@ class Meetings:
     def __init__(
         self,
         session: PeerSession,
-        model: Model,
+        model: ScriptModel,
         optimizers: Sequence[Optimizer],
         meanwhile: Callable[[], bool],
     ) -> None:
@@ -108,7 +108,7 @@ class Meetings:
             self._session.flush(self._flush_timeout_s)
             self._values = self._sample_parameters()
 
-    def meet(self, saves: bool, is_likely: bool) -> None:
+    def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         """Wait for the peers' changes and load the common model, if the time budget allows it.
 
         The script `saves` the model next, or `is_likely` to test it, or has only ended a pass.

@@ -20,13 +20,13 @@ WRAPPERS = {"OptimizedModule": "_orig_mod", "_FabricModule": "module"}
 _outlines = WeakSet[nn.Module]()
 
 
-def parameters_of(optimizers: Iterable[Optimizer]) -> list[Tensor]:
+def optimized_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     """Return what these optimizers update, each tensor once."""
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
     return [*{id(each): each for group in groups for each in group["params"]}.values()]
 
 
-class Model:
+class ScriptModel:
     """The script's model: the modules that own the `learnable` tensors.
 
     The `known` modules are searched first.
@@ -61,7 +61,7 @@ class Model:
         return id(module) in self._main
 
     @property
-    def mode(self) -> tuple[bool, ...]:
+    def training_flags(self) -> tuple[bool, ...]:
         """Which of the modules are in training mode."""
         return tuple(each.training for each in self.modules)
 

@@ -18,7 +18,7 @@ from decent.runtime.training_process.seeding import cpu_states, set_cpu_states, 
 from decent.schedule import stream
 
 
-class Stream:
+class RandomStream:
     """A separate state of the CPU random generators of Python, NumPy and torch, from one `seed`."""
 
     def __init__(self, seed: int) -> None:
@@ -51,12 +51,12 @@ class RandomNumbers:
     def _seed_for(self, *names: str | int) -> int:
         return int(stream(self._seed, *names).integers(2**32))
 
-    def for_sampler(self, step: int, number: int) -> Stream:
+    def for_sampler(self, step: int, number: int) -> RandomStream:
         """Return the random stream for the sampler of an epoch that begins at `step`.
 
         `number` is how many other iterations over loaders are open.
         """
-        return Stream(self._seed_for("sampler", step, number))
+        return RandomStream(self._seed_for("sampler", step, number))
 
     def use_own(self, step: int) -> None:
         """Seed the global random generators differently at each worker, from `step` on."""

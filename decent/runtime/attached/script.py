@@ -1,4 +1,4 @@
-"""Observe what a script does with torch, and begin a `Training` at the first step of an optimizer.
+"""Observe what a script does with torch, and begin a `ScriptTraining` at its first step.
 
 Nothing here depends on a framework. `decent.integrations.attached` adds what those know.
 """
@@ -23,13 +23,13 @@ from torch.utils.data import DataLoader
 
 from decent.errors import DecentError
 from decent.runtime.attached import losses
-from decent.runtime.attached.choice import Way
+from decent.runtime.attached.choice import SplitMode
 from decent.runtime.attached.files import OwnFiles
-from decent.runtime.attached.loaders import Loaders
-from decent.runtime.attached.main_process import Turns
-from decent.runtime.attached.model import Model, parameters_of
+from decent.runtime.attached.loaders import LoaderTracker
+from decent.runtime.attached.main_process import LocalBarriers
+from decent.runtime.attached.model import ScriptModel, optimized_parameters
 from decent.runtime.attached.random_numbers import RandomNumbers
-from decent.runtime.attached.training import Framework, Training
+from decent.runtime.attached.training import FrameworkInfo, ScriptTraining
 from decent.runtime.world import here
 
 PERSISTENT = 20
@@ -38,7 +38,7 @@ FIRST_PARTS = 4
 """If a script fails within so many divided steps, it is taken not to bear smaller batches."""
 
 
-class Script:
+class ScriptObserver:
     """Observes the user's script; the patches in `hooks` call its `on_…` methods."""
 
     def __init__(self) -> None:
@@ -49,10 +49,10 @@ class Script:
         """whether its steps are differentially private (see `integrations.attached.opacus`)"""
         self.steps_made = 0
         """by any optimizer of the training"""
-        self.framework = Framework()
-        self.training: Training | None = None
-        self.loaders = Loaders(DataLoader.__iter__, self._on_pass_end)
-        self.turns = Turns()
+        self.framework = FrameworkInfo()
+        self.training: ScriptTraining | None = None
+        self.loaders = LoaderTracker(DataLoader.__iter__, self._on_pass_end)
+        self.turns = LocalBarriers()
         self.files = OwnFiles(self.turns.wait_until_prepared)
         self.loss: Tensor | None = None
         """of the present step"""
@@ -76,7 +76,7 @@ class Script:
 
     def on_new_optimizer(self, optimizer: Optimizer) -> None:
         """Record a new optimizer's trainable parameters, before the script can freeze any."""
-        learnable = {id(each) for each in parameters_of([optimizer]) if each.requires_grad}
+        learnable = {id(each) for each in optimized_parameters([optimizer]) if each.requires_grad}
         self._learnable[optimizer] = learnable
 
     def on_step(self, optimizer: Optimizer, step: Callable[[], Any], closure: Any) -> Any:
@@ -109,20 +109,20 @@ class Script:
             if training is None or optimizer not in training.optimizers:
                 return False
             training.before_step()
-            self._hurries = training.hurries
+            self._hurries = training.skips_current_step
         self._stepping = True
         return True
 
     def _begins_training(self, optimizer: Optimizer) -> bool:
         training = self.training
         if training is None or (training.is_merged and not training.is_over):
-            return any(each.requires_grad for each in parameters_of([optimizer]))
+            return any(each.requires_grad for each in optimized_parameters([optimizer]))
         if optimizer in training.optimizers:
             count = sum(len(group["params"]) for group in optimizer.param_groups)
             has_grown = count != self._counts[optimizer]
             has_thawed = any(each.requires_grad for each in self._frozen)
             return not training.is_over and (has_grown or has_thawed)
-        if not all(isinstance(each, nn.Parameter) for each in parameters_of([optimizer])):
+        if not all(isinstance(each, nn.Parameter) for each in optimized_parameters([optimizer])):
             return False  # it optimises inputs, such as for a test
         self._further[optimizer] = self._further.get(optimizer, 0) + 1
         return self.loaders.has_begun_pass or self._further[optimizer] > PERSISTENT
@@ -131,38 +131,38 @@ class Script:
         """Start distributed training with all optimizers that the script currently uses."""
         world = here()
         is_first = self.training is None
-        is_in_pass = self.running is not None and not self.loaders.has_begun_pass
+        is_in_pass = self.current_training is not None and not self.loaders.has_begun_pass
         goes_on = stepping in self._past or (is_in_pass and self.loaders.is_in_pass)
         if self.training is not None:
             self.training.leave_behind(self._kinds)
         self.training = None
         self.loaders.steps = None
-        self.loaders.forget()
+        self.loaders.forget_training_loaders()
         self._stepped = []
         self._counts = {}
         gc.collect()
         optimizers = [each for each in self._learnable if goes_on or each not in self._past]
         self._past.update(optimizers)
         ever = set[int]().union(*self._learnable.values())
-        tensors = parameters_of(optimizers)
+        tensors = optimized_parameters(optimizers)
         learnable = [each for each in tensors if each.requires_grad or id(each) in ever]
         ids = {*map(id, learnable)}
-        optimizers = [each for each in optimizers if ids & {*map(id, parameters_of([each]))}]
+        optimizers = [each for each in optimizers if ids & {*map(id, optimized_parameters([each]))}]
         for each in optimizers:
-            self._learnable[each] |= ids & {*map(id, parameters_of([each]))}
+            self._learnable[each] |= ids & {*map(id, optimized_parameters([each]))}
             self._counts[each] = sum(len(group["params"]) for group in each.param_groups)
-        self._frozen = [each for each in parameters_of(optimizers) if id(each) not in ids]
+        self._frozen = [each for each in optimized_parameters(optimizers) if id(each) not in ids]
         self._kinds = [(each.dtype, each.device) for each in learnable]
 
         self.turns.wait_for_all()
         numbers = RandomNumbers(world.me, self._common_seed())
-        model = Model(learnable, self.framework.models)
+        model = ScriptModel(learnable, self.framework.models)
         first_step = self.framework.first_step
         if first_step is None:
             first_step = _restored_steps(optimizers) if is_first else 0
         self._pid = os.getpid()
         self._thread = threading.current_thread()
-        self.training = Training(
+        self.training = ScriptTraining(
             world, model, optimizers, self.loaders, self.framework, numbers, first_step
         )
         self.training.has_privacy = self.has_privacy
@@ -186,7 +186,7 @@ class Script:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def after_step(self, optimizer: Optimizer) -> None:
         """Count a training step. Several optimizers that step once each count as one step."""
-        training = self.running
+        training = self.current_training
         if training is None or optimizer not in training.optimizers:
             return
         self.steps_made += 1
@@ -212,7 +212,7 @@ class Script:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def on_backward(self, loss: Tensor) -> float:
         """Record `loss` before its backward pass, and return the factor to scale gradients by."""
-        training = self.running
+        training = self.current_training
         if not self.is_observed or loss.numel() != 1:
             return 1.0
         if not self._is_scaled:
@@ -225,12 +225,12 @@ class Script:
         return training.gradient_factor * self._factor_of_sum
 
     def _note_loss(self, loss: Tensor) -> None:
-        training = self.running
+        training = self.current_training
         self._factor_of_sum = 1.0
         factor = 1.0
         if training is not None:
-            if training.way is Way.BATCH and losses.is_sum(loss):
-                self._factor_of_sum = 1 / (training.share or 1.0)
+            if training.split_mode is SplitMode.BATCH and losses.is_summed_loss(loss):
+                self._factor_of_sum = 1 / (training.batch_fraction or 1.0)
             factor = training.gradient_factor * self._factor_of_sum
         value = loss.detach().reshape(()) * factor
         self.loss = value if self.loss is None else self.loss + value.to(self.loss.device)
@@ -262,12 +262,12 @@ class Script:
             return
         if module is None or training.model.is_main_part(module):
             with self._in_decent_code():
-                training.look(saves)
+                training.load_averaged_model(saves)
 
     @property
     def _observes_process(self) -> bool:
         """Whether this process is observed; not if it was forked during a training."""
-        return self.is_observed and (self.running is None or os.getpid() == self._pid)
+        return self.is_observed and (self.current_training is None or os.getpid() == self._pid)
 
     @property
     def _is_call_from_script(self) -> bool:
@@ -284,7 +284,7 @@ class Script:
 
     # for frameworks
 
-    def expect(self, framework: Framework) -> None:
+    def expect_new_training(self, framework: FrameworkInfo) -> None:
         """End the current training, and store the `framework`'s settings for the next one."""
         self.merge()
         self.framework = framework
@@ -292,7 +292,7 @@ class Script:
             self.training.is_over = False
 
     @property
-    def running(self) -> Training | None:
+    def current_training(self) -> ScriptTraining | None:
         """The training in progress; None before its first step and after the script ends it."""
         training = self.training
         is_past = training is None or (training.is_merged and not training.is_over)
@@ -316,7 +316,7 @@ class Script:
                 self.turns.wait_for_main(name, training.may_wait_for)
 
     @contextmanager
-    def unobserved(self) -> Iterator[None]:
+    def ignoring_steps(self) -> Iterator[None]:
         """Ignore optimizer steps during the block, such as those of a learning-rate finder."""
         before = self.is_observed
         self.is_observed = False
@@ -343,7 +343,7 @@ class Script:
         training = self.training
         if training is None or training.is_merged or len(here().phases) > 1:
             return False
-        return training.share < 1 and training.divided_steps < FIRST_PARTS
+        return training.batch_fraction < 1 and training.divided_steps < FIRST_PARTS
 
     def on_exit(self) -> None:
         """Merge because the script has ended, unless it has failed."""

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent.runtime.attached.model import parameters_of
+from decent.runtime.attached.model import optimized_parameters
 
 TENSORS = 16
 VALUES = 64
@@ -36,7 +36,7 @@ class StepSize:
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.factor = 1.0
-        learnable = [each for each in parameters_of(optimizers) if each.requires_grad]
+        learnable = [each for each in optimized_parameters(optimizers) if each.requires_grad]
         self._watched = learnable[:: math.ceil(len(learnable) / TENSORS) or 1]
         group = optimizers[0].param_groups[0]
         self._memory = float(group["betas"][1] if "betas" in group else group.get("alpha", 0.99))

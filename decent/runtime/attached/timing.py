@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from statistics import median
 
-from decent.files.records import Sooner
+from decent.files.records import SpeedupEstimate
 
 RECENT = 64
 """steps that are remembered"""
@@ -21,7 +21,7 @@ TRIAL_AFTER_S = 8.0
 """A worker times a whole step after so many steps and this time, and then ever more rarely."""
 
 
-class Timing:
+class StepTimer:
     """Times the steps of one worker. `first_s` is the time of its first step, on a whole batch."""
 
     def __init__(self, first_s: float, now_s: float) -> None:
@@ -52,7 +52,7 @@ class Timing:
         if share:
             self._period.append((share, took_s))
             self._has_divided |= share < 1
-        period_s = SETTLED_S if self.is_settled(now_s) else PERIOD_S
+        period_s = SETTLED_S if self.is_warmed_up(now_s) else PERIOD_S
         if len(self._period) < PERIOD_STEPS or sum(s for _, s in self._period) < period_s:
             return False
         longest_s = PAUSE * median(s for _, s in self._period)
@@ -64,7 +64,7 @@ class Timing:
         self._period = []
         return True
 
-    def is_settled(self, now_s: float) -> bool:
+    def is_warmed_up(self, now_s: float) -> bool:
         """Return whether the warm-up is over, so that speed is measured over longer windows."""
         return self.elapsed_s(now_s) > 2 * SETTLED_S
 
@@ -94,7 +94,7 @@ class Timing:
         """The estimated time of a step on a whole batch, as this worker would take alone."""
         return min(self._whole_s, 1 / self.speed) if self.speed else self._whole_s
 
-    def sooner(self, now_s: float) -> Sooner | None:
+    def speedup_estimate(self, now_s: float) -> SpeedupEstimate | None:
         """Return the elapsed training time, and the estimated time that a single worker needs.
 
         Return None until the speed is measured and a batch has been split.

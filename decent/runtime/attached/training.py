@@ -20,15 +20,15 @@ from torch.optim import Optimizer
 from decent.learning.fingerprint import fingerprint, private_fingerprint
 from decent.model.modules import unfrozen
 from decent.runtime.attached import choice
-from decent.runtime.attached.choice import Choice, Way
+from decent.runtime.attached.choice import SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
-from decent.runtime.attached.loaders import Loaders
-from decent.runtime.attached.meetings import Meetings, pin_anchors
-from decent.runtime.attached.model import Model
-from decent.runtime.attached.parts import NOTHING, WHOLE, Bounds, Parts, Peer
+from decent.runtime.attached.loaders import LoaderTracker
+from decent.runtime.attached.meetings import ModelSyncPoints, pin_anchors
+from decent.runtime.attached.model import ScriptModel
+from decent.runtime.attached.parts import NOTHING, WHOLE, BatchSlice, BatchSplitter, PeerProgress
 from decent.runtime.attached.random_numbers import RandomNumbers
 from decent.runtime.attached.step_size import StepSize
-from decent.runtime.attached.timing import Timing
+from decent.runtime.attached.timing import StepTimer
 from decent.runtime.world import World
 from decent.system.resources import time_without_core_s
 from decent.worker.wire.messages import Claim, Part
@@ -51,7 +51,7 @@ ENDED_IN_REPLAY = (
 
 
 @dataclass
-class Framework:
+class FrameworkInfo:
     """The models and step counts that a framework, such as Lightning, reports before training."""
 
     name: str = "the script's optimizer"
@@ -60,7 +60,7 @@ class Framework:
     first_step: int | None = None
     """that of a checkpoint which it has loaded"""
     accumulated: int = 1
-    """the batches of a step, if it can leave some out (see `Training.own_batches`)"""
+    """the batches of a step, if it can leave some out (see `ScriptTraining.own_batches`)"""
     prefers_batch: bool = False
     """whether the script can notice that"""
     can_skip: bool = False
@@ -70,7 +70,7 @@ class Framework:
 
 
 @dataclass
-class Stored:
+class SavedTrainingState:
     """The learning rates, and the reason for undivided batches, as stored in a checkpoint."""
 
     rates: list[float] = field(default_factory=list)
@@ -83,7 +83,7 @@ class Stored:
         vars(self).update(state)
 
 
-class Training:
+class ScriptTraining:
     """Trains `model` with the other workers, from the script's step `first_step` on.
 
     It is created in the first step of its `optimizers`, and returns when all workers can begin.
@@ -92,23 +92,23 @@ class Training:
     def __init__(
         self,
         world: World,
-        model: Model,
+        model: ScriptModel,
         optimizers: Sequence[Optimizer],
-        loaders: Loaders,
-        framework: Framework,
+        loaders: LoaderTracker,
+        framework: FrameworkInfo,
         numbers: RandomNumbers,
         first_step: int | None,
     ) -> None:
         self.model = model
         self.optimizers = [*optimizers]
         self.framework = framework
-        self.choice: Choice | None = None
+        self.choice: StepSplit | None = None
         """None until the first step has shown what can be divided"""
         self.is_merged = False
         self.is_over = False
         """whether it was merged before the script's last step; later steps do nothing"""
         self.has_privacy = False
-        """see `Script.has_privacy`"""
+        """see `ScriptObserver.has_privacy`"""
         self.divided_steps = 0
         self.compared: set[int] = set()
         """see `losses.compared_counts`"""
@@ -117,7 +117,7 @@ class Training:
         self._world = world
         self._loaders = loaders
         self._numbers = numbers
-        self._stored = Stored()
+        self._stored = SavedTrainingState()
         self._is_saved = False  # since the latest step
         self._trial: int | None = None  # the step that this worker makes whole, to time it
         self._without_core_s = 0.0  # before that step
@@ -145,12 +145,14 @@ class Training:
         self._first_step = self.step
         self._resumes_at = gossip.checkpoint_step
         self._skips_to = self._resumes_at
-        self._parts = Parts(world.me, claims)
+        self._parts = BatchSplitter(world.me, claims)
         self._parts.step = self.step
         if gossip.peer_session is not None and not gossip.knows_all:  # the parts are fixed
             others = {*range(world.n)} - {world.me}
             self._parts.claims = (Claim(0, 1.0),)
-            self._parts.peers = dict.fromkeys(others, Peer(2**52, 0.0, Part(1.0, (Claim(0, 1.0),))))
+            self._parts.peers = dict.fromkeys(
+                others, PeerProgress(2**52, 0.0, Part(1.0, (Claim(0, 1.0),)))
+            )
         elif gossip.knows_all:
             self._parts.peers = dict(gossip.peers(wait_s=None))
             if not is_late:  # the script of a peer may have loaded a later checkpoint
@@ -159,11 +161,11 @@ class Training:
         self._meetings = None
         session = gossip.peer_session
         if session is not None and session.can_meet:
-            self._meetings = Meetings(
+            self._meetings = ModelSyncPoints(
                 session, self.model, self.optimizers, self._poll_lagging_peers
             )
         self._stepped_s = time.perf_counter() - first_s
-        self._timing = Timing(first_s, self._stepped_s)
+        self._timing = StepTimer(first_s, self._stepped_s)
         self._numbers.use_own(self.step)
 
     # this worker's part
@@ -174,26 +176,26 @@ class Training:
         return self.step < self._resumes_at
 
     @property
-    def hurries(self) -> bool:
+    def skips_current_step(self) -> bool:
         """True if this worker skips the current step, because it has no share of the batch."""
         return not self._batch_slice(self.step).share
 
     @property
-    def way(self) -> Way | None:
+    def split_mode(self) -> SplitMode | None:
         """How workers divide a step: by samples, by batches or not at all; None if undecided."""
         return None if self.choice is None else self.choice.way
 
-    def _batch_slice(self, step: int) -> Bounds:
+    def _batch_slice(self, step: int) -> BatchSlice:
         if step < self._skips_to or self.is_over:
             return NOTHING
-        bounds = self._parts.bounds(step)
-        is_whole = self.way in (None, Way.NOTHING) or step == self._trial
+        bounds = self._parts.own_slice(step)
+        is_whole = self.split_mode in (None, SplitMode.NOTHING) or step == self._trial
         return WHOLE if is_whole and bounds.share else bounds
 
     @property
-    def share(self) -> float:
+    def batch_fraction(self) -> float:
         """This worker's share of the samples of the present batch."""
-        return self._batch_slice(self.step).share if self.way is Way.BATCH else 1.0
+        return self._batch_slice(self.step).share if self.split_mode is SplitMode.BATCH else 1.0
 
     def own_batches(self, count: int) -> range:
         """Return which of the `count` batches that the present step accumulates are this worker's.
@@ -201,14 +203,14 @@ class Training:
         The framework leaves out the others. Gradients of these are scaled as if it had not.
         """
         own = range(count)
-        if self.hurries:
+        if self.skips_current_step:
             own = own[-1:] if not self.framework.can_skip else own[:0]
-        elif self.way is Way.ACCUMULATION:
-            own = own[self._batch_slice(self.step).of(count)]
+        elif self.split_mode is SplitMode.ACCUMULATION:
+            own = own[self._batch_slice(self.step).to_indices(count)]
         self.gradient_factor = count / max(1, len(own))
         return own
 
-    # what the loaders ask (see `loaders.Steps`)
+    # what the loaders ask (see `loaders.TrainingPosition`)
 
     @property
     def least(self) -> int:
@@ -216,16 +218,16 @@ class Training:
 
     @property
     def mode(self) -> object:
-        return self.model.mode
+        return self.model.training_flags
 
     @property
     def place(self) -> tuple[int, int]:
         """(rank, workers) if each worker reads different whole batches; otherwise (0, 1)."""
-        takes_other_samples = self.way is Way.NOTHING and not self.has_privacy
+        takes_other_samples = self.split_mode is SplitMode.NOTHING and not self.has_privacy
         return (self._world.me, self._world.n) if takes_other_samples else (0, 1)
 
-    def bounds_of_batch(self, step: int) -> Bounds:
-        return self._batch_slice(step) if self.way is Way.BATCH else WHOLE
+    def bounds_of_batch(self, step: int) -> BatchSlice:
+        return self._batch_slice(step) if self.split_mode is SplitMode.BATCH else WHOLE
 
     def on_batch(self) -> None:
         self._numbers.use_own(self.step)
@@ -235,7 +237,7 @@ class Training:
             self._numbers.use_common(self.step)
             self.flush()
             if may_wait:
-                self.look(saves=False, is_likely=False)
+                self.load_averaged_model(saves=False, is_likely=False)
 
     # the steps
 
@@ -254,7 +256,7 @@ class Training:
         self._time_step(share, now_s - self._stepped_s)
         self.step += 1
         self._parts.step = self.step
-        self.divided_steps += self.way is Way.BATCH and share < 1
+        self.divided_steps += self.split_mode is SplitMode.BATCH and share < 1
         self.gradient_factor = 1.0
         self._is_saved = False
         has_pass_ended = self._loaders.on_step()
@@ -263,9 +265,11 @@ class Training:
             self._restore_rates()
         if share:
             self._stored.rates = [float(group["lr"]) for group in _param_groups(self.optimizers)]
-            self.gossip.count(self.step, loss, self._lr_factor(share))
+            self.gossip.count_step(self.step, loss, self._lr_factor(share))
         else:
-            self.gossip.idle(max(self.step, self._resumes_at, self._leading_peer_step()))
+            self.gossip.advance_without_training(
+                max(self.step, self._resumes_at, self._leading_peer_step())
+            )
         self._stepped_s = time.perf_counter()
         self._follow_peers()  # a checkpoint during this wait adds the peers' changes to the model
         if self._meetings is not None:
@@ -283,17 +287,19 @@ class Training:
     def _time_step(self, share: float, took_s: float) -> None:
         timing = self._timing
         now_s = time.perf_counter()
-        is_divided = self.way in (Way.BATCH, Way.ACCUMULATION)
+        is_divided = self.split_mode in (SplitMode.BATCH, SplitMode.ACCUMULATION)
         if self.step == self._first_step:
-            self._timing = Timing(took_s, now_s)
+            self._timing = StepTimer(took_s, now_s)
         elif self.step == self._trial and share:
             timing.on_trial(took_s, time_without_core_s() - self._without_core_s)
         elif self.is_replaying:
-            self._timing = Timing(timing.alone_s, now_s)
+            self._timing = StepTimer(timing.alone_s, now_s)
         elif timing.on_step(share, took_s, now_s) and is_divided:
-            self.gossip.show(timing.sooner(now_s))
+            self.gossip.show_speedup(timing.speedup_estimate(now_s))
             if self.gossip.knows_all and len(self._parts.peers):
-                self._parts.adapt(timing.speed, FINE if timing.is_settled(now_s) else ROUGH)
+                self._parts.adapt_share_to_speed(
+                    timing.speed, FINE if timing.is_warmed_up(now_s) else ROUGH
+                )
         self._parts.step_s = self._timing.step_s
         is_first_here = self._world.me == min(self._world.here, default=0)
         if is_divided and is_first_here and share < 1 and timing.wants_trial(now_s):
@@ -312,7 +318,9 @@ class Training:
         sources = self._loaders.training
         if sources:
             per_step = max(1, sources[0].per_step or sources[0].first_step)
-            self._parts.ahead = 1 + (sources[0].prefetched + sources[0].ahead) // per_step
+            self._parts.ahead = (
+                1 + (sources[0].prefetched + sources[0].prefetched_batches) // per_step
+            )
         may_show_loader = not sources and self.step < self._first_step + 3
         if self.choice is None and not (may_show_loader and self.framework.accumulated < 2):
             if self.has_privacy:
@@ -320,27 +328,29 @@ class Training:
             elif sources and isinstance(sources[0].dataset, Sized):
                 self.gossip.set_data(fingerprint(sources[0].dataset))
             self._set_step_split(self._initial_step_split())
-        elif self.way is Way.BATCH and self._loaders.has_skipped_parts:
-            self._set_step_split(choice.whole("the script skips smaller batches"))
-        elif self.way in (Way.BATCH, Way.ACCUMULATION):
+        elif self.split_mode is SplitMode.BATCH and self._loaders.has_skipped_parts:
+            self._set_step_split(choice.whole_batches("the script skips smaller batches"))
+        elif self.split_mode in (SplitMode.BATCH, SplitMode.ACCUMULATION):
             if any(each.part.is_whole for each in self._parts.peers.values()):
-                self._set_step_split(choice.whole("another worker cannot divide them"))
+                self._set_step_split(choice.whole_batches("another worker cannot divide them"))
             elif not self._parts.peers and self.gossip.others_with_other_data():
                 self._set_step_split(
-                    choice.whole("the workers have different data", choice.SMALLER)
+                    choice.whole_batches("the workers have different data", choice.SMALLER)
                 )
 
-    def _initial_step_split(self) -> Choice:
+    def _initial_step_split(self) -> StepSplit:
         world = self._world
         if self._stored.whole_because:
-            return choice.whole(self._stored.whole_because)
+            return choice.whole_batches(self._stored.whole_because)
         if world.whole_because or world.config.work.batches == "whole":
-            return choice.whole(world.whole_because or 'work.batches is "whole"')
+            return choice.whole_batches(world.whole_because or 'work.batches is "whole"')
         if world.config.apart and world.n > 1:
-            return choice.whole("the workers are kept apart")
+            return choice.whole_batches("the workers are kept apart")
         if self.has_privacy:
-            return choice.whole("the noise of differential privacy is made for a whole batch")
-        return choice.choose(
+            return choice.whole_batches(
+                "the noise of differential privacy is made for a whole batch"
+            )
+        return choice.choose_step_split(
             self._loaders.training,
             self.framework.accumulated,
             self.compared,
@@ -349,7 +359,7 @@ class Training:
             self.framework.prefers_batch,
         )
 
-    def _set_step_split(self, chosen: Choice) -> None:
+    def _set_step_split(self, chosen: StepSplit) -> None:
         world = self._world
         text = chosen.describe(world.n) if world.n > 1 else "it is the only worker"
         if self.choice is None:
@@ -357,38 +367,40 @@ class Training:
         print(f"worker {world.me}: {text}", flush=True)
         self.choice = chosen
         self._parts.least = chosen.least / chosen.items
-        if chosen.way is Way.NOTHING and world.n > 1:
+        if chosen.way is SplitMode.NOTHING and world.n > 1:
             self._stored.whole_because = chosen.because
             if world.config.work.batches == "auto" and not (world.config.apart or self.has_privacy):
                 self.gossip.note(whole_because=chosen.because)
-        if self._loaders.training or chosen.way is not Way.NOTHING or self.has_privacy:
+        if self._loaders.training or chosen.way is not SplitMode.NOTHING or self.has_privacy:
             self.gossip.ignore_first_batch()
         self._told_s = -math.inf
 
     # the other workers
 
     def _leading_peer_step(self) -> int:
-        lead = self._parts.lead
+        lead = self._parts.leading_peer
         return lead.step if lead is not None and self.gossip.knows_all else 0
 
     def _lr_factor(self, share: float) -> float:
         """Return the next learning-rate multiplier, after a step on `share` of the batch."""
         if self._step_size is None:
             return self._lr_ratio()
-        if self.way is Way.NOTHING:  # as under torchrun, the batch is that of all workers
+        if (
+            self.split_mode is SplitMode.NOTHING
+        ):  # as under torchrun, the batch is that of all workers
             share /= 1 + sum(each.trains for each in self._parts.peers.values())
         self._step_size.on_step(share)
         return self._step_size.factor * self._lr_ratio()
 
     def _lr_ratio(self) -> float:
         """Return the factor that lowers a lagging worker's learning rate to the leading peer's."""
-        lead = self._parts.lead
+        lead = self._parts.leading_peer
         own = self._stored.rates[0]
         if (
-            self.way is Way.NOTHING
+            self.split_mode is SplitMode.NOTHING
             and lead is not None
             and self._leading_peer_step()
-            and self._parts.lag
+            and self._parts.steps_behind
         ):
             return min(1.0, lead.part.rate / own) if own else 1.0
         return 1.0
@@ -404,19 +416,19 @@ class Training:
             parts.peers = dict(self.gossip.peers(None if at_once else 0.01 * parts.step_s))
             if not self.is_replaying and self.choice is not None:
                 self._update_batch_share()
-        share = parts.bounds(self.step).share if self.step >= self._skips_to else 0.0
+        share = parts.own_slice(self.step).share if self.step >= self._skips_to else 0.0
         rate = next(iter(self._stored.rates), 0.0)
-        is_whole = self.way is Way.NOTHING
+        is_whole = self.split_mode is SplitMode.NOTHING
         samples = sum(each.size * max(1, each.per_step) for each in self._loaders.training)
         own = Part(share, parts.claims, self._timing.speed, max(0.0, rate), is_whole)
-        self.gossip.tell(own, samples if is_whole else math.ceil(share * samples))
+        self.gossip.send_progress(own, samples if is_whole else math.ceil(share * samples))
 
     def _update_batch_share(self) -> None:
         parts = self._parts
-        if self.way is not Way.NOTHING:
+        if self.split_mode is not SplitMode.NOTHING:
             parts.withdraw_or_return(self._timing.speed)
         elif not parts.claims[-1].weight:  # with whole batches, hurrying is no faster
-            parts.claim(1.0, self.step)
+            parts.announce_share(1.0, self.step)
             if self.framework.can_skip:
                 self._skips_to = max(self._skips_to, self._leading_peer_step())
 
@@ -424,16 +436,20 @@ class Training:
         """Exchange progress with the peers, and wait or skip ahead to stay at their step."""
         self._exchange_progress()
         has_deadline = self._world.config.work.until is not None
-        if self.framework.can_skip and (self.way is Way.NOTHING or has_deadline):
-            self._skips_to = max(self._skips_to, self.gossip.target)
-        if self.way in (None, Way.NOTHING) or self.is_replaying or not self.gossip.knows_all:
+        if self.framework.can_skip and (self.split_mode is SplitMode.NOTHING or has_deadline):
+            self._skips_to = max(self._skips_to, self.gossip.catch_up_step)
+        if (
+            self.split_mode in (None, SplitMode.NOTHING)
+            or self.is_replaying
+            or not self.gossip.knows_all
+        ):
             return
         saved_s = self._timing.alone_s - self._timing.step_s
         until_s = time.perf_counter() + WAIT_SHARE * saved_s
         with self._timing_peer_wait():
             while not self.gossip.is_stopped and self._has_to_wait(time.perf_counter() < until_s):
                 time.sleep(min(POLL_S, max(0.001, self._timing.step_s / 4)))
-                self.gossip.attend()
+                self.gossip.poll_while_waiting()
                 self._exchange_progress()
 
     def _has_to_wait(self, has_time: bool) -> bool:
@@ -450,9 +466,9 @@ class Training:
 
     def may_wait_for(self, worker: int) -> bool:
         """Poll the peers, and return whether `worker` can still reach this point of the script."""
-        self.gossip.attend()
+        self.gossip.poll_while_waiting()
         self._exchange_progress()
-        return not (self.gossip.knows_all and self.gossip.is_past(worker, self.step))
+        return not (self.gossip.knows_all and self.gossip.is_peer_past(worker, self.step))
 
     @contextmanager
     def _timing_peer_wait(self) -> Iterator[None]:
@@ -465,14 +481,16 @@ class Training:
 
     def _poll_lagging_peers(self) -> bool:
         self._exchange_progress()
-        self.gossip.attend()
+        self.gossip.poll_while_waiting()
         return bool(self._parts.laggards(0)) and not self.gossip.is_stopped
 
     # meetings, and the end
 
     @property
     def _may_sync_model(self) -> bool:
-        is_behind = self.hurries and self.step < max(self._skips_to, self._leading_peer_step())
+        is_behind = self.skips_current_step and self.step < max(
+            self._skips_to, self._leading_peer_step()
+        )
         return not (self.gossip.has_ended or is_behind or self._world.stop.asked)
 
     def flush(self) -> None:
@@ -485,15 +503,15 @@ class Training:
     @property
     def _has_just_reported(self) -> bool:
         """True if progress was sent to the peers a moment ago; never while catching up."""
-        return time.perf_counter() < self._told_s + POLL_S and not self.hurries
+        return time.perf_counter() < self._told_s + POLL_S and not self.skips_current_step
 
-    def look(self, saves: bool, is_likely: bool = True) -> None:
+    def load_averaged_model(self, saves: bool, is_likely: bool = True) -> None:
         """Load the workers' averaged parameters before the script evaluates or saves the model."""
         self._is_saved |= saves
         if self._meetings is not None and self._may_sync_model:
             with self._timing_peer_wait():
                 self._exchange_progress(at_once=not self._has_just_reported)
-                self._meetings.meet(saves, is_likely)
+                self._meetings.sync_with_peers(saves, is_likely)
 
     def _is_too_late_to_finish(self) -> bool:
         return self.gossip.knows_all and self._parts.is_too_late
@@ -505,7 +523,7 @@ class Training:
         """
         self.is_over = True
         print(f"worker {self._world.me}: the run ends at step {self.gossip.steps}", flush=True)
-        self.gossip.idle(max(self.step, self._leading_peer_step()))
+        self.gossip.advance_without_training(max(self.step, self._leading_peer_step()))
         self.merge()
         if not (self._loaders.training or self.framework.can_skip):
             print(f"worker {self._world.me}: the rest of the script is skipped", flush=True)
@@ -545,8 +563,8 @@ class Training:
     def _merge(self) -> None:
         self.is_merged = True
         self._numbers.use_common(self.step)
-        if self.way in (Way.BATCH, Way.ACCUMULATION) and self._world.n > 1:
-            self.gossip.show(self._timing.sooner(self._stepped_s))
+        if self.split_mode in (SplitMode.BATCH, SplitMode.ACCUMULATION) and self._world.n > 1:
+            self.gossip.show_speedup(self._timing.speedup_estimate(self._stepped_s))
         self.gossip.merge()
         self.gossip.close()
 

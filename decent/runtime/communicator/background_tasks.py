@@ -57,7 +57,7 @@ class DriftTask:
             worker.deferred.run("residual", self._publish_residual, now_s)
         elif time >= self.at:
             self.at = self._next_update_time(time)
-            for chunk in slots.stale(time, self._max_age / 2):
+            for chunk in slots.stale_chunks(time, self._max_age / 2):
                 worker.deferred.run(("drift", chunk), partial(self._drift_chunks, chunk), now_s)
                 worker.context.keep_alive()
 

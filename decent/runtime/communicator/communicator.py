@@ -46,15 +46,15 @@ import numpy as np
 
 from decent.runtime.communicator.background_tasks import DriftTask, KeepAlive
 from decent.runtime.communicator.communicator_files import CommunicatorFiles
-from decent.runtime.communicator.connections import Finding
-from decent.runtime.communicator.demand import Demand
+from decent.runtime.communicator.connections import ConnectionEvent
+from decent.runtime.communicator.demand import ParameterCopyRequests
 from decent.runtime.communicator.network import Network
-from decent.runtime.shared.communicator_process import Spec, decode, encode
+from decent.runtime.shared.communicator_process import CommunicatorSpec, decode, encode
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
-from decent.worker import Driver, Packet, Reduction, Worker
+from decent.worker import Driver, Packet, TreeAllReduce, Worker
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.slots import copy_in_slices
 from decent.worker.wire.messages import Training
@@ -72,7 +72,7 @@ class Communicator:
     process. A replay replaces the methods by which anything comes in or goes out.
     """
 
-    def __init__(self, spec: Spec, shared: SharedState, channel: Connection) -> None:
+    def __init__(self, spec: CommunicatorSpec, shared: SharedState, channel: Connection) -> None:
         self.spec = spec
         self.shared = shared
         self.channel = channel
@@ -101,7 +101,7 @@ class Communicator:
             self.worker.start_download()
         elif self.records.found is not None:
             self.worker.restore(self.records.found)
-        self._merges: dict[int, Reduction] = {}  # requested by training, and not yet answered
+        self._merges: dict[int, TreeAllReduce] = {}  # requested by training, and not yet answered
         self._ready = False
         self._leaving = False  # whether to send `left` when the last exchanges are complete
         self._has_to_show = False  # whether to send `fixed` when the merge begins
@@ -111,7 +111,7 @@ class Communicator:
         self._close_at_s = math.inf
         self._publish_at_s = -math.inf
         self._drift = DriftTask(self.worker, shared)
-        self._demand = Demand(self.worker, shared)
+        self._demand = ParameterCopyRequests(self.worker, shared)
         self._keep_alive = KeepAlive(self.worker, self.now, self._received_packets, self._flush)
         self.worker.context.keep_alive = self._keep_alive
 
@@ -142,9 +142,9 @@ class Communicator:
             yield self.channel.recv_bytes()
 
     def _received_packets(self) -> Iterator[Packet]:
-        return self.network.arrived()
+        return self.network.received_packets()
 
-    def _connection_events(self) -> list[Finding]:
+    def _connection_events(self) -> list[ConnectionEvent]:
         return self.network.reconnect()
 
     def _send_packets(self) -> None:
@@ -156,11 +156,11 @@ class Communicator:
         """Serve until training asks to end. Raises EOFError if the training process has ended."""
         self.worker.start(self.now())
         while not self._may_end():
-            self.serve(1.0)
+            self.serve_once(1.0)
         self.worker.close(self.now())
         self._send_to_training(stats=self.worker.context.stats.as_dict())
 
-    def serve(self, at_most_s: float) -> None:
+    def serve_once(self, at_most_s: float) -> None:
         """Do what is due, wait until something happens, and handle what has arrived."""
         self._do_due_work()
         now_s = self.now()
@@ -187,7 +187,7 @@ class Communicator:
         self.network.close()
 
     @property
-    def merged(self) -> bool:
+    def are_averages_complete(self) -> bool:
         """Whether every averaging round that this worker joined has finished at all workers."""
         return all(reduction.closed for reduction in self.worker.reductions.values())
 
@@ -200,7 +200,7 @@ class Communicator:
         self._report_to_training(now_s)
         self.shared.wake_step = min(self.worker.wake_step(), self._drift.at)
         self.shared.cut_step = self.worker.checkpoint_step
-        self._demand.plan()
+        self._demand.schedule_next_copy()
 
     def _flush(self) -> None:
         self.shared.pulse += 1
@@ -216,7 +216,7 @@ class Communicator:
         """Return whether training has asked to end, and no peer still needs a result from here."""
         if self._close_at_s == math.inf:
             return False
-        return self.merged or bool(self._merges) or self.now() > self._close_at_s
+        return self.are_averages_complete or bool(self._merges) or self.now() > self._close_at_s
 
     # the training process
 
@@ -294,7 +294,7 @@ class Communicator:
         tree = self.worker.checkpoint(self.now())
         self.shared.cut_step = self.worker.checkpoint_step
         self._send_to_training(cut=[tree["since"], tree["cut"]])
-        self.records.keep(tree)
+        self.records.write_checkpoint(tree)
 
     def _report_to_training(self, now_s: float) -> None:
         """Send the training process any pending results, and publish the statistics."""
@@ -310,13 +310,13 @@ class Communicator:
             self._showing = True
             self._send_to_training(fixed=True)
         if isinstance(self.worker.means, ContinuousMeans):
-            self.shared.met_step = self.worker.means.met
+            self.shared.met_step = self.worker.means.synchronised_step
         if self._leaving and self.worker.departure.done:
             self._leaving = False
             self._send_to_training(left=self.worker.departure.reached)
         if not self._showing:
             for round, reduction in list(self._merges.items()):
-                if reduction.result is not None and not reduction.void:
+                if reduction.result is not None and not reduction.has_zero_total_weight:
                     del self._merges[round]
                     self._deliver_mean(round, reduction.result, reduction)
         for round, reduction in self.worker.reductions.items():
@@ -324,11 +324,11 @@ class Communicator:
                 reduction.free()
         if now_s >= self._publish_at_s:
             self._publish_at_s = now_s + PUBLISH_S
-            self.shared.publish(self.worker.context.stats.as_dict())
+            self.shared.publish_counters(self.worker.context.stats.as_dict())
             self.shared.publish_progress(self.worker.run_progress)
             self.records.flush()
             for finding in self._connection_events():
-                finding.tell(self.worker)
+                finding.deliver_to(self.worker)
             self._log_excluded_workers()
             self._log_drift_correction()
 
@@ -352,7 +352,9 @@ class Communicator:
                 flush=True,
             )
 
-    def _deliver_mean(self, round: int, result: np.ndarray[Any, Any], reduction: Reduction) -> None:
+    def _deliver_mean(
+        self, round: int, result: np.ndarray[Any, Any], reduction: TreeAllReduce
+    ) -> None:
         """Pass the result of an all-reduce to the training process.
 
         The merged model goes through shared memory, any other vector in the message.

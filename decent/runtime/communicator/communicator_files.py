@@ -10,9 +10,9 @@ from decent.errors import RuntimeFault
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.runtime.shared.checkpoint_files import ALL_BYTES, BackgroundWriter, Checkpoints, write
-from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.shared_state import SharedState
-from decent.worker import Ledger, Span, Tree
+from decent.worker import CheckpointSpan, Ledger, Tree
 
 TRACE_BYTES = 64 << 20
 """the size at which a trace is rotated"""
@@ -26,7 +26,7 @@ class CommunicatorFiles:
     others appends to the files of its former process.
     """
 
-    def __init__(self, spec: Spec, shared: SharedState) -> None:
+    def __init__(self, spec: CommunicatorSpec, shared: SharedState) -> None:
         run = Path(spec.folder)
         files = RunFolder(run).worker(spec.me)
         self._checkpoints = Checkpoints(run, spec.me, spec.topology.n)
@@ -41,7 +41,7 @@ class CommunicatorFiles:
         elif self.found is not None:
             lengths = self.found["files"]
 
-        measured = spec.kept
+        measured = spec.audited_chunks
         self.trace = Journal(files.trace if spec.trace else None, lengths["trace"], TRACE_BYTES)
         self.books = Journal(None if measured is None else files.ledger, lengths["books"])
         self.tape = Journal(files.tape if spec.record else None)
@@ -64,10 +64,10 @@ class CommunicatorFiles:
             return max(time.time_ns() // 1_000_000, former + 1)
         return int(self.found["epoch"])
 
-    def keep(self, tree: Tree) -> None:
+    def write_checkpoint(self, tree: Tree) -> None:
         """Write the communicator's part of a checkpoint in a thread."""
         tree["files"] = {"trace": self.trace.length(), "books": self.books.length()}
-        path = self._checkpoints.path(Span(tree["since"], tree["cut"]), "gossip")
+        path = self._checkpoints.path(CheckpointSpan(tree["since"], tree["cut"]), "gossip")
         self._writer.put(partial(write, path, tree))
 
     def flush(self) -> None:
@@ -81,9 +81,9 @@ class CommunicatorFiles:
             journal.close()
         self._writer.wait()
 
-    def _read_checkpoint(self, span: Span, steps: int) -> Tree:
+    def _read_checkpoint(self, span: CheckpointSpan, steps: int) -> Tree:
         """Load the communicator's checkpoint, and check that it was taken at local step `steps`."""
-        tree = self._checkpoints.tree(span)
+        tree = self._checkpoints.load_communicator_state(span)
         taken_at = tree["clock"]["steps"]
         if taken_at != steps:
             path = self._checkpoints.find(span, "gossip")

@@ -3,7 +3,8 @@
 Workers of the same machine have one address each, and the one with the higher number connects. On
 several machines, either may have to connect, or both may need a relay (see `search`).
 
-What is found out here about a peer reaches the worker as a `Finding`, so that a recording has it.
+What is found out here about a peer reaches the worker as a `ConnectionEvent`, so that a recording
+has it.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from decent.errors import ConfigError
-from decent.runtime.communicator.search import Route, Search
-from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.communicator.search import Route, RouteSearch
+from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.system.resources import is_running
 from decent.transport.tunnels import Tunnels
-from decent.transport.zeromq import LOOPBACK, Arrival, ZeroMQ
+from decent.transport.zeromq import LOOPBACK, ReceivedMessage, ZeroMQ
 from decent.worker import Worker
 from decent.worker.peers.peer import Peer
 
@@ -42,7 +43,7 @@ WAIT = Route("")
 """gives the peer time to connect"""
 
 
-class Finding(NamedTuple):
+class ConnectionEvent(NamedTuple):
     """A connection event: a `peer` was connected, is gone, or is silent for a harmless reason.
 
     `why` says why it is gone. `silence_s` is the time that does not count towards its timeout.
@@ -53,20 +54,22 @@ class Finding(NamedTuple):
     why: str = ""
     silence_s: float = 0.0
 
-    def tell(self, worker: Worker) -> None:
+    def deliver_to(self, worker: Worker) -> None:
         """Pass this connection event to the membership protocol of `worker`."""
         if self.what == "connected":  # a peer that counts as dead gets no other message
             worker.membership.greet(worker.peers[self.peer])
         elif self.what == "gone":
             worker.membership.on_end(self.peer, self.why)
         else:
-            worker.membership.excuse(self.peer, self.silence_s)
+            worker.membership.extend_timeout(self.peer, self.silence_s)
 
 
 class Connections:
     """The connections of the worker that `spec` describes, whose own endpoint is `own`."""
 
-    def __init__(self, spec: Spec, sockets: ZeroMQ, endpoints: Endpoints, own: Endpoint) -> None:
+    def __init__(
+        self, spec: CommunicatorSpec, sockets: ZeroMQ, endpoints: Endpoints, own: Endpoint
+    ) -> None:
         self._spec = spec
         self._sockets = sockets
         self._endpoints = endpoints
@@ -74,7 +77,7 @@ class Connections:
         outside = self._public_address(spec.announced)
         self._own = msgspec.structs.replace(own, outside=outside, pid=os.getpid())
         endpoints.publish(spec.me, self._own)
-        self._searches: dict[int, Search] = defaultdict(Search)  # by peer
+        self._searches: dict[int, RouteSearch] = defaultdict(RouteSearch)  # by peer
         self._dialled: dict[int, Route] = {}  # the latest connections that we have made
         self._tunnels: dict[tuple[str, int], Tunnels] = {}  # by host and port of the relay
         self._owners: dict[tuple[str, int], tuple[int, ...]] = {}  # workers next to each relay
@@ -84,13 +87,13 @@ class Connections:
         self._relayed: set[int] = set()  # peers that were last heard through a relay
         self._busy_s: dict[int, float] = defaultdict(float)  # excused of a peer's present silence
         self._checked_s = 0.0
-        self._findings: list[Finding] = []
+        self._findings: list[ConnectionEvent] = []
 
     def close(self) -> None:
         for tunnels in self._tunnels.values():
             tunnels.close()
 
-    def check(self, worker: Worker, now_s: float) -> list[Finding]:
+    def check(self, worker: Worker, now_s: float) -> list[ConnectionEvent]:
         """Redial silent peers at their next address, and return the connection events.
 
         Peers that never connected are given up if their supervisor says that they will not come.
@@ -105,14 +108,14 @@ class Connections:
             if self._give_up_if_gone(worker, peer):
                 continue
             if self._search_if_silent(worker, peer, now_s, passed_s):
-                self._findings.append(Finding(peer.id, "connected"))
+                self._findings.append(ConnectionEvent(peer.id, "connected"))
         for peer in worker.reductions.tree_neighbours.values():
             self._search_if_silent(worker, peer, now_s, passed_s)
         return self._findings
 
     def _give_up_if_gone(self, worker: Worker, peer: Peer) -> bool:
         """Give up a peer that will never start or was removed. Return whether it is gone."""
-        is_awaited = peer.state == "expected" or not (peer.greeted or peer.state == "dead")
+        is_awaited = peer.state == "expected" or not (peer.has_sent_hello or peer.state == "dead")
         is_remote = bool(self._spec.here) and peer.id not in self._spec.here
         if not (is_awaited or is_remote):
             return False
@@ -123,7 +126,7 @@ class Connections:
         if not (endpoint.gone and (is_awaited or endpoint.removed)):
             return False
         if not peer.gone:
-            self._findings.append(Finding(peer.id, "gone", endpoint.gone))
+            self._findings.append(ConnectionEvent(peer.id, "gone", endpoint.gone))
         return True
 
     def _search_if_silent(self, worker: Worker, peer: Peer, now_s: float, passed_s: float) -> bool:
@@ -132,17 +135,19 @@ class Connections:
         if now_s - peer.heard_s <= 2 * self._spec.settings.limits.beat_s:
             self._busy_s.pop(peer.id, None)
             search = self._searches[peer.id]
-            search.heard(now_s)
+            search.on_answer(now_s)
             if peer.round_trip.repeats >= REPEATS:
                 return self._switch_to_relay(worker, peer, now_s)
             return search.start_again(now_s) and self.dial(worker, peer.id, now_s)
-        excuse = Finding(peer.id, "excused", silence_s=min(passed_s, 2 * CHECK_S))
+        excuse = ConnectionEvent(peer.id, "excused", silence_s=min(passed_s, 2 * CHECK_S))
         if self._is_busy_local_peer(peer):
             self._busy_s[peer.id] += excuse.silence_s
             self._findings.append(excuse)
         elif self._lacks_relay(peer.id):
             self._findings.append(excuse)
-            self._searches[peer.id].heard(now_s)  # keep the route: it works when the relay is back
+            self._searches[peer.id].on_answer(
+                now_s
+            )  # keep the route: it works when the relay is back
         return self.dial(worker, peer.id, now_s)
 
     def _is_busy_local_peer(self, peer: Peer) -> bool:
@@ -170,7 +175,7 @@ class Connections:
     def dial(self, worker: Worker, peer: int, now_s: float) -> bool:
         """Try the next route to a peer, if it is time. Return whether there is a new connection."""
         connected = self._sockets.has_connected(peer)
-        route = self._searches[peer].next(now_s, self._routes_to(peer), connected)
+        route = self._searches[peer].next_route(now_s, self._routes_to(peer), connected)
         return route is not None and bool(route.address) and self._connect(worker, peer, route)
 
     def _connect(self, worker: Worker, peer: int, route: Route) -> bool:
@@ -273,7 +278,7 @@ class Connections:
             return False
         return time.perf_counter() < max(gone_s) + RELAY_S
 
-    def note_path(self, worker: Worker, peer: int, arrival: Arrival) -> None:
+    def note_path(self, worker: Worker, peer: int, arrival: ReceivedMessage) -> None:
         """Log when a peer's messages, such as `arrival`, switch between direct and relayed."""
         relayed = self._is_relayed(arrival)
         if relayed == (peer in self._relayed) or peer in self._spec.here or not self._tunnels:
@@ -288,7 +293,7 @@ class Connections:
         way = "through a relay" if relayed else "directly"
         print(f"worker {self._spec.me}: connected to worker {peer} {way}", flush=True)
 
-    def _is_relayed(self, arrival: Arrival) -> bool:
+    def _is_relayed(self, arrival: ReceivedMessage) -> bool:
         """Return whether a message has come through a relay. If its sender has connected to us, the
         connection then comes from our own tunnel."""
         if arrival.dialled is None:

@@ -22,8 +22,8 @@ import numpy as np
 from decent.runtime.shared.earlier_values import DRIFTED, MIXED
 from decent.runtime.shared.shared_state import NEVER, SharedState
 from decent.worker import Worker
-from decent.worker.deferred import Busy
-from decent.worker.handover import Handover
+from decent.worker.deferred import ParametersLocked
+from decent.worker.handover import ModelCopyLag
 
 MAX_AGE = 1
 """local steps that the values in an exchange may lack"""
@@ -31,7 +31,7 @@ PAUSE = 2.0
 """a step that takes so many times as long as usual counts as a pause"""
 
 
-class Demand(Handover):
+class ParameterCopyRequests(ModelCopyLag):
     """Asks the training process to copy parameters to shared memory when they are needed."""
 
     def __init__(self, worker: Worker, shared: SharedState) -> None:
@@ -65,7 +65,7 @@ class Demand(Handover):
         under_way = self._shared.under_way[part]
         return bool(((self._shared.copied[part] < under_way) & (under_way <= step)).any())
 
-    def plan(self) -> None:
+    def schedule_next_copy(self) -> None:
         """Tell the training process after which step to next copy the model to shared memory."""
         worker = self._worker
         system = worker.slots.system
@@ -95,7 +95,7 @@ class Demand(Handover):
             if shared.wanted[chunk] <= shared.copied[chunk] + bool(delay):
                 shared.wanted[:] = steps + 1
             if steps < shared.wanted[chunk] + delay and not self._is_step_overdue():
-                raise Busy
+                raise ParametersLocked
         self._count_chunk_use(steps)
         ahead = slice(chunk + 1, chunk + 1 + (1 + delay) * (self._used + self._used_before))
         will_be_old = shared.copied[ahead] <= steps - MAX_AGE

@@ -14,13 +14,13 @@ from typing import Any
 import numpy as np
 
 from decent.errors import PeerRefused, ProtocolError, WrongKey
-from decent.runtime.communicator.connections import Connections, Finding
-from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.communicator.connections import ConnectionEvent, Connections
+from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.runtime.shared.shared_state import SharedState
-from decent.transport.curve import Curve, new_keys, read_key_pair
+from decent.transport.curve import CurveEncryption, new_keys, read_key_pair
 from decent.transport.shared import ArenaLocation, SharedPayloads, ValuesLocation
-from decent.transport.zeromq import Arrival, ZeroMQ
+from decent.transport.zeromq import ReceivedMessage, ZeroMQ
 from decent.worker import Packet, Worker
 from decent.worker.context import MAX_TRACED_REFUSALS
 from decent.worker.wire import frames
@@ -40,7 +40,7 @@ class Network:
 
     def __init__(
         self,
-        spec: Spec,
+        spec: CommunicatorSpec,
         state: SharedState,
         endpoints: Endpoints,
         epoch: int,
@@ -56,7 +56,7 @@ class Network:
         curve = None
         if spec.encrypt:
             keys = new_keys() if spec.key_file is None else read_key_pair(Path(spec.key_file))
-            curve = Curve(keys, endpoints.owner_of, later=bool(spec.here))
+            curve = CurveEncryption(keys, endpoints.owner_of, later=bool(spec.here))
         frame_bytes = max(self._chunk_bytes, frames.HEADER_BYTES)
         self._sockets = ZeroMQ(
             f"{spec.settings.run}/{spec.me}/{epoch}", spec.address, frame_bytes, curve
@@ -89,11 +89,11 @@ class Network:
         now_s = self.worker.context.now_s  # not the clock, which a replay reads as often as the run
         for packet in packets:
             peer = packet.message.dst
-            if self._sockets.knows(peer) or self._connections.dial(self.worker, peer, now_s):
+            if self._sockets.has_route_to(peer) or self._connections.dial(self.worker, peer, now_s):
                 control = isinstance(packet.message, m.SideChannel)
                 self._sockets.send(peer, self._encode(packet), control)
 
-    def arrived(self) -> Iterator[Packet]:
+    def received_packets(self) -> Iterator[Packet]:
         """Yield the valid packets that have arrived."""
         for arrival in self._sockets.receive(BATCH):
             packet = self._accept_packet(arrival)
@@ -109,7 +109,7 @@ class Network:
                 final = refusal.final and not self._connections.has_other_routes(refusal.by)
                 self.worker.membership.on_refusal(refusal.by, refusal.why, final)
 
-    def reconnect(self) -> list[Finding]:
+    def reconnect(self) -> list[ConnectionEvent]:
         """Redial silent peers, and return the new connection events. Call it often."""
         return self._connections.check(self.worker, self._now())
 
@@ -129,7 +129,7 @@ class Network:
             location = self.near.outgoing(message.dst, answer, key, packet.payload)
         return frames.encode(packet, self._spec.settings.run, location)
 
-    def _accept_packet(self, arrival: Arrival) -> Packet | None:
+    def _accept_packet(self, arrival: ReceivedMessage) -> Packet | None:
         """Return the packet that has arrived; None if it is refused."""
         try:
             packet = self._decode(arrival)
@@ -142,12 +142,12 @@ class Network:
         if packet.message.src in self._connections.removed:
             return None
         if arrival.dialled is None and packet.message.src < self._spec.topology.n:
-            self._sockets.learn(packet.message.src, arrival.route)
+            self._sockets.remember_route(packet.message.src, arrival.route)
         if isinstance(packet.message, m.Hello):
             self._connections.note_path(self.worker, packet.message.src, arrival)
         return packet
 
-    def _decode(self, arrival: Arrival) -> Packet:
+    def _decode(self, arrival: ReceivedMessage) -> Packet:
         """Return the packet that has arrived. Raises PeerRefused, ProtocolError."""
         spec = self._spec
         sender = arrival.dialled
@@ -164,7 +164,7 @@ class Network:
             return packet._replace(payload=self.near.values(sender, start, stop))
         return packet
 
-    def _refuse_message(self, arrival: Arrival, error: PeerRefused) -> None:
+    def _refuse_message(self, arrival: ReceivedMessage, error: PeerRefused) -> None:
         """Reject a message from another run or protocol version, or with a wrong key.
 
         If we connected to its sender, our own configuration is wrong; otherwise we tell the sender.
@@ -187,7 +187,7 @@ class Network:
             self.worker.context.trace("refused key", why=why)
 
 
-def check_sender(arrival: Arrival, message: m.Message, me: int) -> None:
+def check_sender(arrival: ReceivedMessage, message: m.Message, me: int) -> None:
     """Check that a message comes from the worker that it names, and is meant for worker `me`.
 
     Raises PeerRefused if a wrong configuration can be the cause, and ProtocolError if no correct

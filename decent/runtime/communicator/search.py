@@ -34,7 +34,7 @@ class Route(NamedTuple):
 
 
 @dataclass
-class Search:
+class RouteSearch:
     """Tries the possible addresses of one peer in turn, until the peer answers."""
 
     route: Route | None = None
@@ -44,7 +44,7 @@ class Search:
     _again_at_s: float = math.inf
     _relays: int = 0
 
-    def heard(self, now_s: float) -> None:
+    def on_answer(self, now_s: float) -> None:
         """Note that the peer answers."""
         self._since_s = now_s
         self._rounds = 0
@@ -68,7 +68,7 @@ class Search:
         self.route = None
         return True
 
-    def next(self, now_s: float, routes: Sequence[Route], connected: bool) -> Route | None:
+    def next_route(self, now_s: float, routes: Sequence[Route], connected: bool) -> Route | None:
         """Return the route to try now, or None while the present one needs more time.
 
         `connected` tells whether the present one has accepted a connection.

@@ -7,7 +7,7 @@ If the planned steps are a whole number of epochs, the data *set the pace*: the 
 much of them is used, and the last pass ends when all is. A worker that has no samples in an epoch
 continues with the next one in the same pass, and as many passes at the end are empty.
 
-The state of a `Division` has three independent parts:
+The state of an `EpochDivision` has three independent parts:
 
     SampleSource   OWN_LANE → LEASES      at `begin`; back at `end`
     PassState      CLOSED → OPEN          the script asks for the first batch of a pass
@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Protocol
 
-from decent.runtime.data.leases import LANE, USED, Leases, Neighbour, Owner, share_out
+from decent.runtime.data.leases import LANE, USED, LeaseOwner, Neighbour, SampleLeases, share_out
 from decent.worker.wire import messages as m
 
 PATIENCE_S = 30.0
@@ -53,7 +53,7 @@ class PassState(Enum):
     """its samples count as used"""
 
 
-class Pace(Enum):
+class EpochPace(Enum):
     """How the run's step counter relates to the epochs of a loader."""
 
     FREE = auto()
@@ -64,8 +64,8 @@ class Pace(Enum):
     """passes differ in length, so the run's step follows the used fraction of the epoch"""
 
 
-class Run(Protocol):
-    """The run's step counter, as a `Division` uses it; `RunProgress` implements this."""
+class StepCounter(Protocol):
+    """The run's step counter, as an `EpochDivision` uses it; `RunProgress` implements this."""
 
     planned: int | None
     is_over: bool
@@ -96,7 +96,7 @@ class LoaderData:
         return [len(range(lane, self.samples, self.lanes)) for lane in range(self.lanes)]
 
 
-class Division:
+class EpochDivision:
     """Divides the epochs of one loader among the workers, so that faster ones read more.
 
     Before `begin`, and in passes that do not train, the loader reads its own fixed shard.
@@ -121,24 +121,24 @@ class Division:
         """samples of this worker that it has left out"""
         self.first = 0
         """the script's number of the first epoch, from which the order of the samples follows"""
-        self.leases: Leases
-        self._run: Run
+        self.leases: SampleLeases
+        self._run: StepCounter
         self._drawn = 0  # samples of the own lane, in a pass before `begin`
         self._batches_in_step = 0  # 0 before the first step
         self._empty_passes = 0  # passes at the end that will be empty
         self._is_uneven = False  # whether a pass may have other than `len(loader)` batches
 
-    def begin(self, run: Run, owner: Owner) -> None:
+    def begin(self, run: StepCounter, owner: LeaseOwner) -> None:
         """Start dividing the samples by speed. Call it before a pass, or at the first step."""
         self._run = run
         self._source = SampleSource.LEASES
         if self.data.lanes == 1:  # no other worker has these data
-            owner = Owner(0, 0)
-        self.leases = Leases(self.data.lengths, owner)
+            owner = LeaseOwner(0, 0)
+        self.leases = SampleLeases(self.data.lengths, owner)
         own_batches = math.ceil(self.data.lengths[owner.worker] / self.data.batch_size)
         self._is_uneven |= own_batches < self.data.batches
         if self.is_open:
-            self.leases.take(0, self._drawn)
+            self.leases.reserve(0, self._drawn)
 
     def end(self) -> None:
         """Stop dividing by speed: the loader reads this worker's fixed shard again."""
@@ -155,13 +155,13 @@ class Division:
         return self._pass is not PassState.CLOSED
 
     @property
-    def pace(self) -> Pace:
+    def pace(self) -> EpochPace:
         """How the run's step counter follows this loader's epochs at present."""
         if not self.epochs:
-            return Pace.FREE
-        return Pace.UNEVEN if self._is_uneven else Pace.EVEN
+            return EpochPace.FREE
+        return EpochPace.UNEVEN if self._is_uneven else EpochPace.EVEN
 
-    def epochs_in(self, planned: int) -> int:
+    def steps_to_epochs(self, planned: int) -> int:
         """Convert `planned` steps to epochs; return 0 if they are not a whole number of epochs.
 
         Call this at the first step.
@@ -186,7 +186,7 @@ class Division:
 
     def _samples_left(self, epoch: int) -> int:
         """Count this worker's unused samples up to and including `epoch`."""
-        return self.leases.left(epoch, self.leases.me)
+        return self.leases.count_unused(epoch, self.leases.me)
 
     # one pass
 
@@ -199,12 +199,12 @@ class Division:
                 return
             self._drawn += 1
             yield index
-        while places := self.leases.take(self.epoch, self.data.batch_size):
+        while places := self.leases.reserve(self.epoch, self.data.batch_size):
             for epoch, lane, number in map(self.leases.locate, places):
                 yield int(self.data.order(self.first + epoch)[lane + number * self.data.lanes])
 
     def read(
-        self, number: int, batches: Callable[[Division | None], Iterator[Any]]
+        self, number: int, batches: Callable[[EpochDivision | None], Iterator[Any]]
     ) -> Iterator[Any]:
         """Yield this worker's batches for the script's epoch `number`.
 
@@ -240,7 +240,7 @@ class Division:
 
     def _find_epoch(self) -> bool:
         """Continue with the first epoch in which this worker has samples; False if none has."""
-        if self.pace is not Pace.FREE and self._run.is_over:
+        if self.pace is not EpochPace.FREE and self._run.is_over:
             self._skip_to_epoch(self.epochs)
         if self.epoch > self._last_epoch:
             return False
@@ -256,7 +256,7 @@ class Division:
 
         Peers may hand those to a process that has joined late.
         """
-        if self.pace is Pace.FREE or self.data.lanes == 1:
+        if self.pace is EpochPace.FREE or self.data.lanes == 1:
             return
         while self.epoch < self._last_epoch:
             if self._run.step <= self._first_step_of(self.epoch + 1):
@@ -269,7 +269,7 @@ class Division:
         if epoch <= self.epoch:
             return
         self.skipped += self.leases.skip(epoch - 1)
-        if self.pace is not Pace.FREE:
+        if self.pace is not EpochPace.FREE:
             self._empty_passes += epoch - self.epoch
             self._run.skip_to(self._first_step_of(epoch))
         self.epoch = epoch
@@ -279,12 +279,12 @@ class Division:
 
         That happens at a deadline, or if workers with other data are faster.
         """
-        if self.pace is Pace.FREE or self.unused:
+        if self.pace is EpochPace.FREE or self.unused:
             return False
         has_skipped = self._run.skip()
         end = self._first_step_of(self.epoch + 1)
         self._is_uneven |= has_skipped
-        if self.pace is Pace.EVEN and not self._run.is_over:
+        if self.pace is EpochPace.EVEN and not self._run.is_over:
             return False
         return self._run.is_over or self._run.step > end or (has_skipped and self._run.step == end)
 
@@ -293,24 +293,26 @@ class Division:
         if self._pass is PassState.OPEN and self.unused > max(1, self._batches_in_step):
             return False  # it is no pass of training
         self._pass = PassState.TRAINING
-        self.leases.use(self.unused * self.data.batch_size)
+        self.leases.mark_used(self.unused * self.data.batch_size)
         self.unused = 0
-        self.skipped += self.leases.use(LANE)  # a last batch that the loader has dropped
+        self.skipped += self.leases.mark_used(LANE)  # a last batch that the loader has dropped
         if self.epoch == self._last_epoch:
             return self._wait_for_samples()
         return self._samples_left(self.epoch) > 0
 
     def _end_pass(self, batches: int, has_trained: bool) -> None:
         if has_trained:
-            self.leases.use(self.unused * self.data.batch_size)
+            self.leases.mark_used(self.unused * self.data.batch_size)
         self.leases.put_back()
         is_complete = not self._samples_left(self.epoch)
-        is_limited = not is_complete and self.pace is Pace.FREE and batches == self.data.batches
+        is_limited = (
+            not is_complete and self.pace is EpochPace.FREE and batches == self.data.batches
+        )
         if not has_trained or is_limited:
             return  # the script has only looked at data, or reads `len(loader)` batches at most
         self.skipped += self.leases.skip(self.epoch)
         self.epoch += 1
-        if self.pace is Pace.UNEVEN:
+        if self.pace is EpochPace.UNEVEN:
             if is_complete:
                 self._run.skip_to(self._first_step_of(self.epoch))
             self._skip_to_epoch(
@@ -327,7 +329,7 @@ class Division:
                 table = self.leases.table
                 changed_s = time.perf_counter()
             is_late = time.perf_counter() > changed_s + PATIENCE_S + 3 * longest_step_s
-            if is_late or self._run.is_over or not self.leases.left(self._last_epoch):
+            if is_late or self._run.is_over or not self.leases.count_unused(self._last_epoch):
                 return False
             reports = [each.progress for each in self._run.wait_for_peers().values()]
             longest_step_s = max((each.step_s for each in reports if each), default=0.0)
@@ -345,13 +347,13 @@ class Division:
         if self._pass is PassState.OPEN:
             self._pass = PassState.TRAINING
         self._batches_in_step = self._batches_in_step or batches
-        self.leases.use(batches * self.data.batch_size)
-        if not batches or self.pace is not Pace.UNEVEN:
+        self.leases.mark_used(batches * self.data.batch_size)
+        if not batches or self.pace is not EpochPace.UNEVEN:
             return 1.0
         own_steps = 1 + math.ceil(self._samples_left(self.epoch) / self.samples_in_step)
         return max(0.0, self._first_step_of(self.epoch + 1) - step) / own_steps
 
-    def reading(self) -> m.Reading:
+    def ownership_report(self) -> m.Reading:
         """Return the message that tells peers which worker owns which samples.
 
         A long list is truncated to the earliest epochs.

@@ -34,7 +34,7 @@ MOST_BALANCED = 8
 """if these are more, they are balanced in so many groups"""
 
 
-class Owner(NamedTuple):
+class LeaseOwner(NamedTuple):
     """The worker process that owns some samples. The oldest process sorts first."""
 
     since: int
@@ -49,13 +49,13 @@ class Neighbour(NamedTuple):
     progress: Progress | None
 
 
-class Leases:
+class SampleLeases:
     """The table of which worker owns which samples, as known to the process `me`.
 
     `lengths` has the size of each worker's initial shard (lane) of an epoch.
     """
 
-    def __init__(self, lengths: Sequence[int], me: Owner) -> None:
+    def __init__(self, lengths: Sequence[int], me: LeaseOwner) -> None:
         self.me = me
         self.table = [Lease(k * LANE, (k + 1) * LANE, 0, k, 0) for k in range(len(lengths))]
         """sorted, and without gaps"""
@@ -79,23 +79,23 @@ class Leases:
 
     # questions. `epoch` means that epoch and all before
 
-    def left(self, epoch: int, owner: Owner | None = None) -> int:
+    def count_unused(self, epoch: int, owner: LeaseOwner | None = None) -> int:
         """Count the unused samples up to and including `epoch`, of one `owner` or of all."""
         return sum(each.stop - each.start for each in self._unused_leases(epoch, owner))
 
-    def first_epoch(self, owner: Owner | None = None) -> int | None:
+    def first_epoch(self, owner: LeaseOwner | None = None) -> int | None:
         """Return the first epoch in which `owner`, or any worker, has unused samples."""
         return min(
             (self.locate(each.start)[0] for each in self._unused_leases(LANE, owner)), default=None
         )
 
-    def used(self) -> int:
+    def count_used(self) -> int:
         """Return how many samples the workers have trained on or skipped."""
         return sum(each.stop - each.start for each in self.table if each.version == USED)
 
     # this worker reads
 
-    def take(self, epoch: int, most: int) -> range:
+    def reserve(self, epoch: int, most: int) -> range:
         """Reserve up to `most` of this worker's samples, oldest first; return their positions.
 
         Reserved samples are not given away. The range is empty if none is left up to `epoch`.
@@ -106,7 +106,7 @@ class Leases:
             self._taken.append(places)
         return places
 
-    def use(self, count: int) -> int:
+    def mark_used(self, count: int) -> int:
         """Mark up to `count` reserved samples as used, in order. Return how many were marked."""
         used = 0
         while self._taken and used < count:
@@ -126,23 +126,23 @@ class Leases:
         """Mark all of this worker's samples up to `epoch` as used. Return their number."""
         self.put_back()
         self._taken.extend([*self._unreserved_ranges(epoch)])
-        return self.use(LANE)
+        return self.mark_used(LANE)
 
     # owners change
 
-    def inherit(self, is_gone: Callable[[Owner], bool]) -> None:
+    def take_over_orphaned(self, is_gone: Callable[[LeaseOwner], bool]) -> None:
         """Take over the unused samples of every owner that `is_gone`."""
         for lease in [*self.table]:
             if lease.version < USED and _owner_of(lease) != self.me and is_gone(_owner_of(lease)):
                 self._change_owner(range(lease.start, lease.stop), self.me)
 
-    def balance(self, epoch: int, rates: Mapping[Owner, float], batch: int) -> None:
+    def balance(self, epoch: int, rates: Mapping[LeaseOwner, float], batch: int) -> None:
         """Hand samples to other workers, so that all finish `epoch` at the same time.
 
         `rates` has the samples in a second of each worker, also of this one, which gives whole
         batches of this size.
         """
-        left = {owner: self.left(epoch, owner) for owner in rates}
+        left = {owner: self.count_unused(epoch, owner) for owner in rates}
         mean_s = sum(left.values()) / sum(rates.values())
         lacking = {owner: mean_s * rate - left[owner] for owner, rate in rates.items()}
         excess = -lacking[self.me]
@@ -156,7 +156,7 @@ class Leases:
             gift -= count
             del takers[owner]
 
-    def _give_away(self, epoch: int, count: int, owner: Owner) -> None:
+    def _give_away(self, epoch: int, count: int, owner: LeaseOwner) -> None:
         """Hand `count` of this worker's samples to `owner`, the latest first."""
         for free in sorted(
             self._unreserved_ranges(epoch), key=self._oldest_first_key, reverse=True
@@ -165,7 +165,7 @@ class Leases:
                 self._change_owner(free[-count:], owner)
                 count -= len(free)
 
-    def _change_owner(self, places: range, owner: Owner) -> None:
+    def _change_owner(self, places: range, owner: LeaseOwner) -> None:
         for lease in [*self.table]:
             start, stop = max(lease.start, places.start), min(lease.stop, places.stop)
             if start < stop and lease.version < USED:
@@ -174,7 +174,7 @@ class Leases:
 
     # the table
 
-    def _unused_leases(self, epoch: int, owner: Owner | None) -> Iterator[Lease]:
+    def _unused_leases(self, epoch: int, owner: LeaseOwner | None) -> Iterator[Lease]:
         for lease in self.table:
             if lease.version < USED and owner in (None, _owner_of(lease)):
                 lane = lease.start // LANE
@@ -217,12 +217,12 @@ class Leases:
         self.table = table
 
 
-def _owner_of(lease: Lease) -> Owner:
-    return Owner(lease.since, lease.worker)
+def _owner_of(lease: Lease) -> LeaseOwner:
+    return LeaseOwner(lease.since, lease.worker)
 
 
 def share_out(
-    leases: Leases, own: Progress, neighbours: Mapping[int, Neighbour], last_epoch: int
+    leases: SampleLeases, own: Progress, neighbours: Mapping[int, Neighbour], last_epoch: int
 ) -> None:
     """Merge the peers' ownership tables, take over dead workers' samples, and rebalance by speed.
 
@@ -230,9 +230,9 @@ def share_out(
     rebalanced up to `last_epoch`.
     """
     rates = {leases.me: _samples_per_second(own)}
-    undecided = set[Owner]()  # they have not said yet how they read their data
+    undecided = set[LeaseOwner]()  # they have not said yet how they read their data
     for worker, (dead, _, report) in neighbours.items():
-        owner = Owner(0 if report is None else report.since, worker)
+        owner = LeaseOwner(0 if report is None else report.since, worker)
         trains = not dead and not (report is not None and report.ended)
         if report is None or report.training.reading is None:
             if trains:
@@ -242,7 +242,7 @@ def share_out(
             if trains:
                 rates[owner] = _samples_per_second(report) or rates[leases.me]
 
-    def is_gone(owner: Owner) -> bool:
+    def is_gone(owner: LeaseOwner) -> bool:
         neighbour = neighbours.get(owner.worker)
         is_not_heard_yet = neighbour is not None and owner.since > neighbour.epoch + 1
         # its next process may resume with a newer table, in which more is used
@@ -250,7 +250,7 @@ def share_out(
         return not (is_not_heard_yet or is_starting or owner in rates)
 
     if leases.me == min([*rates, *undecided]):
-        leases.inherit(is_gone)
+        leases.take_over_orphaned(is_gone)
     epochs = [epoch for epoch in map(leases.first_epoch, rates) if epoch is not None]
     if not rates[leases.me] or not epochs:
         return

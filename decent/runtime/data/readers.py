@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from decent.runtime.data.division import Division
+from decent.runtime.data.division import EpochDivision
 
 
-class Position(NamedTuple):
+class DataPosition(NamedTuple):
     """A position in a loader or stream: the epoch, and the batches of it that were trained on."""
 
     epoch: int
@@ -34,7 +34,7 @@ class Position(NamedTuple):
 
 
 @dataclass(eq=False)
-class Pass:
+class DataPass:
     """One iteration over the data, from its first batch on."""
 
     epoch: int
@@ -45,7 +45,7 @@ class Pass:
 
 
 @dataclass(frozen=True)
-class Share:
+class DataShard:
     """This worker's shard of a data set: `own` of its `samples` samples.
 
     A loader of `decent.shard` also has a `reader` and a `batch_size`.
@@ -58,13 +58,13 @@ class Share:
     batch_size: int = 1
 
     @property
-    def position(self) -> Position | None:
+    def position(self) -> DataPosition | None:
         """The epoch and batch that training has reached in this shard; None if unknown."""
         return None if self.reader is None else self.reader.position
 
     def read(self) -> int:
         """Return the samples that were read for training; 0 if that is not known."""
-        position = self.position or Position(0, 0)
+        position = self.position or DataPosition(0, 0)
         return position.epoch * self.own + position.batches * self.batch_size
 
 
@@ -78,16 +78,16 @@ class Readers:
         """batches that all readers together have read"""
         self.begun = 0
         """local steps that were done before this process began"""
-        self.shares: list[Share] = []
+        self.shares: list[DataShard] = []
         """all data with a length that `decent.shard` has divided"""
-        self.divisions: list[Division] = []
+        self.divisions: list[EpochDivision] = []
         """of the loaders whose epochs can be divided by speed"""
-        self.before_pass: Callable[[Division], None] = lambda division: None
+        self.before_pass: Callable[[EpochDivision], None] = lambda division: None
         """is called before such a loader is read for training"""
         self._readers: list[Reader] = []
         self._model: nn.Module | None = None
         self._planned: int | None = None
-        self._positions: list[Position | None] = []
+        self._positions: list[DataPosition | None] = []
         """the positions at which the readers continue after a restart"""
 
     def add(self, length: Callable[[], int | None]) -> Reader:
@@ -111,7 +111,9 @@ class Readers:
         self._planned = planned
         for division in self.divisions:  # an earlier training of the script may have used it
             division.reset()
-        self._positions = [None if each is None else Position(*each) for each in positions or []]
+        self._positions = [
+            None if each is None else DataPosition(*each) for each in positions or []
+        ]
         for number in range(len(self._readers)):
             self._restore_position(number)
 
@@ -135,10 +137,10 @@ class Readers:
         latest = max((each.read_at for _, each in current), default=0)
         for reader, each in current:
             if reader.trains or each.read_at == latest:
-                reader.position = Position(each.epoch, each.batches, each.evaluating)
+                reader.position = DataPosition(each.epoch, each.batches, each.evaluating)
                 reader.continues = False
 
-    def training_share(self) -> Share | None:
+    def training_share(self) -> DataShard | None:
         """Return the data shard that the script trains on; in doubt, that of the largest set."""
         return max(self.shares, key=lambda each: (bool(each.position), each.samples), default=None)
 
@@ -147,19 +149,21 @@ class Readers:
         return [None if each.position is None else [*each.position] for each in self._readers]
 
     @property
-    def training(self) -> bool:
+    def is_training(self) -> bool:
         """Whether training has begun, and has not ended."""
         return self._model is not None
 
     @property
-    def evaluating(self) -> bool:
+    def is_evaluating(self) -> bool:
         """Whether the script evaluates the model now, as far as one can see."""
         return self._model is not None and not (torch.is_grad_enabled() and self._model.training)
 
     @property
-    def done(self) -> bool:
+    def is_training_done(self) -> bool:
         """Whether this process was restarted, and all planned steps are done."""
-        return bool(self.training and self.begun and self._planned and self.steps >= self._planned)
+        return bool(
+            self.is_training and self.begun and self._planned and self.steps >= self._planned
+        )
 
 
 class Reader:
@@ -172,9 +176,9 @@ class Reader:
     def __init__(self, readers: Readers, length: Callable[[], int | None]) -> None:
         self.number = 0
         """the next epoch, as the script counts them"""
-        self.passes: list[Pass] = []
+        self.passes: list[DataPass] = []
         """those that have not ended"""
-        self.position: Position | None = None
+        self.position: DataPosition | None = None
         """where training was at the latest step"""
         self.trains = False
         """whether batches are read between steps"""
@@ -193,13 +197,15 @@ class Reader:
         """Pickle as None, because copies in other processes do not track the training position."""
         return type(None), ()
 
-    def restore(self, position: Position | None) -> None:
+    def restore(self, position: DataPosition | None) -> None:
         """Make the next training iteration resume at the saved `position`."""
         self.continues = position is not None
         if position is not None:
             self.position = position
             self.trains = True
-            self._before = position.epoch + (self._readers.done or self._is_epoch_complete())
+            self._before = position.epoch + (
+                self._readers.is_training_done or self._is_epoch_complete()
+            )
 
     def epoch(self, number: int) -> int:
         """Return the epoch to read when the script begins the one with this `number`."""
@@ -207,7 +213,7 @@ class Reader:
             self._shift = self.position.epoch + self._is_epoch_complete() - number
         return number + self._shift
 
-    def before_pass(self, division: Division) -> None:
+    def before_pass(self, division: EpochDivision) -> None:
         """Notify the run's progress tracker that a loader is about to start a training epoch."""
         self._readers.before_pass(division)
 
@@ -223,9 +229,9 @@ class Reader:
         """
         number = self.number
         self.number += 1
-        evaluating = self._readers.evaluating
+        evaluating = self._readers.is_evaluating
         is_evaluation = evaluating and not (self.position and self.position.evaluating)
-        self.is_training_pass = self._readers.training and not is_evaluation
+        self.is_training_pass = self._readers.is_training and not is_evaluation
         if is_evaluation:
             yield from batches(self.epoch(number), 0)
             return
@@ -235,7 +241,7 @@ class Reader:
         skipped = 0
         if self.continues and self.position is not None and not self._is_epoch_complete():
             skipped = self.position.batches
-        current = Pass(epoch, skipped, evaluating)
+        current = DataPass(epoch, skipped, evaluating)
         self.passes.append(current)
         try:
             yield from self._count_batches(current, batches(epoch, skipped))
@@ -248,7 +254,7 @@ class Reader:
         finally:
             self.passes.remove(current)
 
-    def _count_batches(self, current: Pass, batches: Iterator[Any]) -> Iterator[Any]:
+    def _count_batches(self, current: DataPass, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield `batches` and count them, until all planned steps are done after a restart."""
         readers = self._readers
         for batch in batches:
@@ -259,7 +265,7 @@ class Reader:
             yield batch
             if readers.steps > steps:
                 self.trains = True
-                if readers.done:
+                if readers.is_training_done:
                     return
 
     def _is_pass_beyond_plan(self) -> bool:
@@ -268,7 +274,7 @@ class Reader:
         Later ones do not: they are as many as the script had completed before the restart.
         """
         readers = self._readers
-        if not (self.trains and readers.done):
+        if not (self.trains and readers.is_training_done):
             return False
         if self._before is None:  # the worker has no checkpoint, and its steps are a neighbour's
             self._before = readers.begun // (self.length() or readers.begun)

@@ -19,7 +19,7 @@ from decent.files.run_folder import RunFolder
 from decent.inputs.script import LINES_TO_ADD
 from decent.runtime.attached import hooks, main_process
 from decent.runtime.attached.files import OwnFiles
-from decent.runtime.attached.script import Script
+from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.shared.project import find_modules
@@ -46,11 +46,11 @@ def names_of_decent(world: World) -> set[str]:
     files = {*find_modules(world.config).values()}
     if world.config.script.file is not None:
         files.add(Path(world.config.script.file))
-    names = set[str]().union(*map(names_in, files))
+    names = set[str]().union(*map(names_used_in_file, files))
     return names if any(name.partition(".")[0] == "decent" for name in names) else set()
 
 
-def names_in(file: Path) -> set[str]:
+def names_used_in_file(file: Path) -> set[str]:
     """Return the global names, attributes and modules that the code of a file uses."""
     left = []
     with suppress(OSError, SyntaxError, ValueError):
@@ -63,7 +63,7 @@ def names_in(file: Path) -> set[str]:
     return names
 
 
-def attach(world: World) -> Script | None:
+def attach(world: World) -> ScriptObserver | None:
     """Observe the script from now on, unless it has a Gossip of its own."""
     if world.is_baseline:
         _isolate_script_output(world)
@@ -74,17 +74,17 @@ def attach(world: World) -> Script | None:
         register_optimizer_step_pre_hook(partial(_refuse_several_processes, world))
         return None
     assert world.folder is not None
-    script = Script()
+    script = ScriptObserver()
     if "world" in names:
         world.asked_for_rank.append("decent.world")
     world.on_own_gossip.append(script.on_own_gossip)
-    hooks.observe(script)
+    hooks.install_hooks(script)
     after_import(FRAMEWORKS, partial(_attach_to_framework, script))
     if not main_process.is_main() or world.span is not None:
         hidden = RunFolder(world.folder).worker(world.me).hidden
         script.files.begin(world.folder, hidden, main_process.is_main())
     if world.me:
-        main_process.keep_from_servers()
+        main_process.disable_uploads()
     return script
 
 
@@ -93,10 +93,10 @@ def _isolate_script_output(world: World) -> None:
     assert world.folder is not None
     hidden = RunFolder(world.folder).worker(world.me).hidden
     OwnFiles(wait=lambda: None).begin(world.folder, hidden, is_main=False)
-    main_process.keep_from_servers()
+    main_process.disable_uploads()
 
 
-def _attach_to_framework(script: Script, module: ModuleType) -> None:
+def _attach_to_framework(script: ScriptObserver, module: ModuleType) -> None:
     name = FRAMEWORKS[module.__name__]
     import_module(f"decent.integrations.attached.{name}").attach(script, module)
 
@@ -111,7 +111,7 @@ def _refuse_several_processes(world: World, *_: Any) -> None:
 
 
 @contextmanager
-def trying_parts(world: World, script: Script | None) -> Iterator[None]:
+def trying_parts(world: World, script: ScriptObserver | None) -> Iterator[None]:
     """Ask for a restart with full-size batches if the script crashes on its first split batches.
 
     Nothing is saved then, and the peers treat this worker as killed.

@@ -43,7 +43,7 @@ from decent.runtime.process.input_warnings import collecting_warnings
 from decent.runtime.process.launchers import replace_launchers
 from decent.runtime.process.program import be_main_process, end_program, run_main, show_error
 from decent.runtime.process.ranks import other_ranks
-from decent.runtime.shared.assignment import Assignment
+from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
 from decent.runtime.training_process import preparing, seeding
 from decent.runtime.training_process.gossip import Gossip
@@ -68,7 +68,7 @@ def run(here: World) -> int:
     set_blas_threads(here.config.runtime.threads)
     world.set_current(here)
     try:
-        here.stop.listen()  # a signal that came before arrives now
+        here.stop.install()  # a signal that came before arrives now
         try:
             if here.config.script.is_set:
                 _run_script(here)
@@ -163,7 +163,7 @@ def _run_script(here: World) -> None:
         _run_as_main(here)
 
 
-def _run_rank(index: int, assignment: Assignment) -> None:
+def _run_rank(index: int, assignment: WorkerAssignment) -> None:
     """Run the script in a further process of a worker."""
     _print_whole_lines()
     here = World(**assignment, rank=index + 1)
@@ -181,7 +181,7 @@ def _run_as_main(here: World) -> None:
     be_main_process()
     _hide_secrets_in_output(here.config.script.arguments)
     if here.folder is not None and not here.rank:
-        opened_files.observe(RunFolder(here.folder).worker(here.me).opened)
+        opened_files.log_opened_files(RunFolder(here.folder).worker(here.me).opened)
     preparing.replace_in_libraries()
     script = attaching.attach(here)
     set_environment(here, is_attached=script is not None)
@@ -194,10 +194,12 @@ def _run_as_main(here: World) -> None:
 
 def _hide_secrets_in_output(arguments: Sequence[str]) -> None:
     """Keep secret arguments out of the log, because many scripts print their arguments."""
-    secrets = credentials.in_arguments(arguments)
+    secrets = credentials.secrets_in_arguments(arguments)
     if secrets:
         for stream in (sys.stdout, sys.stderr):
-            streams.change_writes(stream, partial(credentials.replace_known, secrets=secrets))
+            streams.transform_written_text(
+                stream, partial(credentials.hide_known_secrets, secrets=secrets)
+            )
 
 
 @contextlib.contextmanager
@@ -219,13 +221,13 @@ def _explaining_missing_group(here: World) -> Iterator[None]:
 # a process that the supervisor has started
 
 
-def main(assignment: Assignment, pipe: Connection) -> None:
+def main(assignment: WorkerAssignment, pipe: Connection) -> None:
     """Run a worker that reports over `pipe`."""
     multiprocessing.set_start_method(None, force=True)  # the script may choose another
     folder = assignment["folder"]
     os.environ[IN_WORKER] = str(folder)  # so that `decent.run` refuses to start a run in it
     lock = _redirect_output(RunFolder(folder).worker(assignment["me"]).log)
-    here = reports.connected(World(**assignment, lock=lock), pipe)
+    here = reports.with_supervisor_pipe(World(**assignment, lock=lock), pipe)
     if here.n > 1 and not here.config.apart:
         helper.fork_early(communicator_main.main)
     if here.config.script.is_set and here.ranks == 1:

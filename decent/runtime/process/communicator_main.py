@@ -13,7 +13,7 @@ from decent.system.tuning import keep_freed_memory, use_one_thread
 
 
 def main(connection: Connection, state_fd: int) -> None:
-    """Run the communicator of the worker whose `Spec` the training process sends."""
+    """Run the communicator of the worker whose settings the training process sends."""
     keep_freed_memory()
     use_one_thread()
     communicator = None
@@ -22,7 +22,7 @@ def main(connection: Connection, state_fd: int) -> None:
         kind = RecordedCommunicator if spec.record else Communicator
         communicator = kind(spec, spec.shared_state(state_fd), connection)
         communicator.run()
-        took_part = communicator.worker.reductions and communicator.merged
+        took_part = communicator.worker.reductions and communicator.are_averages_complete
         communicator.stop("" if took_part else LEFT_EARLY)
     except Exception as error:
         training_ended = isinstance(error, (EOFError, ConnectionError))

@@ -18,8 +18,8 @@ from typing import Any
 
 from decent.runtime import world
 from decent.runtime.process import attaching, reports
-from decent.runtime.shared.assignment import Assignment
-from decent.runtime.shared.processes import Stop
+from decent.runtime.shared.assignment import WorkerAssignment
+from decent.runtime.shared.processes import StopSignalHandler
 from decent.runtime.world import Phase, World
 from decent.system import children
 from decent.system.channel import Channel
@@ -28,7 +28,7 @@ TRAININGS, TRAINER = 0, 1
 """places in the shared memory: how many Gossips were created, and the process of the latest"""
 
 
-def share_world(here: World, assignment: Assignment, pipe: Connection) -> World:
+def share_world(here: World, assignment: WorkerAssignment, pipe: Connection) -> World:
     """Let the script's child processes train as this worker. Return the updated `World`."""
     shared = sharedctypes.RawArray("q", 2)
     connection = cache(lambda: socket.socket(fileno=socket.dup(pipe.fileno())))
@@ -58,16 +58,20 @@ class _CallOnUnpickle:
         return self._call
 
 
-def _init_spawned_child(assignment: Assignment, connection: socket.socket, shared: Any) -> None:
+def _init_spawned_child(
+    assignment: WorkerAssignment, connection: socket.socket, shared: Any
+) -> None:
     here = World(**assignment, before_gossip=partial(_become_trainer, shared))
-    world.set_current(reports.connected(here, Channel(connection)))
+    world.set_current(reports.with_supervisor_pipe(here, Channel(connection)))
     attaching.attach(world.here())
 
 
 def _init_forked_child(pipe: Connection) -> None:
     here = world.here()
     if not here.is_training:
-        world.set_current(reports.connected(replace(here, lock=None, stop=Stop()), pipe))
+        world.set_current(
+            reports.with_supervisor_pipe(replace(here, lock=None, stop=StopSignalHandler()), pipe)
+        )
 
 
 def _become_trainer(shared: Any, here: World) -> None:
@@ -80,7 +84,7 @@ def _become_trainer(shared: Any, here: World) -> None:
     shared[TRAININGS] = len(here.phases) + 1
     shared[TRAINER] = os.getpid()
     if not here.stop.listens and threading.current_thread() is threading.main_thread():
-        here.stop.listen()
+        here.stop.install()
 
 
 def _pass_signal_on(shared: Any, number: int) -> bool:

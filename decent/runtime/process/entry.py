@@ -10,10 +10,10 @@ import os
 from multiprocessing.connection import Connection
 
 from decent.errors import describe_exception
-from decent.runtime.shared.assignment import Assignment
+from decent.runtime.shared.assignment import WorkerAssignment
 
 
-def main(assignment: Assignment, environment: dict[str, str], pipe: Connection) -> None:
+def main(assignment: WorkerAssignment, environment: dict[str, str], pipe: Connection) -> None:
     """Call `decent.runtime.process.child.main` with these environment variables.
 
     The fork server has those of the time when this program started its first run.

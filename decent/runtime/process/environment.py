@@ -118,6 +118,6 @@ def show_own_gpu(worker: int, workers: int) -> bool:
 
     `workers` is the number on this machine. A single one keeps all GPUs that were chosen for it.
     """
-    if workers == 1 and cards.are_chosen():
+    if workers == 1 and cards.are_visible_gpus_set():
         return False
-    return cards.show_only(worker)
+    return cards.set_visible_gpus(worker)

@@ -18,7 +18,7 @@ from types import ModuleType
 from typing import Any
 
 from decent.inputs.script import PYTHON, Script
-from decent.runtime.process.attaching import names_in
+from decent.runtime.process.attaching import names_used_in_file
 from decent.runtime.process.environment import RANK_VARIABLES
 from decent.runtime.process.program import LAUNCHER_MODULES, run_main
 from decent.runtime.shared.imports import after_import
@@ -114,7 +114,7 @@ def _try_in_process(given: Sequence[Any], options: Mapping[str, Any]) -> int | N
     if not (is_plain and in_main_thread and len(given) == 1 and isinstance(given[0], list | tuple)):
         return None
     folder = Path(options.get("cwd") or ".")
-    script = script_of([os.fsdecode(word) for word in given[0]])
+    script = script_in_command([os.fsdecode(word) for word in given[0]])
     if script is None or not _is_training(script, folder):
         return None
     with chdir(folder):
@@ -127,7 +127,7 @@ def _try_in_process(given: Sequence[Any], options: Mapping[str, Any]) -> int | N
     return 0
 
 
-def script_of(words: Sequence[str]) -> Script | None:
+def script_in_command(words: Sequence[str]) -> Script | None:
     """Return the script or launcher that a command line starts; None for any other program."""
     name = Path(words[0]).name.removesuffix(".exe") if words else ""
     if any((name, *words[1 : len(each)]) == each for each in LAUNCHERS):
@@ -154,7 +154,7 @@ def _is_training(script: Script, folder: Path) -> bool:
         return package in ("torch", "accelerate", own.package)
     if own.command is not None:
         return True
-    names = names_in(folder / str(script.file))
+    names = names_used_in_file(folder / str(script.file))
     return any(name in TRAINS or name.endswith("Trainer") for name in names)
 
 

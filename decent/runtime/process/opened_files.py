@@ -10,13 +10,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from decent.runtime.shared.project import MOST_IN_FOLDER, library_of, source_of
+from decent.runtime.shared.project import MOST_IN_FOLDER, package_of_file, source_file_of
 
 MOST = 10_000
 """files that are noted"""
 
 
-def observe(notes: Path) -> None:
+def log_opened_files(notes: Path) -> None:
     """Log the files that Python reads from now on to the file `notes`, if that exists.
 
     Only one module of each library is logged.
@@ -31,7 +31,7 @@ def observe(notes: Path) -> None:
         path = os.path.abspath(name)
         folder = os.path.dirname(path)
         is_code = path.endswith((".py", ".pyc"))
-        library = library_of(source_of(path))
+        library = package_of_file(source_file_of(path))
         if library == "" or (library is not None and not is_code):
             return
         if (library or path) in seen or (in_folder[folder] > MOST_IN_FOLDER and not is_code):

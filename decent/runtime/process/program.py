@@ -21,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 
 from decent.inputs.script import Script, find_command
-from decent.runtime.shared.processes import Stop
+from decent.runtime.shared.processes import StopSignalHandler
 
 LAUNCHER_MODULES = "torch.distributed.run", "accelerate.commands.launch"
 """`launchers` changes these when they are imported. Run as `__main__`, they would stay unchanged"""
@@ -65,7 +65,7 @@ def show_error(error: BaseException) -> None:
     sys.excepthook(type(error), error, error.__traceback__)
 
 
-def end_program(stop: Stop) -> None:
+def end_program(stop: StopSignalHandler) -> None:
     """Wait for the threads of the script, and call the functions of `atexit`.
 
     After a request to `stop`, wait only for the thread that trains.

@@ -15,12 +15,12 @@ from contextlib import contextmanager
 
 from torch.multiprocessing.spawn import ProcessContext, ProcessException, spawn
 
-from decent.runtime.shared.assignment import Assignment
+from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.world import World
 from decent.system import cards
 
-Main = Callable[[int, Assignment], None]
+Main = Callable[[int, WorkerAssignment], None]
 POLL_S = 1.0
 
 
@@ -36,8 +36,8 @@ def other_ranks(world: World, main: Main) -> Iterator[None]:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     os.environ.update({"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)})
-    cards.show_only((world.here or range(world.n)).index(world.me), world.ranks)
-    assignment: Assignment = {
+    cards.set_visible_gpus((world.here or range(world.n)).index(world.me), world.ranks)
+    assignment: WorkerAssignment = {
         "me": world.me,
         "n": world.n,
         "run": world.run,

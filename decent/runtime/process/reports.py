@@ -9,7 +9,7 @@ from multiprocessing.connection import Connection
 from decent.errors import RuntimeFault
 from decent.files.records import Status
 from decent.runtime.world import World
-from decent.system.channel import has_room
+from decent.system.channel import can_send_without_blocking
 
 SUPERVISOR_ENDED = "the launcher has ended, so this worker stops too"
 IMPORTANT = {"result", "error"}
@@ -18,7 +18,7 @@ AWAITED = "ready"
 """a state that has to arrive too: the supervisor lets a worker begin only after it"""
 
 
-def connected(here: World, pipe: Connection) -> World:
+def with_supervisor_pipe(here: World, pipe: Connection) -> World:
     """Return a copy of the `World` that reports to the supervisor over `pipe`."""
     pid = os.getpid()
 
@@ -45,5 +45,5 @@ def send_status(pipe: Connection, status: Status) -> None:
     The supervisor does not read while it is suspended or starts further workers.
     """
     important = IMPORTANT & status.keys() or status.get("state") == AWAITED
-    if important or has_room(pipe):
+    if important or can_send_without_blocking(pipe):
         pipe.send(status)

@@ -12,7 +12,7 @@ line for each event, a list that begins with the kind of the event:
     turn, n           the shared state was locked, after training had locked it n times
     busy              the shared state could not be locked
     in, peer, mark    a packet has arrived (see `frames.fingerprint`)
-    found, peer, what, why, seconds           news about a peer (see `connections.Finding`)
+    found, peer, what, why, seconds           news about a peer (see `connections.ConnectionEvent`)
     out, peer, mark, what, exchange, chunk    a packet was sent
     stop, why         the end
 
@@ -34,13 +34,13 @@ from decent.errors import ConfigError, DamagedFile
 from decent.files import digests
 from decent.files.journal import Journal
 from decent.runtime.communicator.communicator import Communicator
-from decent.runtime.communicator.connections import Finding
+from decent.runtime.communicator.connections import ConnectionEvent
 from decent.runtime.communicator.network import Network
-from decent.runtime.shared.communicator_process import Spec
+from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.worker import Packet
-from decent.worker.deferred import Busy
+from decent.worker.deferred import ParametersLocked
 from decent.worker.wire import frames
 
 Line = list[Any]
@@ -65,7 +65,7 @@ DESCRIPTIONS = {
 }
 
 
-def described(line: Line) -> str:
+def describe_event(line: Line) -> str:
     """Describe a recorded event for an error message, such as "reads the clock"."""
     if line[0] != "out" or len(line) == 1:
         return DESCRIPTIONS[line[0]]
@@ -79,7 +79,7 @@ def described(line: Line) -> str:
     return f"{text} ({', '.join(details)})" if details else text
 
 
-def sent(packet: Packet) -> Line:
+def sent_packet_entry(packet: Packet) -> Line:
     """Return the entry that a recording has for sending `packet`."""
     message = packet.message
     exchange = getattr(message, "seq", None)
@@ -124,7 +124,7 @@ class RecordedCommunicator(Communicator):
             self.records.tape(["in", packet.message.src, frames.fingerprint(packet)])
             yield packet
 
-    def _connection_events(self) -> list[Finding]:
+    def _connection_events(self) -> list[ConnectionEvent]:
         findings = super()._connection_events()
         for finding in findings:
             self.records.tape(["found", *finding])
@@ -132,7 +132,7 @@ class RecordedCommunicator(Communicator):
 
     def _send_packets(self) -> None:
         for packet in self.worker.outbox:
-            self.records.tape(sent(packet))
+            self.records.tape(sent_packet_entry(packet))
         super()._send_packets()
 
     def stop(self, reason: str) -> None:
@@ -140,7 +140,7 @@ class RecordedCommunicator(Communicator):
         super().stop(reason)
 
 
-class Tape:
+class RecordingReader:
     """Reads the recording of a worker line by line. `next` is the next line, `count` its number."""
 
     def __init__(self, path: Path) -> None:
@@ -164,7 +164,7 @@ class Tape:
                 self._limits = {k: self.next[1].get(k, old) for k, old in EARLIER_LIMITS.items()}
             self.advance()
 
-    def as_recorded(self, spec: Spec) -> Spec:
+    def as_recorded(self, spec: CommunicatorSpec) -> CommunicatorSpec:
         """Return the worker settings `spec`, adapted to the recording's protocol version."""
         dynamics = spec.dynamics
         limits = replace(spec.settings.limits, **self._limits)
@@ -173,9 +173,9 @@ class Tape:
             limits = replace(limits, **self._protocol.limits)
         return replace(spec, settings=replace(spec.settings, limits=limits), dynamics=dynamics)
 
-    def line_of(self, packet: Packet) -> Line:
+    def entry_for_packet(self, packet: Packet) -> Line:
         """Return the entry for sending `packet`, as the recording's protocol version writes it."""
-        line = sent(packet)
+        line = sent_packet_entry(packet)
         if self._protocol is None:
             return line
         if packet.payload is None:
@@ -203,7 +203,7 @@ class RecordedLock(ChunkLock):
         held_already = self._depth > 0
         try:
             super().__enter__()
-        except Busy:
+        except ParametersLocked:
             self._tape(["busy"])
             raise
         if not held_already:

@@ -29,23 +29,28 @@ from decent.errors import ConfigError, DecentError, RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
 from decent.learning.result import read_merged_among
-from decent.learning.scaled_rates import power_for
+from decent.learning.scaled_rates import joint_lr_scaling_power
 from decent.model.arithmetic import arithmetic_environment
 from decent.model.model_file import load_state
 from decent.runtime.communicator.communicator import Communicator
-from decent.runtime.communicator.connections import Finding
+from decent.runtime.communicator.connections import ConnectionEvent
 from decent.runtime.communicator.network import Network
 from decent.runtime.replay.mailbox import Mailbox, ReplayEnded
-from decent.runtime.replay.recording import Line, Tape, described, same_message
-from decent.runtime.replay.retraining import Training, Values, distance, first_difference
+from decent.runtime.replay.recording import Line, RecordingReader, describe_event, same_message
+from decent.runtime.replay.retraining import (
+    ReplayedTraining,
+    Values,
+    first_difference,
+    relative_model_distance,
+)
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import NEVER
 from decent.runtime.training_process.method import choose_method
-from decent.runtime.training_process.session import spec_of
+from decent.runtime.training_process.session import communicator_spec
 from decent.runtime.world import World
 from decent.transport.shared import SharedPayloads
 from decent.worker import Packet
-from decent.worker.deferred import Busy
+from decent.worker.deferred import ParametersLocked
 from decent.worker.wire import frames
 
 EARLIER = "choose an earlier moment with --until"
@@ -57,7 +62,7 @@ MARGIN = 10.0
 
 
 @dataclass(frozen=True)
-class Until:
+class StopCondition:
     """Where a replay stops: when `worker` has made `steps` local steps, or at the time `at_s`."""
 
     worker: int = 0
@@ -65,7 +70,7 @@ class Until:
     at_s: float = math.inf
 
 
-def replay(run: Path, config: Config, until: Until | None = None) -> list[Replayed]:
+def replay(run: Path, config: Config, until: StopCondition | None = None) -> list[ReplayedWorker]:
     """Repeat the recorded `run`, and return all its workers.
 
     Stops at the end, or at the moment `until`. There that worker's model is the one that its peers
@@ -82,22 +87,24 @@ def replay(run: Path, config: Config, until: Until | None = None) -> list[Replay
     n = config.make_topology().n
     if until is not None and until.worker >= n:
         raise ConfigError(f"--worker {until.worker}: this run has workers 0 to {n - 1}")
-    exact = recorded_on(run) == [arithmetic_environment()]
+    exact = recorded_environments(run) == [arithmetic_environment()]
     workers = _replay_workers(run, config, until, exact)
     _check_models(run, config, workers)
     return workers
 
 
 def _replay_workers(
-    run: Path, config: Config, until: Until | None, exact: bool, disturbed: bool = False
-) -> list[Replayed]:
+    run: Path, config: Config, until: StopCondition | None, exact: bool, disturbed: bool = False
+) -> list[ReplayedWorker]:
     """Replay each worker in a thread, to the end or to `until`, and return the workers."""
     n = config.make_topology().n
     mailbox = Mailbox(n)
     workers = []
     for me in range(n):
-        training = Training(config, me, n, disturbed)
-        workers.append(Replayed(run, config, training, me, mailbox, until or Until(), exact))
+        training = ReplayedTraining(config, me, n, disturbed)
+        workers.append(
+            ReplayedWorker(run, config, training, me, mailbox, until or StopCondition(), exact)
+        )
     threads = [threading.Thread(target=each.run_in_thread, daemon=True) for each in workers]
     for thread in threads:
         thread.start()
@@ -115,7 +122,7 @@ def _replay_workers(
     return workers
 
 
-def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
+def _check_models(run: Path, config: Config, workers: list[ReplayedWorker]) -> None:
     """Raise RuntimeFault if a replayed model differs from the original by more than rounding.
 
     Another last bit can make a lossy codec round a value the other way, so its error is tolerated.
@@ -129,7 +136,9 @@ def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
     for each, other in zip(workers, others, strict=True):
         for path, off in each.distances.items():
             here = each.models[path]
-            each.rounding = max(each.rounding, distance(other.models.get(path, here), here))
+            each.rounding = max(
+                each.rounding, relative_model_distance(other.models.get(path, here), here)
+            )
             if not off <= max(tolerance, MARGIN * each.rounding):  # also if it is NaN
                 raise RuntimeFault(
                     f"the first difference is at worker {each.spec.me}, at its end: its model "
@@ -138,7 +147,7 @@ def _check_models(run: Path, config: Config, workers: list[Replayed]) -> None:
                 )
 
 
-def recorded_on(run: Path) -> list[dict[str, str]]:
+def recorded_environments(run: Path) -> list[dict[str, str]]:
     """Return the distinct hardware and software environments in which `run` was recorded."""
     found: list[dict[str, str]] = []
     for worker in RunFolder(run).existing_workers():
@@ -150,17 +159,17 @@ def recorded_on(run: Path) -> list[dict[str, str]]:
     return found
 
 
-class Replayed(Communicator):
+class ReplayedWorker(Communicator):
     """Replays worker `me` of a recorded run. With `exact`, its results must match bit for bit."""
 
     def __init__(
         self,
         run: Path,
         config: Config,
-        training: Training,
+        training: ReplayedTraining,
         me: int,
         mailbox: Mailbox,
-        until: Until,
+        until: StopCondition,
         exact: bool,
     ) -> None:
         topology = config.make_topology()
@@ -168,9 +177,11 @@ class Replayed(Communicator):
         dynamics = method.dynamics
         weight = config.make_merge().weight(training.trainer.samples)
         world = World(me, topology.n, config=config, folder=run)
-        lr_power = power_for(method.schedule, [training.trainer.optimizer])
-        spec = spec_of(world, topology, method, training.layout, config.steps, weight, lr_power)
-        self.tape = Tape(RunFolder(run).worker(me).tape)
+        lr_power = joint_lr_scaling_power(method.schedule, [training.trainer.optimizer])
+        spec = communicator_spec(
+            world, topology, method, training.layout, config.steps, weight, lr_power
+        )
+        self.tape = RecordingReader(RunFolder(run).worker(me).tape)
         spec = replace(self.tape.as_recorded(spec), trace=False, record=False)
         shared = spec.shared_state()
         training.begin(shared, bool(system_on(dynamics, topology).residual.any()))
@@ -191,7 +202,7 @@ class Replayed(Communicator):
         self._run = run
         self._mailbox = mailbox
         self._exact = exact
-        self._until = until if until.worker == me else Until()
+        self._until = until if until.worker == me else StopCondition()
         super().__init__(spec, shared, cast(Connection, None))
 
     def run_in_thread(self) -> None:
@@ -211,9 +222,9 @@ class Replayed(Communicator):
         except (EOFError, DecentError):
             if self.tape.next[0] != "stop":  # otherwise it has ended like this in the run, too
                 raise
-        self.stop(self.take("stop")[1])
+        self.stop(self.next_entry("stop")[1])
 
-    def take(self, *kinds: str) -> Line:
+    def next_entry(self, *kinds: str) -> Line:
         """Return the next line of the recording, which has to be of one of these kinds."""
         line = self.tape.next
         if line[0] not in kinds:
@@ -230,8 +241,8 @@ class Replayed(Communicator):
                 f"{self.tape.path} is incomplete: its worker was killed at {self.now_s:.3f} s",
                 remedy=EARLIER,
             )
-        now = described(line)
-        then = described(self.tape.next)
+        now = describe_event(line)
+        then = describe_event(self.tape.next)
         if now != then:
             what = f"it {now}, but in the run it {then}"
         else:
@@ -251,7 +262,7 @@ class Replayed(Communicator):
     # input, which comes from the recording
 
     def _connected(self) -> tuple[Network, ChunkLock, int]:
-        _, epoch, steps = self.take("epoch")
+        _, epoch, steps = self.next_entry("epoch")
         if steps:
             raise ConfigError(
                 f"{self._run} was resumed at step {steps}, so it cannot be replayed",
@@ -260,19 +271,19 @@ class Replayed(Communicator):
         return NoNetwork(), ReplayedLock(self), epoch
 
     def now(self) -> float:
-        self.now_s = float(self.take("s")[1])
+        self.now_s = float(self.next_entry("s")[1])
         if self.now_s >= self._until.at_s:
             self.train(self.worker.context.clock.steps * self.training.locks_per_step)
             self._stop_replay()
         return self.now_s
 
     def _steps_done(self) -> tuple[int, float]:
-        _, steps, at_s = self.take("steps")
+        _, steps, at_s = self.next_entry("steps")
         return steps, at_s
 
     def _messages(self) -> Iterator[bytes]:
         while self.tape.next[0] == "word":
-            yield b64decode(self.take("word")[1])
+            yield b64decode(self.next_entry("word")[1])
 
     def _received_packets(self) -> Iterator[Packet]:
         while self.tape.next[0] == "in":
@@ -285,16 +296,16 @@ class Replayed(Communicator):
             self.tape.advance()
             yield packet
 
-    def _connection_events(self) -> list[Finding]:
+    def _connection_events(self) -> list[ConnectionEvent]:
         self.now()  # the real network reads the clock, and the recording has that
         findings = []
         while self.tape.next[0] == "found":
-            findings.append(Finding(*self.take("found")[1:]))
+            findings.append(ConnectionEvent(*self.next_entry("found")[1:]))
         return findings
 
     def train(self, locks: int) -> None:
         """Replay training until it has locked the shared state `locks` times in total."""
-        for steps in self.training.proceed(locks):
+        for steps in self.training.replay_until_lock(locks):
             if steps >= self._until.steps:
                 self._stop_replay()
 
@@ -303,7 +314,7 @@ class Replayed(Communicator):
     def _send_packets(self) -> None:
         dtype = self.shared.state.dtype
         for packet in self.worker.outbox:
-            line = self.tape.line_of(packet)
+            line = self.tape.entry_for_packet(packet)
             recorded = self.tape.next
             if line != recorded:
                 if self._exact or packet.payload is None or not same_message(line, recorded):
@@ -326,11 +337,11 @@ class Replayed(Communicator):
 
     def _compare_model(self, path: Path) -> None:
         self.training.model_sync.copy_to_model()
-        here = self.training.values()
+        here = self.training.copy_parameters()
         there = load_state(path)
         name = first_difference(here, there)
         if name:
-            off = distance(here, there)
+            off = relative_model_distance(here, there)
             if self._exact:
                 what = f"{name} differs from {path}; the models are {off:.1e} apart"
                 raise self._difference_error(what)
@@ -355,14 +366,14 @@ class Replayed(Communicator):
 class ReplayedLock(ChunkLock):
     """A lock whose attempts succeed or fail exactly as they did in the recorded run."""
 
-    def __init__(self, worker: Replayed) -> None:
+    def __init__(self, worker: ReplayedWorker) -> None:
         super().__init__(worker.shared.fd)
         self._worker = worker
 
     def _try_acquire(self) -> bool:
-        kind, *locks = self._worker.take("turn", "busy")
+        kind, *locks = self._worker.next_entry("turn", "busy")
         if kind == "busy":
-            raise Busy
+            raise ParametersLocked
         self._worker.train(*locks)
         return True
 

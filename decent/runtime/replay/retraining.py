@@ -21,7 +21,7 @@ Values = dict[str, torch.Tensor]
 """parameters by name"""
 
 
-class Training:
+class ReplayedTraining:
     """Repeats the training steps of worker `me`, in step with its replayed communicator.
 
     With `disturbed` each step ends with other last bits, as on another kind of processor.
@@ -49,7 +49,7 @@ class Training:
         if residual:
             self.trainer.optimizer.register_step_pre_hook(self._add_residual_to_gradients)
 
-    def proceed(self, count: int) -> Iterator[int]:
+    def replay_until_lock(self, count: int) -> Iterator[int]:
         """Replay training up to lock acquisition `count`, yielding the step count at each sync."""
         while self._locked < count:
             self._locked += 1
@@ -78,7 +78,7 @@ class Training:
             towards = torch.where(up, math.inf, -math.inf).to(parameter.dtype)
             parameter.data.copy_(torch.nextafter(parameter.data, towards))
 
-    def values(self) -> Values:
+    def copy_parameters(self) -> Values:
         """Return a copy of the learnable parameters."""
         return {name: each.detach().clone() for name, each in self.model_sync.parameters.items()}
 
@@ -92,7 +92,7 @@ def first_difference(here: Values, there: Values) -> str:
     return ""
 
 
-def distance(here: Values, there: Values) -> float:
+def relative_model_distance(here: Values, there: Values) -> float:
     """Return the relative distance of two models, ‖here − there‖ / ‖there‖."""
     square = size = 0.0
     for name, values in here.items():

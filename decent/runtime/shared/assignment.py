@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import TypedDict
 
 from decent.config import Config
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 
-class Assignment(TypedDict, total=False):
+class WorkerAssignment(TypedDict, total=False):
     """The settings that are passed to a new worker process, from which it builds its `World`."""
 
     me: int
@@ -18,7 +18,7 @@ class Assignment(TypedDict, total=False):
     folder: Path
     config: Config
     origin_s: float
-    span: Span | None
+    span: CheckpointSpan | None
     here: tuple[int, ...]
     rejoins: bool
     returns: bool

@@ -27,7 +27,7 @@ from decent.errors import DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored, replacing_durably, write_stored
-from decent.worker import Span, Tree, consistent_cut
+from decent.worker import CheckpointSpan, Tree, consistent_cut
 from decent.worker import checkpoint as trees
 
 TREE = "tree"
@@ -57,27 +57,27 @@ class Checkpoints:
     workers: int
 
     @property
-    def home(self) -> Path:
+    def worker_folder(self) -> Path:
         """The folder with this worker's checkpoint files."""
         return RunFolder(self.run).worker(self.me).checkpoints
 
     @property
-    def published(self) -> Path:
+    def listing_path(self) -> Path:
         """The path of the file that lists this worker's checkpoints for other machines."""
         return RunFolder(self.run).worker(self.me).checkpoint_list
 
     @property
-    def parts(self) -> list[Part]:
+    def file_kinds(self) -> list[Part]:
         """The kinds of files that make up a checkpoint: "training", and "gossip" with peers."""
         if self.workers > 1:
             return ["gossip", "training"]
         return ["training"]
 
-    def path(self, span: Span, part: Part) -> Path:
+    def path(self, span: CheckpointSpan, part: Part) -> Path:
         """Return the path of the training or the gossip file of the checkpoint `span`."""
-        return self.home / f"{span.since:08d}-{span.cut:08d}.{SUFFIX[part]}"
+        return self.worker_folder / f"{span.since:08d}-{span.cut:08d}.{SUFFIX[part]}"
 
-    def find(self, span: Span, part: Part) -> Path | None:
+    def find(self, span: CheckpointSpan, part: Part) -> Path | None:
         """Return the path of one file of checkpoint `span`; None if missing or incomplete.
 
         Files in older formats are found too.
@@ -90,45 +90,52 @@ class Checkpoints:
             return path if path.exists() else None
         return path if training.is_format_1(path) else None
 
-    def spans(self, told: bool = False) -> list[Span]:
+    def spans(self, told: bool = False) -> list[CheckpointSpan]:
         """Return the complete checkpoints, oldest first.
 
         With `told`, a worker whose folder is on another machine counts too: the result is then the
-        list that it has published with `tell`.
+        list that it has published with `publish_listing`.
         """
-        if told and not self.home.is_dir():
-            if not self.published.exists():
+        if told and not self.worker_folder.is_dir():
+            if not self.listing_path.exists():
                 return []
-            return [Span(*each) for each in read_stored(self.published, "checkpoints")["spans"]]
-        found = {_checkpoint_of_file(path.name) for path in self.home.glob("*-*.*")} - {None}
+            return [
+                CheckpointSpan(*each)
+                for each in read_stored(self.listing_path, "checkpoints")["spans"]
+            ]
+        found = {_checkpoint_of_file(path.name) for path in self.worker_folder.glob("*-*.*")} - {
+            None
+        }
         return sorted(
-            span for span in found if span and all(self.find(span, part) for part in self.parts)
+            span
+            for span in found
+            if span and all(self.find(span, part) for part in self.file_kinds)
         )
 
-    def size(self, span: Span) -> int:
+    def size(self, span: CheckpointSpan) -> int:
         """Return the bytes in the files of a checkpoint."""
-        paths = [self.path(span, part) for part in self.parts]
+        paths = [self.path(span, part) for part in self.file_kinds]
         return sum(path.stat().st_size for path in paths if path.exists())
 
-    def tell(self, spans: list[Span]) -> None:
+    def publish_listing(self, spans: list[CheckpointSpan]) -> None:
         """Publish the list of checkpoints for machines that cannot read this folder."""
-        write_stored(self.published, {"spans": spans})
+        write_stored(self.listing_path, {"spans": spans})
 
-    def damage(self, span: Span) -> str:
+    def describe_damage(self, span: CheckpointSpan) -> str:
         """Return what is wrong with the files of a complete checkpoint, as a sentence.
 
         The result is empty if nothing is wrong, or if the files are on another machine.
         """
-        if not self.home.is_dir():
+        if not self.worker_folder.is_dir():
             return ""
         try:
-            for part in self.parts:
+            for part in self.file_kinds:
                 path = self.find(span, part)
                 if path is not None and not digests.check_digest(path) and part == "training":
                     training.check(path)
             if self.workers == 1:
                 return ""
-            tree = self.tree(span, whole=False)
+            tree = self.load_communicator_state(span, whole=False)
         except DamagedFile as error:
             return error.message
         if (tree["me"], tree["since"], tree["cut"]) == (self.me, *span):
@@ -138,17 +145,19 @@ class Checkpoints:
             f"{tree['cut']} of worker {tree['me']}"
         )
 
-    def tree(self, span: Span, whole: bool = True) -> Tree:
+    def load_communicator_state(self, span: CheckpointSpan, whole: bool = True) -> Tree:
         """Load the communicator's state from the checkpoint `span` (see `read`)."""
         return read(self.find(span, "gossip") or self.path(span, "gossip"), whole)
 
-    def newest(self) -> Span | None:
+    def newest(self) -> CheckpointSpan | None:
         """Return the newest checkpoint that is not damaged."""
-        return next((span for span in reversed(self.spans()) if not self.damage(span)), None)
+        return next(
+            (span for span in reversed(self.spans()) if not self.describe_damage(span)), None
+        )
 
     def discard(self, after: int) -> None:
         """Remove the checkpoints with a higher number than `after`, and temporary files."""
-        for path in [*self.home.glob("*-*.*"), *self.home.glob(".*")]:
+        for path in [*self.worker_folder.glob("*-*.*"), *self.worker_folder.glob(".*")]:
             span = _checkpoint_of_file(path.name)
             if span is None or span.cut > after:
                 path.unlink(missing_ok=True)
@@ -171,18 +180,18 @@ class Checkpoints:
             for part in SUFFIX:
                 digests.remove_with_digest(self.path(span, part))
             gossip.in_format_1(self.path(span, "gossip")).unlink(missing_ok=True)
-        self.tell(self.spans())
+        self.publish_listing(self.spans())
 
 
-def _checkpoint_of_file(name: str) -> Span | None:
+def _checkpoint_of_file(name: str) -> CheckpointSpan | None:
     """Return the checkpoint that a file name belongs to, or None."""
     found = re.match(r"(\d+)-(\d+)\.", name)
-    return Span(int(found[1]), int(found[2])) if found else None
+    return CheckpointSpan(int(found[1]), int(found[2])) if found else None
 
 
 def resume_points(
     run: Path, workers: int, together: int | None = None, damaged: list[str] | None = None
-) -> dict[int, Span]:
+) -> dict[int, CheckpointSpan]:
     """Return the checkpoint from which each worker resumes, by worker.
 
     They form a consistent cut; a worker that has no checkpoint in it is missing from the result. If
@@ -202,7 +211,9 @@ def resume_points(
             found = {me: spans[-1] for me, spans in available.items() if spans}
         if damaged is None:
             return found
-        wrong = {me: what for me, span in found.items() if (what := files[me].damage(span))}
+        wrong = {
+            me: what for me, span in found.items() if (what := files[me].describe_damage(span))
+        }
         if not wrong:
             return found
         damaged += wrong.values()

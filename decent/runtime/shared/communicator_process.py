@@ -1,8 +1,8 @@
 """Starts a worker's communicator process, and exchanges messages with it.
 
-The worker's `Spec` is sent to it as a pickle (classes of a user's script, such as a schedule, by
-value). That is safe, as the channel connects a process to its own child and carries nothing from
-the network. All further messages are dictionaries; `communicator` lists them.
+The worker's `CommunicatorSpec` is sent to it as a pickle (classes of a user's script, such as a
+schedule, by value). That is safe, as the channel connects a process to its own child and carries
+nothing from the network. All further messages are dictionaries; `communicator` lists them.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import describe_wait
 from decent.schedule import Schedule
 from decent.system import helper
-from decent.system.channel import has_room
+from decent.system.channel import can_send_without_blocking
 from decent.system.fork_server import socket_folder
 from decent.system.locks import FamilyLock
 from decent.topology import Topology
-from decent.worker import RunSettings, Span
-from decent.worker.ledger.probes import Mode, kept_chunks
+from decent.worker import CheckpointSpan, RunSettings
+from decent.worker.ledger.probes import Mode, audited_chunks
 
 encode = msgspec.msgpack.Encoder(enc_hook=float).encode  # numpy's numbers
 decode = msgspec.msgpack.decode
@@ -49,7 +49,7 @@ MAIN = "decent.runtime.process.communicator_main:main"
 
 
 @dataclass(frozen=True)
-class Spec:
+class CommunicatorSpec:
     """The configuration of a communicator process: worker id, topology, schedule and settings."""
 
     me: int
@@ -71,22 +71,24 @@ class Spec:
     ledger: Mode = False
     trace: bool = True
     record: bool = False  # for `decent dev replay`
-    span: Span | None = None  # the checkpoint to resume from
+    span: CheckpointSpan | None = None  # the checkpoint to resume from
     rejoins: bool = False  # was restarted while the others run
     adopts: bool = False  # begins with a neighbour's parameters
     here: tuple[int, ...] = ()  # workers of this machine; empty: all are
     returns: bool = False  # is restarted if it dies, so its peers are not told
 
     @property
-    def kept(self) -> tuple[int, ...] | None:
+    def audited_chunks(self) -> tuple[int, ...] | None:
         """The indices of the parameter chunks that the audit ledger tracks; None without one."""
-        return kept_chunks(self.ledger, self.settings.seed, self.values, self.settings.limits.chunk)
+        return audited_chunks(
+            self.ledger, self.settings.seed, self.values, self.settings.limits.chunk
+        )
 
     def shared_state(self, fd: int | None = None) -> SharedState:
         """Allocate the memory that training and communicator share, or map it from `fd`."""
         slots = len(system_on(self.dynamics, self.topology).slots)
         neighbours = sorted(self.topology.neighbours(self.me))
-        measured_chunks = len(self.kept or ())
+        measured_chunks = len(self.audited_chunks or ())
         return SharedState(
             slots,
             self.values,
@@ -107,7 +109,7 @@ class CommunicatorProcess:
 
     def __init__(
         self,
-        spec: Spec,
+        spec: CommunicatorSpec,
         state: SharedState,
         meanwhile: Callable[[], None],
         lock: FamilyLock | None = None,
@@ -136,12 +138,12 @@ class CommunicatorProcess:
 
     def send_if_room(self, **message: Any) -> bool:
         """Send a short message, unless that would have to wait. Return whether it was sent."""
-        if not self._channel.closed and not has_room(self._channel):
+        if not self._channel.closed and not can_send_without_blocking(self._channel):
             return False
         self.send(**message)
         return True
 
-    def take(self, key: str, wait_s: float = 0.0) -> dict[str, Any] | None:
+    def receive_message(self, key: str, wait_s: float = 0.0) -> dict[str, Any] | None:
         """Return the next message that has `key`, or None if it does not come in this time."""
         while True:
             for message in self._unread:
@@ -159,7 +161,7 @@ class CommunicatorProcess:
         """Return the next message that has `key`. Raises the communicator's error if it fails."""
         start_s = logged_s = time.perf_counter()
         while True:
-            message = self.take(key, min(POLL_S, patience_s))
+            message = self.receive_message(key, min(POLL_S, patience_s))
             if message is not None:
                 return message
             now_s = time.perf_counter()
@@ -182,7 +184,7 @@ class CommunicatorProcess:
         """Raise an error if the communicator has ended or makes no progress."""
         if self._process.poll() is not None:
             self.wait_for("error")  # its own, or that it has left none
-        self.take("error")  # a spawned process ends only after that was read
+        self.receive_message("error")  # a spawned process ends only after that was read
         self._check_pulse()
 
     def _check_pulse(self) -> None:
@@ -230,7 +232,7 @@ class CommunicatorProcess:
 
 
 def start(
-    spec: Spec, state_fd: int, lock: FamilyLock | None = None
+    spec: CommunicatorSpec, state_fd: int, lock: FamilyLock | None = None
 ) -> tuple[helper.Process, Connection]:
     """Start a worker's communicator process, and return it with the connection to it.
 
@@ -246,12 +248,12 @@ def start(
     return process, connection
 
 
-def receive_spec(connection: Connection) -> Spec:
+def receive_spec(connection: Connection) -> CommunicatorSpec:
     """Receive the communicator's configuration; adopt the sender's environment and `sys.path`."""
     environment, sys.path[:] = cloudpickle.loads(connection.recv_bytes())
     os.environ.clear()
     os.environ.update(environment)
-    spec: Spec = cloudpickle.loads(connection.recv_bytes())
+    spec: CommunicatorSpec = cloudpickle.loads(connection.recv_bytes())
     return spec
 
 

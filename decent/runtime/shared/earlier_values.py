@@ -26,7 +26,7 @@ LIST_SHARE = 4
 """a list has at most one entry for so many values of its chunk"""
 
 
-class Entries(NamedTuple):
+class SparseChanges(NamedTuple):
     """The sparse changes of one chunk: their `positions`, and the old values `stored[which]`."""
 
     positions: Array
@@ -58,17 +58,17 @@ class EarlierValues:
         self._lengths = lengths
         self._form = form
 
-    def keep(self, form: int) -> None:
+    def set_storage_mode(self, form: int) -> None:
         """Choose how old values are stored: as WHOLE chunks, LISTED sparsely, or NOTHING at all."""
         self._form[0] = form
 
     @property
-    def listed(self) -> Array:
+    def sparse_chunk_mask(self) -> Array:
         """A mask of the chunks whose pending changes are stored sparsely."""
         found: Array = (self._changed != 0) & (self._lengths > 0)
         return found
 
-    def is_listed(self, chunk: int) -> bool:
+    def is_stored_sparsely(self, chunk: int) -> bool:
         """Return whether the pending changes of `chunk` are stored sparsely."""
         return bool(self._changed[chunk] and self._lengths[chunk])
 
@@ -133,7 +133,7 @@ class EarlierValues:
             b[entries.positions] = entries.values
         return np.array_equal(b, v)
 
-    def _list_entries(self, part: slice) -> Iterator[Entries]:
+    def _list_entries(self, part: slice) -> Iterator[SparseChanges]:
         """Yield each chunk's sparse changes that lie in `part`, the latest first.
 
         NumPy keeps the last of several values that are assigned to one position.
@@ -147,7 +147,7 @@ class EarlierValues:
             inside: Array | slice = slice(None)
             if span.start < part.start or part.stop < span.stop:
                 inside = np.flatnonzero((positions >= 0) & (positions < part.stop - part.start))
-            yield Entries(positions[inside], before, inside)
+            yield SparseChanges(positions[inside], before, inside)
 
     def _chunk_span(self, chunk: int) -> slice:
         return slice(chunk * self._chunk, min((chunk + 1) * self._chunk, len(self._base)))

@@ -21,7 +21,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from decent.runtime.shared.shared_state import SharedState
 from decent.system.locks import lock_byte, try_lock_byte, unlock_bytes
-from decent.worker.deferred import Busy
+from decent.worker.deferred import ParametersLocked
 
 TURNSTILE, STATE = 0, 1
 """the bytes of the shared memory that are locked"""
@@ -140,7 +140,7 @@ class ChunkLock:
             end_s = time.perf_counter() + PATIENCE_S
             while not self._try_acquire():
                 if time.perf_counter() > end_s:
-                    raise Busy
+                    raise ParametersLocked
                 time.sleep(RETRY_S)
         self._depth += 1
 

@@ -35,7 +35,7 @@ INTERRUPTED, FAILED, MISUSED = 130, 1, 2
 """exit codes of workers: stopped by a signal, failed, and invalid input"""
 
 
-class Stop:
+class StopSignalHandler:
     """Handles signals that ask this process to stop.
 
     `asked` is true from the first signal on. `patient` is true while a signal is only noted,
@@ -54,7 +54,7 @@ class Stop:
         self._pid = os.getpid()
         self._trainer = threading.main_thread()
 
-    def listen(self) -> None:
+    def install(self) -> None:
         """Install the signal handler, even if the shell that started us has ignored or blocked the
         signals."""
         self.listens = True
@@ -63,7 +63,9 @@ class Stop:
             signal.signal(number, self._on_signal)
         signals.unblock()
 
-    def heed(self, keep: Callable[[], None], meanwhile: Callable[[], None]) -> None:
+    def save_and_stop_if_signalled(
+        self, keep: Callable[[], None], meanwhile: Callable[[], None]
+    ) -> None:
         """After a stop signal, save the state with `keep`, and wait for the signal to exit.
 
         `meanwhile` is called repeatedly until the second signal arrives.
@@ -123,7 +125,7 @@ class Stop:
 
 
 @contextmanager
-def as_interrupts() -> Iterator[list[int]]:
+def stop_signals_as_interrupts() -> Iterator[list[int]]:
     """Let all signals that ask to stop raise KeyboardInterrupt, and yield a list of those received.
 
     That includes SIGINT if the shell ignores it, as it does for background processes. SIGHUP stays

@@ -15,7 +15,7 @@ from threading import Lock
 from typing import NamedTuple
 
 from decent.config import NAMED, Config
-from decent.inputs.trust import is_reference
+from decent.inputs.trust import is_import_path
 
 PARSING = Lock()
 """ast.parse may fail in Python 3.11 if two threads use it at the same time"""
@@ -34,7 +34,7 @@ class Imports(NamedTuple):
     libraries: set[str]
 
 
-def library_of(path: str) -> str | None:
+def package_of_file(path: str) -> str | None:
     """Return the name of the installed package that contains the file at the absolute `path`.
 
     Return "" for the standard library and decent, and None for the user's own files.
@@ -46,7 +46,7 @@ def library_of(path: str) -> str | None:
     return "" if path.startswith((STANDARD_LIBRARY, DECENT)) else None
 
 
-def source_of(path: str) -> str:
+def source_file_of(path: str) -> str:
     """Return the source file of a module's cached code; any other path as it is."""
     return CACHED.sub(r"\1.py", path)
 
@@ -57,7 +57,7 @@ def find_references(config: Config) -> dict[str, str]:
     return {
         f"{name}.name": table.name
         for name, table in tables.items()
-        if table is not None and is_reference(table.name)
+        if table is not None and is_import_path(table.name)
     }
 
 

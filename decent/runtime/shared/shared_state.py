@@ -24,7 +24,7 @@ from decent.runtime.shared.earlier_values import EarlierValues
 from decent.system import memory as shared_memory
 from decent.worker.context import Stats
 from decent.worker.ledger.probes import PROBES
-from decent.worker.progress import Progress
+from decent.worker.progress import ProgressTracker
 
 PAGE = 4096
 NEVER = 2**62
@@ -74,7 +74,7 @@ class SharedState:
     copy_delay = SharedInteger(8)
     """local steps that the values of a model on a GPU take to reach row 0; written by training"""
     met_step = SharedInteger(9)
-    """see `ContinuousMeans.met`; written by the communicator"""
+    """see `ContinuousMeans.synchronised_step`; written by the communicator"""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class SharedState:
         self.start = chunks_start + _whole_pages(8 * 6 * chunks)
         base_start = self.start + slots * values * np.dtype(dtype).itemsize
         size = base_start + values * np.dtype(dtype).itemsize
-        self.fd = shared_memory.create(size) if fd is None else fd
+        self.fd = shared_memory.create_shared_memory(size) if fd is None else fd
         memory = shared_memory.map_own(self.fd, size)
         self.integers = np.frombuffer(memory, np.int64, 10)
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=80)
@@ -141,11 +141,11 @@ class SharedState:
         self.planned_step = NEVER
         self.copied[self.copied < NEVER] = steps
 
-    def span(self, first: int, end: int) -> slice:
+    def slice_of_chunks(self, first: int, end: int) -> slice:
         """Return the slice of the parameter vector that the chunks [`first`, `end`) cover."""
         return slice(first * self.chunk, min(end * self.chunk, len(self.base)))
 
-    def chunks_of(self, start: int, stop: int) -> slice:
+    def chunks_in_range(self, start: int, stop: int) -> slice:
         """Return the chunks that overlap the range [`start`, `stop`) of the parameter vector."""
         return slice(start // self.chunk, -(-stop // self.chunk))
 
@@ -176,13 +176,13 @@ class SharedState:
         self.integers[0] += 1
         return self.steps >= self.wake_step
 
-    def publish(self, stats: dict[str, Any]) -> None:
+    def publish_counters(self, stats: dict[str, Any]) -> None:
         """Write the communicator's statistics for the training process."""
         self._floats[1] = sum(stats["skipped"].values())
         self._floats[2:] = [stats[name] for name in COUNTERS]
         self._exchanged_s[:] = [stats["exchanged_s"].get(peer, 0.0) for peer in self._neighbours]
 
-    def publish_progress(self, progress: Progress) -> None:
+    def publish_progress(self, progress: ProgressTracker) -> None:
         """Write what the communicator knows about the progress of the run."""
         self._lead[0] = progress.lead_to_follow()
         self.finishing = progress.finish
@@ -190,7 +190,7 @@ class SharedState:
         self._unfinished_s[:] = [left_s.get(int(peer), 0.0) for peer in self._neighbours]
 
     @property
-    def lead(self) -> float:
+    def leader_progress(self) -> float:
         """The fraction of its planned steps that the most advanced peer has done."""
         return float(self._lead[0])
 

@@ -28,11 +28,11 @@ from queue import SimpleQueue
 import torch
 from torch import Tensor, nn
 
-from decent.model.device_copies import Copies, HasArrived, NoCopies, StreamCopies, has_streams
-from decent.model.inventory import Inventory
+from decent.model.device_copies import DeviceCopies, HasArrived, NoCopies, StreamCopies, has_streams
+from decent.model.inventory import ParameterInventory
 from decent.runtime.shared.earlier_values import LISTED, MIXED
 from decent.runtime.shared.shared_state import SharedState
-from decent.runtime.training_process.first_batch import is_capturing
+from decent.runtime.training_process.first_batch import is_capturing_cuda_graph
 from decent.runtime.training_process.model_sync import (
     ADD,
     READ,
@@ -50,7 +50,7 @@ take memory on the GPU"""
 POLL_S = 0.001
 
 
-def copies_for(inventory: Inventory, several_processes: bool) -> Copies | None:
+def copies_for(inventory: ParameterInventory, several_processes: bool) -> DeviceCopies | None:
     """Return the object that copies parameters to host memory; None if `ModelSync` suffices.
 
     `several_processes` train the model together. They need buckets on the CPU too.
@@ -98,16 +98,16 @@ class AsyncModelSync(ModelSync):
 
     def __init__(
         self,
-        inventory: Inventory,
+        inventory: ParameterInventory,
         shared: SharedState,
         lock: PartLock,
-        copies: Copies,
+        copies: DeviceCopies,
         access: ParameterAccess | None = None,
         thread: bool = True,
         every_step: bool = True,
     ) -> None:
         super().__init__(inventory, shared, lock, access, every_step)
-        shared.earlier.keep(LISTED)
+        shared.earlier.set_storage_mode(LISTED)
         self._copies = copies
         self._wide = getattr(torch, self.layout.dtype)
         self._buckets = [
@@ -149,9 +149,9 @@ class AsyncModelSync(ModelSync):
         self._shared.changed[:] = 0
         self._reset_buckets()
 
-    def follow(self) -> None:
+    def start_one_way_sync(self) -> None:
         self._wait_for_buckets()  # the thread needs the earlier values
-        super().follow()
+        super().start_one_way_sync()
 
     def close(self) -> None:
         super().close()
@@ -174,13 +174,15 @@ class AsyncModelSync(ModelSync):
             self._shared.copied[self._chunks(bucket)] = steps
 
     def _chunks(self, bucket: Bucket) -> slice:
-        return self._shared.chunks_of(bucket.span.start, bucket.span.stop)
+        return self._shared.chunks_in_range(bucket.span.start, bucket.span.stop)
 
     def _note_written(self, numbers: set[int]) -> None:
         self._written_parameters |= numbers
 
     def _apply_peer_changes(self) -> None:
-        if self._is_grouped or is_capturing():  # other processes take part in `step` only
+        if (
+            self._is_grouped or is_capturing_cuda_graph()
+        ):  # other processes take part in `step` only
             return
         self._corrected = True
         for bucket in self._take_due_buckets():
@@ -195,7 +197,7 @@ class AsyncModelSync(ModelSync):
     def _step(self) -> None:
         """Start copying to host memory the parameter buckets that need synchronising."""
         self._raise_error()
-        if is_capturing():
+        if is_capturing_cuda_graph():
             return  # the script's graph would repeat what is queued now
         step = self._shared.steps + 1  # the step that has just ended is counted later
         self._shared.copy_delay = self._turns * max(each.delay for each in self._buckets)
@@ -228,7 +230,9 @@ class AsyncModelSync(ModelSync):
             needed = max(needed, shared.planned_step)
         # Chunks that it shares with other buckets always count as changed.
         first = chunks.start + (bucket.span.start % shared.chunk > 0)
-        end = chunks.stop - (shared.span(chunks.start, chunks.stop).stop > bucket.span.stop)
+        end = chunks.stop - (
+            shared.slice_of_chunks(chunks.start, chunks.stop).stop > bucket.span.stop
+        )
         own = shared.changed[first:end]
         return bucket.copied_step < needed or not len(own) or bool(own.any())
 
@@ -334,12 +338,12 @@ class AsyncModelSync(ModelSync):
         This sets x, b and w to x + (w − b).
         """
         shared = self._shared
-        span = shared.span(chunk, chunk + 1)
+        span = shared.slice_of_chunks(chunk, chunk + 1)
         part = slice(max(span.start, bucket.span.start), min(span.stop, bucket.span.stop))
         w = bucket.memory[part.start - bucket.span.start : part.stop - bucket.span.start]
         if part != span:  # the rest of the chunk has to keep its earlier values
             shared.earlier.before_change(chunk, MIXED)
-        if shared.earlier.is_listed(chunk):
+        if shared.earlier.is_stored_sparsely(chunk):
             self._apply_sparse_changes(part, w)
             self._copy_to_vector(part, w)
         elif shared.changed[chunk]:

@@ -30,9 +30,9 @@ from decent.files import digests
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
 from decent.files.writing import replacing_durably
-from decent.model.frozen import is_part
-from decent.model.inventory import Inventory
-from decent.model.memory import digest_tensors, has_values
+from decent.model.frozen import is_name_under
+from decent.model.inventory import ParameterInventory
+from decent.model.memory import digest_tensors, has_storage
 from decent.model.modules import plain_name
 from decent.runtime.shared.checkpoint_files import (
     ALL_BYTES,
@@ -44,12 +44,12 @@ from decent.runtime.training_process.session import Session
 from decent.runtime.training_process.storable import (
     CONTAINERS,
     FACTORIES,
+    copy_for_checkpoint,
     random_states,
     restore_random_states,
-    storable,
 )
 from decent.runtime.world import World
-from decent.worker import Span
+from decent.worker import CheckpointSpan
 
 SAME_SCRIPT = "resume with the script that the run was started with"
 KEYS = "steps", "optimizers", "model", "kept", "random", "whose"
@@ -102,7 +102,7 @@ class Checkpointer:
     """
 
     def __init__(
-        self, world: World, workers: int, inventory: Inventory, optimizers: list[Optimizer]
+        self, world: World, workers: int, inventory: ParameterInventory, optimizers: list[Optimizer]
     ) -> None:
         self._model = inventory.model
         self._readers = world.readers
@@ -116,7 +116,7 @@ class Checkpointer:
         self._rejoins = world.rejoins
         self._writer = BackgroundWriter()
         self._pauses_s: list[float] = []
-        self._span = world.span or Span(0, 0)
+        self._span = world.span or CheckpointSpan(0, 0)
         self._owner = _owner(world, inventory, optimizers)
         self._frozen = inventory.stored_once
         self._frozen_digests: dict[str, str] = {}
@@ -186,10 +186,10 @@ class Checkpointer:
         unchanged = self._frozen.unchanged()
         for name in unchanged.keys() - self._frozen_digests.keys():
             tensor = unchanged[name]
-            self._frozen_digests[name] = digest_tensors(tensor).hex() if has_values(tensor) else ""
+            self._frozen_digests[name] = digest_tensors(tensor).hex() if has_storage(tensor) else ""
         return {name: self._frozen_digests[name] for name in unchanged}
 
-    def keep(self, objects: dict[str, Stateful]) -> None:
+    def register_objects(self, objects: dict[str, Stateful]) -> None:
         """Include these objects in checkpoints; restore them if this process resumes."""
         for name, each in objects.items():
             if name in self._objects:
@@ -207,7 +207,9 @@ class Checkpointer:
                 with _explaining_load_errors(f"keep({name}=…)"):
                     each.load_state_dict(kept[name])
             elif self._files and self._every:
-                storable(each.state_dict(), name)  # fails now, and not at the first checkpoint
+                copy_for_checkpoint(
+                    each.state_dict(), name
+                )  # fails now, and not at the first checkpoint
             self._objects[name] = each
 
     def begin(self, session: Session, progress: Callable[[], dict[str, Any]] = dict) -> None:
@@ -285,15 +287,17 @@ class Checkpointer:
             name: value
             for name, value in self._model.state_dict(keep_vars=True).items()
             if not (joined and isinstance(value, Tensor) and value.requires_grad)
-            and not is_part(plain_name(self._model, name), frozen)
+            and not is_name_under(plain_name(self._model, name), frozen)
         }
         optimizers = [each.state_dict() for each in self._optimizers]
         return {
             "steps": steps,
-            "optimizers": storable(optimizers, "the optimizer's state"),
-            "model": storable(state, "the model's state"),
+            "optimizers": copy_for_checkpoint(optimizers, "the optimizer's state"),
+            "model": copy_for_checkpoint(state, "the model's state"),
             "frozen": frozen,
-            "kept": {name: storable(e.state_dict(), name) for name, e in self._objects.items()},
+            "kept": {
+                name: copy_for_checkpoint(e.state_dict(), name) for name, e in self._objects.items()
+            },
             "random": random_states(),
             "whose": self._owner,
             "written": self.journal.length(),
@@ -317,14 +321,14 @@ class Checkpointer:
         }
 
 
-def _write_checkpoint(files: Checkpoints, span: Span, state: TrainingState) -> None:
+def _write_checkpoint(files: Checkpoints, span: CheckpointSpan, state: TrainingState) -> None:
     path = files.path(span, "training")
     with digests.updating_digest(path), replacing_durably(path) as file:
         torch.save(compat.add_format_number(state), file)
     files.prune()
 
 
-def _read_checkpoint(files: Checkpoints, span: Span) -> TrainingState:
+def _read_checkpoint(files: Checkpoints, span: CheckpointSpan) -> TrainingState:
     path = files.path(span, "training")
     digests.check_digest(path)
     allowed = torch.serialization.safe_globals([*CONTAINERS, *FACTORIES])
@@ -341,7 +345,9 @@ def _explaining_load_errors(what: str) -> AbstractContextManager[None]:
     return ModelError.about(f"{what} cannot be restored from the checkpoint", remedy=SAME_SCRIPT)
 
 
-def _owner(world: World, inventory: Inventory, optimizers: list[Optimizer]) -> dict[str, list[Any]]:
+def _owner(
+    world: World, inventory: ParameterInventory, optimizers: list[Optimizer]
+) -> dict[str, list[Any]]:
     """Return what a checkpoint belongs to: run, worker, parameters and optimizers."""
     parameters = [
         f"{name} of shape {list(each.shape)}, {str(each.dtype).removeprefix('torch.')}"

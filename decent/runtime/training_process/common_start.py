@@ -28,10 +28,10 @@ from torch import Tensor, nn
 from decent.errors import ModelError
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
-from decent.learning.disagreement import Setup, compare_setups
+from decent.learning.disagreement import TrainingSetup, compare_setups
 from decent.model import buffers
 from decent.model.frozen import packed_names
-from decent.model.inventory import Inventory
+from decent.model.inventory import ParameterInventory
 from decent.model.memory import digest_tensors, local_part
 from decent.model.modules import plain_name
 from decent.runtime.shared.endpoints import Endpoints
@@ -65,7 +65,7 @@ class FirstModel(TypedDict):
     parameters: str
     """digest of all learnable parameters"""
     fixed: dict[str, FixedTensor]
-    setup: NotRequired[Setup]
+    setup: NotRequired[TrainingSetup]
     """missing in files of earlier releases"""
     step: NotRequired[int]
     """see `World.first_step`"""
@@ -73,7 +73,7 @@ class FirstModel(TypedDict):
     """see `frozen.packed_names`"""
 
 
-class Comparison(NamedTuple):
+class InitialModelComparison(NamedTuple):
     """The result of comparing a worker's initial model and setup with worker 0's."""
 
     adopts: bool = False
@@ -81,13 +81,13 @@ class Comparison(NamedTuple):
     warnings: Sequence[str] = ()
 
 
-def compare_with_first(
+def compare_with_first_worker(
     world: World,
-    inventory: Inventory,
-    setup: Setup,
+    inventory: ParameterInventory,
+    setup: TrainingSetup,
     shared: SharedState,
     meanwhile: Callable[[], None],
-) -> Comparison:
+) -> InitialModelComparison:
     """Compare the initial model and `setup` with worker 0's, and adopt its non-learnable tensors.
 
     Waits for worker 0 as long as for any peer, and calls `meanwhile` repeatedly. Raises ModelError
@@ -96,7 +96,7 @@ def compare_with_first(
     model = inventory.model
     is_script = world.config.script.is_set
     if world.span is not None or not (is_script or inventory.stored_once.unchanged()):
-        return Comparison()
+        return InitialModelComparison()
     assert world.folder is not None
     path = RunFolder(world.folder).worker(0).first_model
     own_model = buffers.describe_tensors(model, world.config.merge)
@@ -106,13 +106,13 @@ def compare_with_first(
         own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
         own["packed"] = packed_names(model)
         write_stored(path, {**own, "setup": setup, "step": world.first_step})
-        return Comparison()
+        return InitialModelComparison()
     if world.rejoins:
         first = read_json(path) if path.is_file() else None
     else:
         first = _wait_for_initial_model(world.folder, world, meanwhile)
     if first is None:
-        return Comparison()
+        return InitialModelComparison()
     packed = {*packed_names(model), *first.get("packed", ())}
     own_model = _without_packed(own_model, packed)
     _check_same_model(own_model, _without_packed(first["model"], packed), world.me)
@@ -120,7 +120,9 @@ def compare_with_first(
     _copy_fixed_tensors(model, world, first["fixed"], rounded)
     keeps = first["parameters"] == own_parameters or world.first_step > first.get("step", 0)
     adopts = is_script and world.config.init == "common" and not keeps and not world.rejoins
-    return Comparison(adopts, [*compare_setups(setup, first.get("setup", setup), world.me)])
+    return InitialModelComparison(
+        adopts, [*compare_setups(setup, first.get("setup", setup), world.me)]
+    )
 
 
 def _without_packed(described: dict[str, str], packed: set[str]) -> dict[str, str]:

@@ -59,20 +59,20 @@ class FirstBatch:
         return watched
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if torch.compiler.is_compiling() or is_capturing():
+        if torch.compiler.is_compiling() or is_capturing_cuda_graph():
             return  # what is read here would become part of the script's graph
         if self._digest is None:
-            self._digest = digest(self._batch) or _gradient_digest(optimizer)
+            self._digest = batch_digest(self._batch) or _gradient_digest(optimizer)
             self._batch = None
 
 
-def is_capturing() -> bool:
+def is_capturing_cuda_graph() -> bool:
     """Return whether the script records a CUDA graph now."""
     initialised = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     return initialised and torch.cuda.is_current_stream_capturing()
 
 
-def digest(values: Any, at_most: int = BATCH_VALUES) -> str:
+def batch_digest(values: Any, at_most: int = BATCH_VALUES) -> str:
     """Return a digest of all tensors in a batch; empty if there are none with readable values."""
     tensors = [
         each.detach().flatten()[:at_most] for each in _nested_tensors(values) if each.numel()
@@ -92,7 +92,7 @@ def _gradient_digest(optimizer: Optimizer) -> str:
     gradients = [*_nested_tensors(found)]
     if not any(each.any() for each in gradients):
         return ""
-    return digest(gradients, GRADIENT_VALUES)
+    return batch_digest(gradients, GRADIENT_VALUES)
 
 
 def _nested_tensors(value: Any) -> Iterator[Tensor]:

@@ -32,10 +32,10 @@ from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.runtime.training_process import phases
 from decent.runtime.training_process.checkpointer import Stateful
 from decent.runtime.training_process.lifecycle import shutdown, start
-from decent.runtime.training_process.lifecycle.control import Control
+from decent.runtime.training_process.lifecycle.control import StopRequestPoller
 from decent.runtime.training_process.lifecycle.merger import Merger
 from decent.runtime.training_process.lifecycle.reporter import Reporter
-from decent.runtime.training_process.lifecycle.state import Settings, WorkerState
+from decent.runtime.training_process.lifecycle.state import WorkerSettings, WorkerState
 from decent.runtime.training_process.method import choose_merge, choose_method
 from decent.runtime.training_process.session import Session
 from decent.runtime.world import World, resolve
@@ -98,7 +98,7 @@ class Gossip:
         optimizers = unwrap_optimizers(optimizer)
         chosen_merge = choose_merge(world.config, merge)
         method = choose_method(world.config, averaging, topology, schedule, dynamics)
-        settings = Settings(
+        settings = WorkerSettings(
             topology=self.topology,
             method=method,
             merge=chosen_merge,
@@ -111,7 +111,7 @@ class Gossip:
 
         self._state = WorkerState(self.world, settings, inventory, optimizers, self._while_waiting)
         self._reporter = Reporter(self._state, has_own_topology=topology is not None)
-        self._control = Control(self._state, self._reporter, self.close)
+        self._control = StopRequestPoller(self._state, self._reporter, self.close)
         self._merger = Merger(self._state, self._reporter)
         self._is_overdue = False
         """whether step() was called after the run had ended at its last planned step"""
@@ -145,7 +145,7 @@ class Gossip:
         state.schedulers.publish(self.steps)
         state.checkpointer.check(progress.own_steps)
         if (reports or is_first) and state.is_training:
-            progress.exchange()
+            progress.exchange_data_positions()
         if reports:
             self._control.poll_after_step()
         self._control.stop_if_asked()
@@ -241,12 +241,14 @@ class Gossip:
         for a state that cannot be stored.
         """
         state = self._state
-        state.checkpointer.keep(objects)
+        state.checkpointer.register_objects(objects)
         state.schedulers.add(objects)
         if state.resumed:
             state.group.broadcast_states(objects)
         elif self.steps and not state.has_stepped:  # it has joined a run that others had begun
-            state.schedulers.advance(state.group.broadcast(state.schedulers.expected(self.steps)))
+            state.schedulers.advance(
+                state.group.broadcast(state.schedulers.expected_step_counts(self.steps))
+            )
 
     def log(self, **metrics: Any) -> None:
         """Record results for the summary. Those before the first step are of the starting model.
@@ -266,7 +268,7 @@ class Gossip:
         if is_over and not merged and not self.world.is_attached:
             state.result.add_notice(CHANGED_AFTER_MERGE)
         numbers = state.metrics.log(self.steps, merged, metrics)
-        state.result.record(numbers, merged)
+        state.result.record_metrics(numbers, merged)
         if not (state.has_stepped or state.resumed or is_over):
             state.result.record_initial(numbers)
         if is_over or state.is_closed:
@@ -274,12 +276,12 @@ class Gossip:
 
     def note(self, **fields: Any) -> None:
         """Add fields to this worker's result.json, which close() writes."""
-        self._state.result.note(**fields)
+        self._state.result.add_fields(**fields)
 
     def plan(self, steps: int) -> None:
         """Replace the planned number of local steps, for example if batches become smaller."""
         self._state.progress.planned = steps
-        self._state.result.note(planned=steps)
+        self._state.result.add_fields(planned=steps)
         self._state.metrics.planned = steps
 
     def merge(

@@ -36,7 +36,7 @@ from decent.worker.codecs import Codec
 
 
 @dataclass(frozen=True)
-class Method:
+class ExchangeMethod:
     """A worker's schedule, dynamics and codec for exchanging models, with their display names."""
 
     schedule: Schedule
@@ -51,7 +51,7 @@ def choose_method(
     topology: Topology | None = None,
     schedule: Any = None,
     dynamics: str | Dynamics | None = None,
-) -> Method:
+) -> ExchangeMethod:
     """Return the averaging method of `config`, overridden by the arguments given to `Gossip`.
 
     Raises ConfigError if they contradict each other, or the `averaging` that the user has set.
@@ -91,7 +91,7 @@ def choose_method(
         "codec": config.exchange.codec,
     }
     codec = codecs.get(**msgspec.structs.asdict(config.exchange))
-    return Method(chosen, own_dynamics or config.make_dynamics(), codec, names)
+    return ExchangeMethod(chosen, own_dynamics or config.make_dynamics(), codec, names)
 
 
 def choose_merge(config: Config, merge: str | Merge | None) -> Merge:

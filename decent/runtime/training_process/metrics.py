@@ -19,7 +19,7 @@ RESERVED = ("step", "merged")
 Number = int | float
 
 
-class Metrics:
+class MetricsLog:
     """Writes a script's metrics to `journal`, one line per step, up to the `planned` last step.
 
     A metric that comes with every step is written at every tenth step and at the last one. A metric
@@ -45,7 +45,7 @@ class Metrics:
 
         Raises InputError for a metric that is not a scalar.
         """
-        found = numbers(given)
+        found = metrics_as_numbers(given)
         if not self._unwritten.keys() <= {"step", *found}:  # one of them does not continue
             self.flush()
         self._unwritten = {"step": step, **found} if found else {}
@@ -62,7 +62,7 @@ class Metrics:
 
         This is possible after close() too, except that a tracker does not get them.
         """
-        found = numbers(given)
+        found = metrics_as_numbers(given)
         self.flush()
         if self._closed:
             self._journal.reopen()
@@ -97,7 +97,7 @@ class Metrics:
         self._closed = True
 
 
-def numbers(given: Mapping[str, Any]) -> dict[str, Number]:
+def metrics_as_numbers(given: Mapping[str, Any]) -> dict[str, Number]:
     """Return the metrics as plain numbers, without those that are None.
 
     A value may be a scalar of any kind, such as a tensor with its graph or a Decimal. Raises

@@ -40,7 +40,7 @@ import torch
 from torch import Tensor, nn
 
 from decent.errors import ModelError
-from decent.model.inventory import Inventory
+from decent.model.inventory import ParameterInventory
 from decent.model.vector import check_finite
 from decent.runtime.shared.earlier_values import LISTED, MIXED, NOTHING
 from decent.runtime.shared.shared_state import SharedState
@@ -97,7 +97,7 @@ class ModelSync:
 
     def __init__(
         self,
-        inventory: Inventory,
+        inventory: ParameterInventory,
         shared: SharedState,
         lock: PartLock | None = None,
         access: ParameterAccess | None = None,
@@ -146,7 +146,7 @@ class ModelSync:
         if not every_step:
             shared.copied[:] = shared.steps
         if not every_step and not self._rounds:
-            shared.earlier.keep(LISTED)
+            shared.earlier.set_storage_mode(LISTED)
 
     def watch_writes(self) -> None:
         """Start reporting parameter writes outside of optimizer steps to the communicator."""
@@ -177,7 +177,7 @@ class ModelSync:
         if is_last and not self._closed and os.getpid() == self._pid:
             self._apply_peer_changes()
         if self._writes is not None:
-            self._writes.remember()
+            self._writes.take_baseline()
 
     @contextmanager
     def changing_model(self) -> Iterator[None]:
@@ -186,13 +186,13 @@ class ModelSync:
             yield
             return
         self._writes.check()
-        self._note_written(self._writes.take())
+        self._note_written(self._writes.pop_modified_indices())
         yield
-        self._writes.remember()
+        self._writes.take_baseline()
 
     def _note_written(self, numbers: set[int]) -> None:
         for number in numbers:
-            self._written[self._shared.chunks_of(*self._starts[number : number + 2])] = True
+            self._written[self._shared.chunks_in_range(*self._starts[number : number + 2])] = True
 
     # between two local steps
 
@@ -226,14 +226,14 @@ class ModelSync:
         with self.changing_model():
             self._sync()
 
-    def follow(self) -> None:
+    def start_one_way_sync(self) -> None:
         """Switch to one-way synchronisation, from the shared vector to the model.
 
         Call it after a `sync`, once the script no longer changes the model. Then the communicator
         need not keep earlier values.
         """
         self._follows = True
-        self._shared.earlier.keep(NOTHING)
+        self._shared.earlier.set_storage_mode(NOTHING)
 
     def copy_to_model(self) -> None:
         """Overwrite the model's parameters with the shared parameter vector.
@@ -243,7 +243,7 @@ class ModelSync:
         with self.changing_model():
             self._copy_to_model()
 
-    def replace(self, vector: Vector) -> None:
+    def replace_parameters(self, vector: Vector) -> None:
         """Replace the shared parameter vector by `vector`, and load it into the model."""
         self._vector = vector
         self.copy_to_model()
@@ -264,7 +264,7 @@ class ModelSync:
         if self._is_correction_due():
             self._in_turn = True
             if self._writes is not None:
-                self._note_written(self._writes.take())
+                self._note_written(self._writes.pop_modified_indices())
             self._synchronise(np.zeros(len(self._written), bool), self._shared.steps)
 
     def _is_correction_due(self) -> bool:
@@ -309,10 +309,10 @@ class ModelSync:
         if self._rounds and take_over:  # x changes too, as it keeps what is rounded off
             copied = wanted | (shared.changed != 0)
         runs = _true_ranges(copied)
-        with self._lock(shared.span(runs[0][0], runs[-1][1]) if runs else slice(0, 0)):
+        with self._lock(shared.slice_of_chunks(runs[0][0], runs[-1][1]) if runs else slice(0, 0)):
             self._lr_factor = shared.lr_factor
             changed = shared.changed != 0
-            listed = shared.earlier.listed
+            listed = shared.earlier.sparse_chunk_mask
             if take_over:
                 taken = changed & copied if self._rounds else changed
                 self._synchronise_chunks(taken & listed, self._apply_sparse_changes)
@@ -337,7 +337,7 @@ class ModelSync:
 
     def _synchronise_chunks(self, chosen: Vector, action: Action) -> None:
         for first, end in _true_ranges(chosen):
-            self._synchronise_part(self._shared.span(first, end), action)
+            self._synchronise_part(self._shared.slice_of_chunks(first, end), action)
 
     def _synchronise_part(self, part: slice, action: Action) -> None:
         """Call `action` for each parameter's overlap with the slice `part` of the vector."""

@@ -23,7 +23,7 @@ from torch.optim.optimizer import (
 from torch.utils.hooks import RemovableHandle
 
 from decent.errors import ModelError
-from decent.model.inventory import Inventory
+from decent.model.inventory import ParameterInventory
 from decent.model.vector import add_residual
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.model_sync import ModelSync
@@ -53,7 +53,7 @@ class OptimizerHooks:
 
     def __init__(
         self,
-        inventory: Inventory,
+        inventory: ParameterInventory,
         optimizers: list[Optimizer],
         model_sync: ModelSync,
         shared: SharedState,

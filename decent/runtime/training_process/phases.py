@@ -114,7 +114,7 @@ def _wait_for_others(world: World, folder: Path) -> None:
             logged_s = now_s
             names = ", ".join(map(str, missing))
             print(f"worker {world.me}: waiting for worker {names} to train again", flush=True)
-        world.stop.heed(_save_nothing, _save_nothing)
+        world.stop.save_and_stop_if_signalled(_save_nothing, _save_nothing)
         world.report({})  # raises RuntimeFault if the launcher has ended
         time.sleep(POLL_S)
 

@@ -92,21 +92,21 @@ def _first_worker_first(folder: Path, world: World) -> Iterator[None]:
             _publish_outcome(folder, world.me, call, succeeded)
 
 
-def say(moment: str) -> None:
+def announce_milestone(moment: str) -> None:
     """Tell the other workers of this machine that the script has reached the point `moment`."""
     world = here()
     if world.folder is not None:
         _publish_outcome(world.folder, world.me, moment, moment != END)
 
 
-def wait_for(worker: int, moment: str) -> None:
+def wait_for_milestone(worker: int, moment: str) -> None:
     """Wait until another worker of this machine has reached the point `moment`, or has ended."""
     world = here()
     if world.folder is not None:
         _wait_for_any_worker(world.folder, world, [worker], moment)
 
 
-def has_ended(worker: int) -> bool:
+def has_worker_ended(worker: int) -> bool:
     """Return whether the script of another worker of this machine has ended."""
     world = here()
     assert world.folder is not None

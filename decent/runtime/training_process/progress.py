@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from decent.learning.fingerprint import declared_fingerprint
-from decent.runtime.data.division import PATIENCE_S, Division, Pace
-from decent.runtime.data.leases import Neighbour, Owner
+from decent.runtime.data.division import PATIENCE_S, EpochDivision, EpochPace
+from decent.runtime.data.leases import LeaseOwner, Neighbour
 from decent.runtime.training_process.schedulers import Schedulers
 from decent.runtime.training_process.session import Session
 from decent.runtime.world import World
-from decent.worker.progress import Follower
+from decent.worker.progress import CatchUpPolicy
 from decent.worker.wire import messages as m
 
 PAUSE_S = 0.02
@@ -67,10 +67,10 @@ class RunProgress:
         self._is_shared = False
         self._knows_all = False
         self._may_lease = False
-        self._follower = Follower()
+        self._follower = CatchUpPolicy()
         self._first: tuple[int, float] | None = None  # the step, and the time, after the first one
         self._last_s = 0.0  # the time after the latest step
-        self._division: Division | None = None
+        self._division: EpochDivision | None = None
         self._stored_division: Mapping[str, Any] | None = None
         self._has_stepped = False  # in this process
         self._told: m.Training | None = None
@@ -94,10 +94,10 @@ class RunProgress:
 
     @property
     def _is_paced_by_loader(self) -> bool:
-        return self._division is not None and self._division.pace is not Pace.FREE
+        return self._division is not None and self._division.pace is not EpochPace.FREE
 
     @property
-    def counts(self) -> tuple[float, int]:
+    def step_counts(self) -> tuple[float, int]:
         """The run's step and this worker's own step count, to pass to `begin` at other ranks."""
         return self._exact, self.own_steps
 
@@ -116,11 +116,11 @@ class RunProgress:
         """The fingerprint by which the peers tell whether they have the same data."""
         return self._fingerprint(self.data)
 
-    def share(self) -> float | None:
+    def fraction_done(self) -> float | None:
         """Return the share of the planned steps that is done, or None without a plan."""
         return self.step / self.planned if self.planned else None
 
-    def fields(self) -> dict[str, Any]:
+    def result_fields(self) -> dict[str, Any]:
         """Return how many steps this worker has made itself, and after which step it joined."""
         return {"own_steps": self.own_steps - self.joined_after, "joined_after": self.joined_after}
 
@@ -140,7 +140,7 @@ class RunProgress:
         self._is_shared = is_shared
         self._knows_all = knows_all
         self._may_lease = is_shared and knows_all and self._world.n <= MOST_LEASING
-        self.tell()
+        self.send_progress()
 
     # between two local steps
 
@@ -164,7 +164,9 @@ class RunProgress:
         self.target = self.step
         planned = self.planned or 0
         if self._is_shared:
-            self.target = self._follower.next_step(self.step, planned, self._session.lead, now_s)
+            self.target = self._follower.next_step(
+                self.step, planned, self._session.leader_progress, now_s
+            )
         left_s = self._time_to_deadline_s()
         if left_s is not None:
             first, first_s = self._first
@@ -208,20 +210,20 @@ class RunProgress:
 
     def end(self) -> None:
         """Note that training is over."""
-        self._schedulers.follow(self.step, 0)
+        self._schedulers.move_to_step(self.step, 0)
         if not self._has_stepped:  # it has resumed at its end: peers need what it had read
             for division in self._world.readers.divisions:
                 self._resume_division(division)
-        self.tell(at_once=self._division is not None or bool(self._world.readers.shares))
+        self.send_progress(at_once=self._division is not None or bool(self._world.readers.shares))
 
     def _move_schedulers(self, by: int) -> None:
         # After the planned steps, a worker may yet inherit samples. Some schedulers would refuse.
         last = (self.planned or 0) - 1 if self._is_paced_by_loader else None
-        self._schedulers.follow(self.step, by, last)
+        self._schedulers.move_to_step(self.step, by, last)
 
     # the data
 
-    def before_pass(self, division: Division) -> None:
+    def before_pass(self, division: EpochDivision) -> None:
         """Restore a loader's position in a resumed or late worker, from its checkpoint or peers."""
         if self._has_stepped or not (self._may_lease and self.planned) or division.is_leased:
             return
@@ -235,7 +237,7 @@ class RunProgress:
                     if reading.leases:
                         division.epochs, division.first = reading.epochs, reading.first
 
-    def _resume_division(self, division: Division) -> bool:
+    def _resume_division(self, division: EpochDivision) -> bool:
         """Restore `division` if the checkpoint has it, and return whether that is so."""
         stored = self._stored_division
         if stored is None or stored["fingerprint"] != division.data.fingerprint:
@@ -276,20 +278,20 @@ class RunProgress:
             self._division = None
         if division is None or not (self._may_lease and self.planned):
             return
-        epochs = 0 if self.follows else division.epochs or division.epochs_in(self.planned)
+        epochs = 0 if self.follows else division.epochs or division.steps_to_epochs(self.planned)
         if not division.is_leased and self.own_steps == 1 and (epochs or self.follows):
             self._begin_division(division)
         if division.is_leased:
             division.epochs = epochs
 
-    def _begin_division(self, division: Division) -> None:
+    def _begin_division(self, division: EpochDivision) -> None:
         if self._division is not None:
             self._division.end()
         since = 0
         if self._world.rejoins or self._world.span is not None:
             self._ask_communicator(wait_s=None)
             since = self._own.since
-        division.begin(self, Owner(since, self._world.me))
+        division.begin(self, LeaseOwner(since, self._world.me))
         self._division = division
 
     def data_seen(self) -> dict[str, float]:
@@ -301,7 +303,7 @@ class RunProgress:
         own = self._own_report()
         readings = [own.reading or m.Reading(), *self._peer_data_positions(own.data)]
         if self._division is not None:
-            seen = self._division.leases.used() - sum(each.skipped for each in readings)
+            seen = self._division.leases.count_used() - sum(each.skipped for each in readings)
         else:
             seen = sum(min(each.read, each.share) for each in readings)
             if seen >= share.samples and not (share.read() or own.batch):
@@ -332,7 +334,7 @@ class RunProgress:
         if self._division is not None:
             batch = batch or self._division.samples_in_step
             found = self._division.data.fingerprint
-            reading = self._division.reading()
+            reading = self._division.ownership_report()
         elif self._has_stepped:
             reading = m.Reading()
             if share is not None:
@@ -341,7 +343,7 @@ class RunProgress:
         data = self._fingerprint(found)
         return m.Training(self.planned or 0, ahead, batch, data, reading, self.part)
 
-    def tell(self, at_once: bool = False, always: bool = False) -> None:
+    def send_progress(self, at_once: bool = False, always: bool = False) -> None:
         """Send the training progress to the communicator if it has changed, or with `always`.
 
         With `at_once`, the communicator forwards it to the peers before its next heartbeat.
@@ -350,15 +352,15 @@ class RunProgress:
         if (always or training != self._told) and self._session.tell_progress(training, at_once):
             self._told = training
 
-    def exchange(self) -> None:
+    def exchange_data_positions(self) -> None:
         """Fetch the peers' data positions from the communicator, and send it our progress."""
         if self._division is not None:
             self._ask_communicator(wait_s=WAIT_SHARE * self._own.step_s)
-        self.tell()
+        self.send_progress()
 
     def wait_for_peers(self) -> Mapping[int, Neighbour]:
         """Send our progress, pause briefly, and return the peers' latest progress."""
-        self.tell(at_once=True)
+        self.send_progress(at_once=True)
         self._meanwhile()
         time.sleep(PAUSE_S)
         self._ask_communicator(wait_s=None)

@@ -29,14 +29,14 @@ MISSED = 0.05
 """the share of the steps in which a scheduler may not have advanced, as after an overflow"""
 
 
-class Progress(msgspec.Struct, frozen=True):
+class SchedulerStepCounts(msgspec.Struct, frozen=True):
     """How often each scheduler of a worker has advanced in its first `steps` steps."""
 
     steps: int = 0
     advanced: dict[str, int] = {}
 
 
-class Following:
+class SyncedScheduler:
     """Keeps a per-step LR scheduler at the run's step when steps are skipped or repeated."""
 
     def __init__(self, scheduler: LRScheduler) -> None:
@@ -44,7 +44,7 @@ class Following:
         self._owed = 0  # advances that it lacks; negative if it has too many
         self._before: tuple[dict[str, Any], list[Any], int] | None = None  # state, rates, advances
 
-    def follow(self, step: int, by: int) -> None:
+    def move_to_step(self, step: int, by: int) -> None:
         """Move the scheduler to `step`; the run has gained `by` steps on the script's own count."""
         scheduler = self.scheduler
         groups = scheduler.optimizer.param_groups
@@ -71,7 +71,7 @@ class Schedulers:
 
     def __init__(self, run: Path | None, me: int, optimizers: Sequence[Optimizer] = ()) -> None:
         self._optimizers = optimizers
-        self._following: list[Following] | None = None  # until a scheduler has to be moved
+        self._following: list[SyncedScheduler] | None = None  # until a scheduler has to be moved
         self._beyond = 0  # steps by which the run is beyond the last one for schedulers
         self._files = None if run is None else RunFolder(run)
         self._me = me
@@ -85,7 +85,7 @@ class Schedulers:
             if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
                 self._schedulers[name] = scheduler
 
-    def expected(self, steps: int) -> dict[str, int]:
+    def expected_step_counts(self, steps: int) -> dict[str, int]:
         """Return how often each scheduler has advanced at the other workers after `steps` steps."""
         others = self._progress_of_others()
         expected = {}
@@ -101,7 +101,7 @@ class Schedulers:
             scheduler = self._schedulers[name]
             _step_scheduler(scheduler, count - _count_scheduler_steps(scheduler))
 
-    def follow(self, step: int, by: int, last: int | None = None) -> None:
+    def move_to_step(self, step: int, by: int, last: int | None = None) -> None:
         """Move the schedulers to the run's `step`, but not beyond `last`.
 
         Since the last call, the run has advanced `by` more steps than the script has made.
@@ -113,10 +113,10 @@ class Schedulers:
             if not by and (last is None or step < last):
                 return
             self._following = [
-                *map(Following, _find_schedulers(self._optimizers, self._schedulers.values()))
+                *map(SyncedScheduler, _find_schedulers(self._optimizers, self._schedulers.values()))
             ]
         for each in self._following:
-            each.follow(step - beyond, by)
+            each.move_to_step(step - beyond, by)
 
     def publish(self, steps: int) -> None:
         """Publish the progress of the schedulers if it is time."""
@@ -125,15 +125,15 @@ class Schedulers:
         self._publish_at = 2 * steps
         advanced = {name: _count_scheduler_steps(each) for name, each in self._schedulers.items()}
         path = self._files.worker(self._me).schedulers
-        write_stored(path, msgspec.to_builtins(Progress(steps, advanced)))
+        write_stored(path, msgspec.to_builtins(SchedulerStepCounts(steps, advanced)))
 
-    def _progress_of_others(self) -> Progress:
+    def _progress_of_others(self) -> SchedulerStepCounts:
         """Return the latest progress that another worker has published."""
-        found = [Progress()]
+        found = [SchedulerStepCounts()]
         for worker in [] if self._files is None else self._files.existing_workers():
             if worker.me != self._me and worker.schedulers.exists():
                 try:
-                    found.append(msgspec.convert(read_json(worker.schedulers), Progress))
+                    found.append(msgspec.convert(read_json(worker.schedulers), SchedulerStepCounts))
                 except (DamagedFile, msgspec.ValidationError):
                     continue
         return max(found, key=lambda each: each.steps)

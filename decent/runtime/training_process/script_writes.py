@@ -21,16 +21,16 @@ SAMPLED = 64
 
 
 class ScriptWrites:
-    """Detects which `parameters` were modified since the last call of `remember`."""
+    """Detects which `parameters` were modified since the last call of `take_baseline`."""
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
         self._found = set[int]()
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
-        self.remember()
+        self.take_baseline()
 
-    def remember(self) -> None:
+    def take_baseline(self) -> None:
         """Take the current parameter values as the baseline for detecting later writes."""
         self._versions = [each._version for each in self._parameters]
         addresses = [_memory_address(each) for each in self._parameters]
@@ -40,7 +40,7 @@ class ScriptWrites:
         self._values = self._sample_values()
 
     def check(self) -> None:
-        """Note the parameters that were written since `remember`."""
+        """Note the parameters that were written since `take_baseline`."""
         written = {
             number
             for number, each in enumerate(self._parameters)
@@ -53,7 +53,7 @@ class ScriptWrites:
                 if number in written or bool((view != values).any()):
                     self._found.add(number)
 
-    def take(self) -> set[int]:
+    def pop_modified_indices(self) -> set[int]:
         """Return and clear the indices of the parameters that were found modified."""
         found = self._found
         self._found = set()

@@ -23,7 +23,7 @@ import torch
 
 from decent.config import Config
 from decent.files.run_folder import RunFolder
-from decent.model.inventory import Inventory
+from decent.model.inventory import ParameterInventory
 from decent.model.model_file import save_run_model
 from decent.runtime.world import World
 from decent.schedule import stream
@@ -94,7 +94,7 @@ def set_seeds(for_python: int, for_numpy: int, for_torch: int) -> None:
     torch.manual_seed(for_torch)
 
 
-def save_initial_model(world: World, inventory: Inventory, steps: int) -> None:
+def save_initial_model(world: World, inventory: ParameterInventory, steps: int) -> None:
     """Save the initial model if the merge needs it; `steps` local steps were done so far."""
     if world.config.merge.base and world.folder and world.me == 0 and not steps:
         frozen = inventory.stored_once.unchanged()

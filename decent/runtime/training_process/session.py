@@ -27,16 +27,16 @@ from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.files.records import Status
 from decent.learning import disagreement
 from decent.learning.optimizer import check_step_size
-from decent.model.inventory import Inventory
+from decent.model.inventory import ParameterInventory
 from decent.model.run_adapters import has_adapters, merge_adapters
 from decent.model.vector import Layout, load_vector, to_vector
 from decent.runtime.data.leases import Neighbour
-from decent.runtime.shared.communicator_process import CommunicatorProcess, Spec
+from decent.runtime.shared.communicator_process import CommunicatorProcess, CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.locks import TrainingLock, TurnCounter
 from decent.runtime.training_process import async_model_sync, common_start
 from decent.runtime.training_process.async_model_sync import AsyncModelSync
-from decent.runtime.training_process.method import Method
+from decent.runtime.training_process.method import ExchangeMethod
 from decent.runtime.training_process.model_sync import ModelSync, ParameterAccess
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
@@ -44,8 +44,8 @@ from decent.schedule import Continuous
 from decent.system.resources import cores
 from decent.topology import Topology
 from decent.transport import configured
-from decent.worker import Span
-from decent.worker.ledger.probes import Probes, StepMeter
+from decent.worker import CheckpointSpan
+from decent.worker.ledger.probes import RandomProjections, StepMeter
 from decent.worker.wire import messages as m
 
 Vector = np.ndarray[Any, Any]
@@ -103,7 +103,7 @@ class Session:
         return 1.0
 
     @property
-    def lead(self) -> float:
+    def leader_progress(self) -> float:
         """The fraction of its planned steps that the most advanced peer has done."""
         return 0.0
 
@@ -144,13 +144,15 @@ class Session:
         """Return the step after which the next checkpoint is due, given the `last` one."""
         return last + every if every else math.inf
 
-    def checkpoint(self, copy: Callable[[], T], last: Span) -> tuple[T, Span | None]:
+    def checkpoint(
+        self, copy: Callable[[], T], last: CheckpointSpan
+    ) -> tuple[T, CheckpointSpan | None]:
         """Snapshot the training state with `copy`, while the communicator snapshots its own.
 
         Return what `copy` returns, and the name of the checkpoint. The name is None, and there is
         no checkpoint, if the merge has begun.
         """
-        return copy(), Span(last.cut, last.cut + 1)
+        return copy(), CheckpointSpan(last.cut, last.cut + 1)
 
     def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
         """Replace the model by the weighted mean over all workers; return their ids.
@@ -243,8 +245,8 @@ class PeerSession(Session):
     def __init__(
         self,
         world: World,
-        spec: Spec,
-        inventory: Inventory,
+        spec: CommunicatorSpec,
+        inventory: ParameterInventory,
         optimizers: list[Optimizer],
         steps: int,
         meanwhile: Callable[[], None],
@@ -276,12 +278,12 @@ class PeerSession(Session):
         """the workers in the last mean"""
         self._shared = shared = spec.shared_state()
         self._strides: StepMeter | None = None
-        if spec.kept is not None:
+        if spec.audited_chunks is not None:
             self._strides = StepMeter(
                 shared.state[0],
                 spec.settings.limits.chunk,
-                spec.kept,
-                Probes(spec.settings.seed),
+                spec.audited_chunks,
+                RandomProjections(spec.settings.seed),
                 shared.step_sums,
             )
         inside = TurnCounter(shared) if spec.record else self._strides
@@ -309,7 +311,9 @@ class PeerSession(Session):
         self.notes = self._hooks.notes
 
         setup = disagreement.describe_setup(optimizers)
-        comparison = common_start.compare_with_first(world, inventory, setup, shared, meanwhile)
+        comparison = common_start.compare_with_first_worker(
+            world, inventory, setup, shared, meanwhile
+        )
         self.warnings = [
             *comparison.warnings,
             *disagreement.find_outside_parameters(inventory, optimizers),
@@ -323,7 +327,7 @@ class PeerSession(Session):
         self._hooks.register()
 
     def _make_model_sync(
-        self, inventory: Inventory, access: ParameterAccess | None, every_step: bool
+        self, inventory: ParameterInventory, access: ParameterAccess | None, every_step: bool
     ) -> ModelSync:
         copies = async_model_sync.copies_for(inventory, access is not None)
         if copies is None:
@@ -340,7 +344,7 @@ class PeerSession(Session):
             with self._lock:
                 yield
         else:
-            with self._lock.without_inside(), self._strides.within(span):
+            with self._lock.without_inside(), self._strides.restrict_to(span):
                 yield
 
     def _copy_to_model(self) -> None:
@@ -376,8 +380,8 @@ class PeerSession(Session):
         return self._model_sync.lr_factor
 
     @property
-    def lead(self) -> float:
-        return self._shared.lead
+    def leader_progress(self) -> float:
+        return self._shared.leader_progress
 
     @property
     def is_finishing(self) -> bool:
@@ -401,7 +405,7 @@ class PeerSession(Session):
             answer = communicator.wait_for("peers")
         else:
             self._has_asked = self._has_asked or communicator.send_if_room(do="peers")
-            answer = communicator.take("peers", wait_s)
+            answer = communicator.receive_message("peers", wait_s)
         if answer is None:
             return None
         self._has_asked = False
@@ -436,16 +440,18 @@ class PeerSession(Session):
     def checkpoint_step(self, last: int, every: int) -> float:
         return self._shared.cut_step
 
-    def checkpoint(self, copy: Callable[[], T], last: Span) -> tuple[T, Span | None]:
+    def checkpoint(
+        self, copy: Callable[[], T], last: CheckpointSpan
+    ) -> tuple[T, CheckpointSpan | None]:
         self._communicator.send(do="cut")
         copied = copy()
         agreed = self._communicator.wait_for("cut", ANSWER_S)["cut"]
-        return copied, None if agreed is None else Span(*agreed)
+        return copied, None if agreed is None else CheckpointSpan(*agreed)
 
     def merge(self, weight: float, keep_own: Callable[[], None]) -> list[int]:
         self._hooks.check_trained()
         if not self._spec.record:  # a replay repeats each synchronisation
-            self._model_sync.follow()
+            self._model_sync.start_one_way_sync()
         self._request_mean(None, weight, show=True)
         # until it is fixed, peers that still trained have changed the vector
         self._communicator.wait_for("fixed")
@@ -460,7 +466,7 @@ class PeerSession(Session):
         weight = answer["weight"]
         self.merged_weight = weight
         self._merged = set(among)
-        self._model_sync.replace(self._with_adapters(layout, vector, own, weight))
+        self._model_sync.replace_parameters(self._with_adapters(layout, vector, own, weight))
         self._stop_sync()
         return among
 
@@ -515,7 +521,7 @@ class PeerSession(Session):
 
         With `drops_rest`, also discard the changes that were not sent yet.
         """
-        self._model_sync.follow()
+        self._model_sync.start_one_way_sync()
         if drops_rest:
             self._communicator.send(do="drop")
 
@@ -635,15 +641,15 @@ def has_spare_cores(world: World) -> bool:
     return cores() >= (len(world.here) or world.n) * (world.config.runtime.threads + 1)
 
 
-def spec_of(
+def communicator_spec(
     world: World,
     topology: Topology,
-    method: Method,
+    method: ExchangeMethod,
     layout: Layout,
     steps: int | None,
     weight: float,
     lr_power: float = 0.0,
-) -> Spec:
+) -> CommunicatorSpec:
     """Return everything that this worker's communicator has to know."""
     config = world.config
     runtime = config.runtime
@@ -665,7 +671,7 @@ def spec_of(
     )
     if world.is_attached and not has_spare_cores(world):
         settings = replace(settings, limits=replace(settings.limits, effort=SPARING))
-    return Spec(
+    return CommunicatorSpec(
         me=world.me,
         topology=topology,
         dynamics=method.dynamics,
@@ -677,7 +683,7 @@ def spec_of(
         weight=weight,
         origin_s=world.origin_s,
         folder=str(world.folder),
-        address=configured.address_of(config, topology, world.me, announced),
+        address=configured.listening_address(config, topology, world.me, announced),
         announced=announced,
         shared_memory=runtime.shared_memory and not runtime.record,
         encrypt=configured.uses_encryption(config, topology),

@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from decent.errors import TaskError
 from decent.learning.fingerprint import fingerprint
-from decent.runtime.data.division import Division, LoaderData
-from decent.runtime.data.readers import Reader, Share
+from decent.runtime.data.division import EpochDivision, LoaderData
+from decent.runtime.data.readers import DataShard, Reader
 from decent.runtime.world import World, here
 from decent.schedule import stream
 
@@ -87,7 +87,7 @@ def _register_shard(
     """Register this worker's shard of `data`, and return the data set's fingerprint."""
     workers = world.n // world.ranks
     own = len(range(world.me // world.ranks, len(data), workers))
-    share = Share(len(data), own, fingerprint(data), reader, batch_size * world.ranks)
+    share = DataShard(len(data), own, fingerprint(data), reader, batch_size * world.ranks)
     if world.folder is not None:
         world.readers.shares.append(share)
     return share.fingerprint
@@ -101,7 +101,7 @@ def _is_instance_by_name(data: Any, package: str, *names: str) -> bool:
     )
 
 
-class Every(IterableDataset[Any]):
+class StridedStream(IterableDataset[Any]):
     """The items `first`, `first` + `n`, … of the stream `data`. It has the other attributes of
     `data` too, such as `set_epoch`."""
 
@@ -112,7 +112,7 @@ class Every(IterableDataset[Any]):
         self.reader: Reader | None = None
         """continues after a restart"""
         self.in_loader = False
-        """whether a `Loader` counts what is read"""
+        """whether a `ResumableLoader` counts what is read"""
 
     def __iter__(self) -> Iterator[Any]:
         if self.reader is None or self.in_loader:
@@ -137,15 +137,15 @@ def _set_epoch(set_epoch: Callable[[int], object], reader: Reader, number: int) 
     set_epoch(reader.epoch(number))
 
 
-class SizedEvery(Every):
+class SizedStridedStream(StridedStream):
     """Every n-th item of a stream that has a length."""
 
     def __len__(self) -> int:
         return len(range(self.first, len(self.data), self.n))  # type: ignore[arg-type]
 
 
-def _shard_stream(data: Iterable[Any], world: World) -> Every:
-    kind = SizedEvery if isinstance(data, Sized) else Every
+def _shard_stream(data: Iterable[Any], world: World) -> StridedStream:
+    kind = SizedStridedStream if isinstance(data, Sized) else StridedStream
     share = kind(data, world.me, world.n)
     if world.folder is not None:
         share.reader = world.readers.add(partial(length_or_none, share))
@@ -163,11 +163,11 @@ def length_or_none(data: Any) -> int | None:
 # loaders
 
 
-class Loader(DataLoader[Any]):
+class ResumableLoader(DataLoader[Any]):
     """A loader that continues where training stopped, if this worker is restarted."""
 
     reader: Reader | None = None
-    division: Division | None = None
+    division: EpochDivision | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         """Pickle the loader without its sample assignment, as copies do not feed training."""
@@ -186,21 +186,23 @@ class Loader(DataLoader[Any]):
         self.reader.before_pass(division)
         return division.read(epoch, partial(self._read_batches, epoch, skipped))
 
-    def _read_batches(self, epoch: int, skipped: int, division: Division | None) -> Iterator[Any]:
-        if isinstance(self.sampler, Epochs | EveryIndex):
+    def _read_batches(
+        self, epoch: int, skipped: int, division: EpochDivision | None
+    ) -> Iterator[Any]:
+        if isinstance(self.sampler, EpochSampler | StridedSampler):
             self.sampler.begin(epoch, skipped * (self.batch_size or 1), division)
             skipped = 0
         return islice(super().__iter__(), skipped, None)
 
 
-class Epochs(sets.DistributedSampler[Any]):
+class EpochSampler(sets.DistributedSampler[Any]):
     """A sampler that begins a new epoch, with another order, each time it is iterated."""
 
     reader: Reader | None = None
     _skipped = 0
-    _division: Division | None = None
+    _division: EpochDivision | None = None
 
-    def begin(self, epoch: int, skipped: int, division: Division | None) -> None:
+    def begin(self, epoch: int, skipped: int, division: EpochDivision | None) -> None:
         """Set the next iteration's `epoch`, and skip its first `skipped` samples.
 
         If a `division` is given, it chooses the samples.
@@ -232,15 +234,15 @@ def _permutation(samples: int, seed: int) -> Sequence[int]:
     return cast(Sequence[int], order)
 
 
-class EveryIndex(sets.Sampler[int]):
+class StridedSampler(sets.Sampler[int]):
     """A sampler of every n-th index from `first` on, so that shards need no padding or dropping."""
 
     def __init__(self, samples: int, first: int, n: int) -> None:
         self._own = range(first, samples, n)
         self._skipped = 0
-        self._division: Division | None = None
+        self._division: EpochDivision | None = None
 
-    def begin(self, epoch: int, skipped: int, division: Division | None) -> None:
+    def begin(self, epoch: int, skipped: int, division: EpochDivision | None) -> None:
         """Skip the first `skipped` samples in the next iteration; all epochs have one order.
 
         If a `division` is given, it chooses the samples.
@@ -269,7 +271,7 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
     if isinstance(data, IterableDataset):
         stream = _shard_stream(data, world)
         stream.in_loader = True
-        share = Loader(stream, **settings)
+        share = ResumableLoader(stream, **settings)
         if stream.reader is not None:
             stream.reader.length = partial(length_or_none, share)
         share.reader = stream.reader
@@ -279,17 +281,17 @@ def _shard_loader(loader: DataLoader[Any], world: World) -> DataLoader[Any]:
     else:
         _check_sampler(loader)
         _check_size(len(data), world)
-        share = Loader(data, sampler=_sampler_of_share(loader, world), **settings)
+        share = ResumableLoader(data, sampler=_sampler_of_share(loader, world), **settings)
     if world.folder is not None:
         share.reader = world.readers.add(partial(length_or_none, share))
-        if isinstance(share.sampler, Epochs):
+        if isinstance(share.sampler, EpochSampler):
             share.sampler.reader = share.reader
-        if isinstance(share.sampler, Epochs | EveryIndex):
+        if isinstance(share.sampler, EpochSampler | StridedSampler):
             size = share.batch_size
             found = _register_shard(data, world, share.reader, size or 1)
             if size and world.ranks == 1:
                 order = share.sampler.order
-                share.division = Division(
+                share.division = EpochDivision(
                     LoaderData(len(data), found, world.n, size, len(share), order)
                 )
                 world.readers.divisions.append(share.division)
@@ -302,8 +304,8 @@ def _sampler_of_share(loader: DataLoader[Any], world: World) -> sets.Sampler[Any
     shuffles = type(loader.sampler) is sets.RandomSampler
     if shuffles or world.ranks > 1:  # processes of one worker have to run equally many batches
         seed = world.config.seed
-        return Epochs(data, world.n, world.me, shuffles, seed, loader.drop_last)
-    return EveryIndex(len(data), world.me, world.n)
+        return EpochSampler(data, world.n, world.me, shuffles, seed, loader.drop_last)
+    return StridedSampler(len(data), world.me, world.n)
 
 
 def _can_replace_sampler(loader: DataLoader[Any]) -> bool:
@@ -316,14 +318,14 @@ def _can_replace_sampler(loader: DataLoader[Any]) -> bool:
     return type(sampler) is sets.SequentialSampler
 
 
-def _loader_with_user_sampler(loader: DataLoader[Any], settings: dict[str, Any]) -> Loader:
-    """Rebuild `loader` as a resumable `Loader` with the user's sampler, without sharding it."""
+def _loader_with_user_sampler(loader: DataLoader[Any], settings: dict[str, Any]) -> ResumableLoader:
+    """Rebuild `loader` as a `ResumableLoader` with the user's sampler, without sharding it."""
     if type(loader.batch_sampler) is sets.BatchSampler or loader.batch_sampler is None:
-        return Loader(loader.dataset, sampler=loader.sampler, **settings)
+        return ResumableLoader(loader.dataset, sampler=loader.sampler, **settings)
     settings = {
         name: each for name, each in settings.items() if name not in ("batch_size", "drop_last")
     }
-    return Loader(loader.dataset, batch_sampler=loader.batch_sampler, **settings)
+    return ResumableLoader(loader.dataset, batch_sampler=loader.batch_sampler, **settings)
 
 
 def _check_sampler(loader: DataLoader[Any]) -> None:

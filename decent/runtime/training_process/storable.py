@@ -34,7 +34,7 @@ class _PickledCall:
         return self._call
 
 
-def storable(value: Any, name: str) -> Any:
+def copy_for_checkpoint(value: Any, name: str) -> Any:
     """Return a copy of `value` in CPU memory that can be written to a checkpoint.
 
     Raises ModelError if `value` contains something that could not be read again. The message says
@@ -48,7 +48,7 @@ def storable(value: Any, name: str) -> Any:
     if kind in PLAIN:
         return value
     if kind in (list, tuple, set, frozenset, deque):
-        items = [storable(each, name) for each in value]
+        items = [copy_for_checkpoint(each, name) for each in value]
         if kind is deque:
             return _PickledCall(deque, items, value.maxlen)
         return kind(items)
@@ -63,11 +63,14 @@ def storable(value: Any, name: str) -> Any:
 
 def _storable_dict(value: Any, name: str) -> Any:
     kind: Any = type(value)
-    pairs = {storable(key, name): storable(each, f"{name}.{key}") for key, each in value.items()}
+    pairs = {
+        copy_for_checkpoint(key, name): copy_for_checkpoint(each, f"{name}.{key}")
+        for key, each in value.items()
+    }
     if kind is not defaultdict:
         copy = kind(pairs)
         if kind is OrderedDict:  # the state of a module has an attribute `_metadata`
-            vars(copy).update(storable(vars(value), name))
+            vars(copy).update(copy_for_checkpoint(vars(value), name))
         return copy
     if value.default_factory not in (None, *FACTORIES):
         raise ModelError(

@@ -19,7 +19,7 @@ class Tracker(NamedTuple):
     close: Callable[[], object]
 
 
-def of(world: World) -> Tracker | None:
+def open_tracker(world: World) -> Tracker | None:
     """Return the tracker of a worker, or None. Raises MissingExtra if its package is not installed,
     and ConfigError if it cannot start."""
     name = world.config.runtime.tracker

@@ -19,7 +19,7 @@ from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 
 from decent.errors import ConfigError
-from decent.model.inventory import Inventory
+from decent.model.inventory import ParameterInventory
 from decent.model.memory import is_sharded, local_part
 from decent.runtime.training_process.model_sync import READ, SET, ParameterAccess, access_tensors
 from decent.runtime.world import World
@@ -34,10 +34,10 @@ class SingleProcess:
     """The process group of a worker that has only one rank, and so needs no collectives."""
 
     lr_factor = 1.0
-    """for the learning rates; rank 0 sets it, and `let_continue` passes it on"""
+    """for the learning rates; rank 0 sets it, and `release_other_ranks` passes it on"""
     target = 0
     is_over = False
-    """`target` and `is_over` of rank 0's `RunProgress`, which `let_continue` passes on"""
+    """`target` and `is_over` of rank 0's `RunProgress`, which `release_other_ranks` passes on"""
     is_first = True
     """whether this is rank 0"""
     access: ParameterAccess | None = None
@@ -51,10 +51,10 @@ class SingleProcess:
         """Return the optimizers with the states of all ranks, to be saved in a checkpoint."""
         return [*optimizers]
 
-    def follow(self) -> None:
+    def serve_rank_zero(self) -> None:
         """Execute the commands of rank 0 until it lets this rank continue."""
 
-    def let_continue(self) -> None:
+    def release_other_ranks(self) -> None:
         """Let the other ranks continue with the script."""
 
     def broadcast(self, value: Any = None) -> Any:
@@ -65,7 +65,9 @@ class SingleProcess:
         """Copy the states of these objects from rank 0 to all ranks."""
 
 
-def group_of(world: World, inventory: Inventory, optimizers: Sequence[Optimizer]) -> SingleProcess:
+def process_group_of(
+    world: World, inventory: ParameterInventory, optimizers: Sequence[Optimizer]
+) -> SingleProcess:
     """Return the group of processes that trains this worker.
 
     Raises ConfigError if there are several and torch.distributed is not initialised.
@@ -78,7 +80,9 @@ def group_of(world: World, inventory: Inventory, optimizers: Sequence[Optimizer]
 class WorkerGroup(SingleProcess):
     """The ranks of torch.distributed that train one worker together, as seen by one of them."""
 
-    def __init__(self, world: World, inventory: Inventory, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(
+        self, world: World, inventory: ParameterInventory, optimizers: Sequence[Optimizer]
+    ) -> None:
         _check_process_group(world.ranks)
         self.is_first = world.rank == 0
         self._commands = distributed.new_group(backend="gloo")
@@ -118,7 +122,7 @@ class WorkerGroup(SingleProcess):
         self._send_command(LOAD_OPTIMIZER, number)
         self._load_optimizer(number, state)
 
-    def let_continue(self) -> None:
+    def release_other_ranks(self) -> None:
         self._write_back()
         self._send_command(
             CONTINUE, round(self.lr_factor * FACTOR_UNITS), self.target, self.is_over
@@ -158,7 +162,7 @@ class WorkerGroup(SingleProcess):
 
     # commands, as the other ranks execute them
 
-    def follow(self) -> None:
+    def serve_rank_zero(self) -> None:
         while True:
             command, *arguments = self._receive_command()
             if command == CONTINUE:

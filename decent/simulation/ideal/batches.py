@@ -21,7 +21,7 @@ TAIL = 0.25
 next window."""
 
 
-class Plan(NamedTuple):
+class EventBatches(NamedTuple):
     """Simulation events, grouped into batches in which no worker occurs twice.
 
     The columns have a row for each visit, that is, for each worker of an event: one for a gradient
@@ -36,20 +36,20 @@ class Plan(NamedTuple):
     sizes: list[tuple[int, int]]
 
 
-def plan(
+def batch_events(
     events: Events,
     last: Floats,
     *,
     patient: bool = False,
     whole: bool = True,
     clock: Callable[[Floats], Floats] = lambda time: time,
-) -> tuple[Plan, Events]:
+) -> tuple[EventBatches, Events]:
     """Group `events` into batches without a shared worker; also return those that are deferred.
 
     With `whole`, no events wait. `last` [workers] has the time of each worker's latest event and is
     updated. These times, and those that elapse, are measured by `clock`.
     """
-    visits = Visits(events, len(last))
+    visits = EventsByWorker(events, len(last))
     batch = visits.batches(patient)
     sizes = _batch_sizes(events, batch)
     if not whole:
@@ -62,10 +62,10 @@ def plan(
     elapsed = visits.elapsed(clock(events.time), last)[order]
     last[worker] = clock(time)  # a worker's events are in order, so the latest one is assigned last
     waiting = events.select(batch >= len(sizes))
-    return Plan(worker, elapsed, time, visits.side[order], sizes), waiting
+    return EventBatches(worker, elapsed, time, visits.side[order], sizes), waiting
 
 
-class Visits:
+class EventsByWorker:
     """An index of simulation events by worker: each worker's events in order, concatenated.
 
     An exchange is a visit to each of its two workers. `worker`, `event`, `mate` and `side` are
@@ -136,7 +136,7 @@ def _count_without_small_tail(sizes: list[tuple[int, int]]) -> int:
     return int(large[-1]) + 1 if len(large) else 0
 
 
-def split(plan: Plan, most: int) -> Iterator[tuple[slice, list[tuple[int, int]]]]:
+def group_batches(plan: EventBatches, most: int) -> Iterator[tuple[slice, list[tuple[int, int]]]]:
     """Group consecutive event batches; yield each group's slice of `plan` and its batch sizes.
 
     A group has at most `most` rows, unless a single batch has more.

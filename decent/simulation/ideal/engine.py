@@ -21,9 +21,9 @@ from decent.errors import ModelError, RuntimeFault
 from decent.learning.local_optimizer import SGD, LocalOptimizer
 from decent.learning.objective import Objective
 from decent.schedule import EVERYONE
-from decent.simulation.ideal.batches import Plan, plan, split
-from decent.simulation.ideal.events import Events, Floats, Source
-from decent.simulation.ideal.flow import Jumps, Modes, drift
+from decent.simulation.ideal.batches import EventBatches, batch_events, group_batches
+from decent.simulation.ideal.events import Events, EventSource, Floats
+from decent.simulation.ideal.flow import EigenbasisSolver, StateJumps, choose_ode_solver
 
 GROUP_ROWS = 8192
 """Visits of workers for which the coefficients of drift are computed together."""
@@ -56,7 +56,7 @@ class Engine:
         self,
         objective: Objective,
         system: System,
-        source: Source,
+        source: EventSource,
         state: Tensor,
         *,
         optimizer: LocalOptimizer | None = None,
@@ -93,7 +93,7 @@ class Engine:
         self.means = np.zeros(1, dtype=np.int64)  # the number of means over all so far
         self.left = Events.none()  # events that wait for the next window
         self._clock = clock
-        self._drift = drift(system, short=size <= SHORT)
+        self._drift = choose_ode_solver(system, short=size <= SHORT)
         self._patient = size >= LONG if patient is None else patient
         self._tile = workers
         if self.device.type == "cpu":
@@ -108,7 +108,7 @@ class Engine:
         if self.rows.data_ptr() == state.data_ptr():
             self.rows = self.rows.clone()  # do not change the caller's tensor
         self._buffer = self.rows[:0]
-        self._jumps = Jumps(system, self._drift.basis, self.rows)
+        self._jumps = StateJumps(system, self._drift.basis, self.rows)
 
     @property
     def basis(self) -> Floats:
@@ -122,7 +122,7 @@ class Engine:
         Another kind of processor may find other eigenvectors, and then cannot continue with these
         states.
         """
-        return isinstance(self._drift, Modes)
+        return isinstance(self._drift, EigenbasisSolver)
 
     def convert_rows(self, rows: Tensor, basis: Floats) -> Tensor:
         """Convert worker states from the coordinates `basis` to those that this engine uses."""
@@ -252,10 +252,10 @@ class Engine:
 
     def _apply_in_batches(self, events: Events, whole: bool) -> None:
         """Apply gradient steps and exchanges; unless `whole`, the last few may be deferred."""
-        planned, self.left = plan(
+        planned, self.left = batch_events(
             events, self.last, patient=self._patient, whole=whole, clock=self._clock
         )
-        for span, sizes in split(planned, GROUP_ROWS):
+        for span, sizes in group_batches(planned, GROUP_ROWS):
             self._run_batch_group(planned, span, sizes)
         self._check_finite(planned)
         counts = np.bincount(
@@ -263,7 +263,9 @@ class Engine:
         )
         self.tally += counts.reshape(self.tally.shape)
 
-    def _run_batch_group(self, planned: Plan, span: slice, sizes: list[tuple[int, int]]) -> None:
+    def _run_batch_group(
+        self, planned: EventBatches, span: slice, sizes: list[tuple[int, int]]
+    ) -> None:
         """Run successive batches of events, with data and ODE coefficients prepared once."""
         worker = planned.worker[span]
         is_gradient = planned.side[span] == 0
@@ -341,7 +343,7 @@ class Engine:
             moved = self.optimizer.displacement(gradients, workers, points)
             rows.addcmul_(moved[:, None], jumps.kick)
 
-    def _check_finite(self, planned: Plan) -> None:
+    def _check_finite(self, planned: EventBatches) -> None:
         """Raise RuntimeFault if a value is not finite, with the first such worker and its time."""
         finite = torch.isfinite(torch.cat(self._to_check)) if self._to_check else torch.ones(0)
         self._to_check.clear()

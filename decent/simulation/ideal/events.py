@@ -59,7 +59,7 @@ class Events(NamedTuple):
         return cls(np.empty(0), np.empty(0, np.int64), np.empty(0, np.int64))
 
 
-class Source(Protocol):
+class EventSource(Protocol):
     """Generates the gradient steps and exchanges of a simulation."""
 
     workers: int

@@ -37,7 +37,7 @@ EQUAL = 1e-13
 """Eigenvalues that differ less than this, relative to A, differ only by rounding."""
 
 
-class Modes:
+class EigenbasisSolver:
     """Solves the linear ODE x' = `flow`·x in its eigenbasis. Raises ValueError if it has none."""
 
     still = False
@@ -78,7 +78,7 @@ class Modes:
         return torch.from_numpy(self._vectors) @ drifted
 
 
-class Relative:
+class RelativeBasisSolver:
     """Solves the workers' linear ODE in a basis where a gradient changes only the parameters."""
 
     def __init__(self, system: System) -> None:
@@ -126,7 +126,7 @@ def _eigendecomposition(flow: Floats) -> tuple[NDArray[Any], NDArray[Any]]:
     return merged, vectors
 
 
-def _well_conditioned_eigenmodes(system: System) -> Modes | None:
+def _well_conditioned_eigenmodes(system: System) -> EigenbasisSolver | None:
     """Return an eigenbasis solver for the system's ODE; None if it would be inaccurate.
 
     They are compared over the time scales of the flow.
@@ -134,7 +134,7 @@ def _well_conditioned_eigenmodes(system: System) -> Modes | None:
     times = np.array([0.0, 1e-3, 1.0, 30.0]) / max(np.abs(system.flow).max(), 1e-300)
     with np.errstate(all="ignore"):
         try:
-            modes = Modes(system.flow)
+            modes = EigenbasisSolver(system.flow)
         except ValueError:
             return None
     exact = np.stack([system.propagator(float(time)) for time in times])
@@ -143,16 +143,16 @@ def _well_conditioned_eigenmodes(system: System) -> Modes | None:
     return modes if (error <= ACCURACY * largest).all() else None
 
 
-def drift(system: System, short: bool) -> Modes | Relative:
+def choose_ode_solver(system: System, short: bool) -> EigenbasisSolver | RelativeBasisSolver:
     """Choose the solver for a system's ODE: the eigenbasis for `short` vectors, if it is stable."""
     if short and system.flow.any():
         modes = _well_conditioned_eigenmodes(system)
         if modes is not None and np.linalg.cond(modes.basis) < LARGEST_CONDITION:
             return modes
-    return Relative(system)
+    return RelativeBasisSolver(system)
 
 
-class Combination:
+class LinearCombination:
     """A linear combination of a worker's state vectors, with the coefficients `vector`."""
 
     def __init__(self, vector: NDArray[np.float64], like: Tensor) -> None:
@@ -169,7 +169,7 @@ class Combination:
         return torch.matmul(self.weights, rows)
 
 
-class Jumps:
+class StateJumps:
     """How gradient steps and exchanges change a worker's state, in the coordinates `basis`.
 
     A displacement of the parameters changes the state by the displacement times `kick` [S, 1].
@@ -177,10 +177,10 @@ class Jumps:
 
     def __init__(self, system: System, basis: NDArray[np.floating], like: Tensor) -> None:
         inverse = np.linalg.inv(basis)
-        self.probe = Combination(_snap_to_integers(system.probe @ inverse), like)
-        self.message = Combination(_snap_to_integers(system.message @ inverse), like)
+        self.probe = LinearCombination(_snap_to_integers(system.probe @ inverse), like)
+        self.message = LinearCombination(_snap_to_integers(system.message @ inverse), like)
         residual = _snap_to_integers(system.residual @ inverse)
-        self.residual = Combination(residual, like) if residual.any() else None
+        self.residual = LinearCombination(residual, like) if residual.any() else None
         kick = _snap_to_integers(basis @ system.kick) / (system.kick[0] or 1.0)
         mix = _snap_to_integers(basis @ system.mix)
         self.plain = self.probe.slot == 0 and not kick[1:].any()

@@ -33,7 +33,7 @@ from decent.model.devices import find_device
 from decent.model.model_file import load_metadata, load_state
 from decent.schedule.base import Clock
 from decent.schedule.intensity import AdaptiveClock
-from decent.simulation.cluster import paces
+from decent.simulation.cluster import step_durations
 from decent.simulation.ideal.engine import Engine, initial_state
 from decent.simulation.ideal.events import Events, Scheduled
 from decent.simulation.stacked_run import Costs, StackedRun, Watch
@@ -64,7 +64,7 @@ class IdealRun(StackedRun):
             schedule,
             seed=config.seed,
             steps=config.steps,
-            paces=paces(config, self.n, unit=True),
+            paces=step_durations(config, self.n, unit=True),
             gradients=with_gradients,
             replicas=self.replicas,
         )

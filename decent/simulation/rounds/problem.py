@@ -29,7 +29,7 @@ from decent.errors import ConfigError, RuntimeFault
 from decent.learning.local_optimizer import SGD, LocalOptimizer
 from decent.learning.objective import Objective, consensus_distance
 from decent.schedule import stream
-from decent.simulation.ideal.batches import Visits
+from decent.simulation.ideal.batches import EventsByWorker
 from decent.simulation.ideal.events import Events
 from decent.topology import Topology
 from decent.topology.varying import Varying
@@ -212,7 +212,7 @@ def disjoint_batches(pairs: Ints) -> list[Ints]:
     if not len(pairs):
         return []
     events = Events(np.zeros(len(pairs)), *pairs.T)
-    batch = Visits(events, int(pairs.max()) + 1).batches()
+    batch = EventsByWorker(events, int(pairs.max()) + 1).batches()
     order = np.argsort(batch, kind="stable")
     return np.split(order, np.flatnonzero(np.diff(batch[order])) + 1)
 

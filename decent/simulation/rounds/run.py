@@ -50,7 +50,7 @@ class RoundsRun(StackedRun):
     def _check_averaging(self) -> None:
         """Raise ConfigError if the setting `averaging` contradicts the chosen method."""
         config = self.config
-        averaging = round_names.names_of(config)["averaging"]
+        averaging = round_names.method_labels(config)["averaging"]
         is_set = "averaging" not in config.defaulted
         if is_set and config.method.name in rounds.METHODS and config.averaging != averaging:
             raise ConfigError(
@@ -105,7 +105,7 @@ class RoundsRun(StackedRun):
         else:
             edges = self.n * (self.n - 1) // 2
         return {
-            "name": round_names.names_of(self.config)["graph"],
+            "name": round_names.method_labels(self.config)["graph"],
             "family": name or self.topology.family,
             "n": self.n,
             "edges": edges,

@@ -46,7 +46,7 @@ PIECE = 8192
 """the largest number of characters in a piece of a long text"""
 
 
-class Message(NamedTuple):
+class ChatMessage(NamedTuple):
     """A message of a conversation. `role` is "system", "user", "assistant" or "tool"; a chat
     template may know more."""
 
@@ -81,7 +81,7 @@ class Sample(NamedTuple):
     source: str
     """the subfolder or file that it comes from"""
     text: str = ""
-    messages: tuple[Message, ...] = ()
+    messages: tuple[ChatMessage, ...] = ()
     is_end: bool = True
     """whether the text ends with this piece"""
     variables: dict[str, Any] | None = None
@@ -125,7 +125,7 @@ class _UnparsedFields:
         )
 
 
-def samples_of(row: Row, source: str = "", ignored: Problems | None = None) -> Iterator[Sample]:
+def samples_in_row(row: Row, source: str = "", ignored: Problems | None = None) -> Iterator[Sample]:
     """Yield the samples in a row, and count in `ignored` its columns and fields that are not used.
 
     Raises UnusableRow if there are none.
@@ -221,7 +221,7 @@ def _conversation_sample(
     system = next((cells.left[name] for name in SYSTEM if cells.left.get(name)), None)
     if isinstance(system, str) and system.strip():
         if messages[0].role != "system":
-            messages.insert(0, Message("system", system))
+            messages.insert(0, ChatMessage("system", system))
         if messages[0].content == system:
             cells.take(*SYSTEM)
     variables = _from_json(cells.take("chat_template_kwargs") or {})
@@ -239,7 +239,7 @@ def _role_of(message: Any) -> str:
     return ROLES.get(role.lower(), role.lower()) if isinstance(role, str) else ""
 
 
-def _parse_message(written: Any, ignored: Problems) -> Message:
+def _parse_message(written: Any, ignored: Problems) -> ChatMessage:
     if not isinstance(written, Mapping):
         raise UnusableRow("conversations that are not lists of messages")
     cells = _UnparsedFields(written)
@@ -265,7 +265,7 @@ def _parse_message(written: Any, ignored: Problems) -> Message:
     marks = [cells.take(name) for name in MARKS if cells.left.get(name) in (0, 1)]
     cells.count_left("the messages' field", ignored)
     is_wanted = all(marks) or _role_of(written) != "assistant"
-    return Message(_role_of(written), content, fields or None, is_wanted)
+    return ChatMessage(_role_of(written), content, fields or None, is_wanted)
 
 
 def _parse_tool_calls(written: Any) -> list[Any]:

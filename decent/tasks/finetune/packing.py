@@ -23,7 +23,7 @@ BLOCK = 1 << 19
 """tokens that are packed at once"""
 
 
-class Windows(NamedTuple):
+class PackedSequences(NamedTuple):
     """Packed token sequences, loss masks and positions, each [windows, context].
 
     Padding has token 0 and position 0, and is masked.
@@ -36,7 +36,7 @@ class Windows(NamedTuple):
     """the number of tokens that are in no window"""
 
 
-def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> Windows:
+def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> PackedSequences:
     """Pack `texts` into windows of `context` tokens, by best-fit decreasing bin packing.
 
     If `together` is false, each piece of a text has a window of its own.
@@ -51,7 +51,9 @@ def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> Window
     places, windows = _assign_windows(lengths, context)
 
     shape = (windows, context)
-    packed = Windows(np.zeros(shape, np.int32), np.zeros(shape, bool), np.zeros(shape, np.int32), 0)
+    packed = PackedSequences(
+        np.zeros(shape, np.int32), np.zeros(shape, bool), np.zeros(shape, np.int32), 0
+    )
     for piece, (window, start) in zip(pieces, places, strict=True):
         place = slice(start, start + len(piece.ids))
         packed.tokens[window, place] = piece.ids
@@ -61,7 +63,9 @@ def pack(texts: Iterable[Tokens], context: int, together: bool = True) -> Window
     return packed._replace(left_out=tokens - sum(len(piece.ids) for piece in pieces))
 
 
-def pack_on_disk(texts: Iterable[Tokens], context: int, together: bool, enough: float) -> Windows:
+def pack_on_disk(
+    texts: Iterable[Tokens], context: int, together: bool, enough: float
+) -> PackedSequences:
     """Pack `texts` into memory-mapped sequences of `context` tokens; stop at `enough` sequences."""
     count = left_out = 0
     with ExitStack() as stack:
@@ -78,7 +82,7 @@ def pack_on_disk(texts: Iterable[Tokens], context: int, together: bool, enough: 
         if not count:
             return pack([], context)._replace(left_out=left_out)
         shape = (count, context)
-        return Windows(
+        return PackedSequences(
             np.memmap(files[0], np.int32, "c", shape=shape),
             np.memmap(files[1], bool, "c", shape=shape),
             np.memmap(files[2], np.int32, "c", shape=shape),

@@ -87,7 +87,7 @@ def find_files(root: Path) -> list[Path]:
     return found
 
 
-def size_of(data: Data) -> int:
+def dataset_bytes(data: Data) -> int:
     """Return the size of the data set in bytes."""
     if isinstance(data, str):
         return sum(split.data.nbytes for split in _load_from_hub(data).values())

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from decent.errors import InputWarning, TaskError
-from decent.tasks.finetune.columns import KNOWN, Message, Sample, UnusableRow, samples_of
+from decent.tasks.finetune.columns import KNOWN, ChatMessage, Sample, UnusableRow, samples_in_row
 from decent.tasks.finetune.rows import Data, Problems, RowReader, describe_problems
 
 SHOW_S = 5.0
@@ -52,7 +52,7 @@ class Samples(Sequence[Sample]):
     def __iter__(self) -> Iterator[Sample]:
         for [stored] in self._database.execute("SELECT sample FROM samples ORDER BY digest, rowid"):
             source, text, messages, *more = json.loads(stored)
-            yield Sample(source, text, tuple(Message(*each) for each in messages), *more)
+            yield Sample(source, text, tuple(ChatMessage(*each) for each in messages), *more)
 
     def __getitem__(self, place: Any) -> Any:
         if isinstance(place, slice):
@@ -78,7 +78,7 @@ def read_samples(
         shown_s = time.perf_counter()
         for number, (source, row) in enumerate(reader.read(root)):
             try:
-                yield from samples_of(row, source, problems)
+                yield from samples_in_row(row, source, problems)
             except UnusableRow as reason:
                 problems[str(reason)] += 1
                 columns.update(dict.fromkeys(map(str, row)) if len(columns) < 100 else {})

@@ -39,14 +39,14 @@ from decent.model.modules import evaluation_mode
 from decent.runtime import world
 from decent.tasks.finetune.answers import answer_all, question_of
 from decent.tasks.finetune.columns import Sample
-from decent.tasks.finetune.packing import Windows, pack, pack_on_disk
+from decent.tasks.finetune.packing import PackedSequences, pack, pack_on_disk
 from decent.tasks.finetune.pretrained import (
     keeps_texts_apart,
     load_base,
     load_tokenizer,
     show_progress,
 )
-from decent.tasks.finetune.rows import Data, Problems, describe_problems, find_data, size_of
+from decent.tasks.finetune.rows import Data, Problems, dataset_bytes, describe_problems, find_data
 from decent.tasks.finetune.samples import SHOW_S, Samples, is_held_out, read_samples
 from decent.tasks.finetune.tokens import Tokens, tokenize
 
@@ -209,7 +209,7 @@ class Finetune:
         if settings.sharding == "sources":  # which may have very different sizes
             return 1.0
         tokens += settings.test_tokens / max(settings.held_out, 0.01)
-        return min(1.0, BYTES_PER_TOKEN * tokens / max(1, size_of(self._root)))
+        return min(1.0, BYTES_PER_TOKEN * tokens / max(1, dataset_bytes(self._root)))
 
     def _cached_samples(self, share: float) -> Samples:
         """Return the cached samples; the first call reads a fraction `share` of the rows."""
@@ -223,7 +223,7 @@ class Finetune:
 
     def _training_windows(
         self, samples: Samples, worker: int, workers: int, by_digest: bool
-    ) -> Windows:
+    ) -> PackedSequences:
         """Tokenize and pack a worker's training texts, and warn about dropped data."""
         problems: Problems = Counter()
         texts = (each for each in samples if not is_held_out(each, self.settings.held_out))

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from decent.tasks.finetune.columns import REASONING, Message
+from decent.tasks.finetune.columns import REASONING, ChatMessage
 
 PLAIN = """\
 {% for message in messages %}{{ message['role'] }}:
@@ -27,7 +27,7 @@ NO_TOOLS = {"tools": None}
 Variables = dict[str, Any] | None
 
 
-class Formatted(NamedTuple):
+class FormattedConversation(NamedTuple):
     """A conversation rendered as text, with the character spans of the assistant's answers."""
 
     text: str
@@ -55,14 +55,14 @@ class Template:
         """Return whether the chat template marks assistant turns with `{% generation %}`."""
         return bool(MARK.search(self._template_source(variables)))
 
-    def apply(self, messages: Sequence[Message], variables: Variables, **options: Any) -> Any:
+    def apply(self, messages: Sequence[ChatMessage], variables: Variables, **options: Any) -> Any:
         """Render `messages` with `apply_chat_template`, by default as text."""
         source = self._template_source(variables)
         written = [_message_as_dict(message, source) for message in messages]
         options = {**(variables or {}), "chat_template": source, "tokenize": False, **options}
         return self._tokenizer.apply_chat_template(written, **options)
 
-    def marked(self, messages: Sequence[Message], variables: Variables) -> list[slice]:
+    def marked(self, messages: Sequence[ChatMessage], variables: Variables) -> list[slice]:
         """Return the character spans that the chat template marks as assistant answers."""
         from transformers.utils.chat_template_utils import render_jinja_template
 
@@ -77,7 +77,7 @@ class Template:
         return [slice(start, end) for start, end in places]
 
     def left_out(
-        self, messages: Sequence[Message], variables: Variables, text: str
+        self, messages: Sequence[ChatMessage], variables: Variables, text: str
     ) -> Iterator[str]:
         """Yield what the chat template has dropped from `text`, such as "system messages"."""
         if any(each.calls for each in messages):
@@ -100,7 +100,9 @@ class Template:
             if any(max(each, key=len, default="") not in text for each in words):
                 yield kind
 
-    def search_answers(self, messages: Sequence[Message], variables: Variables) -> Formatted:
+    def search_answers(
+        self, messages: Sequence[ChatMessage], variables: Variables
+    ) -> FormattedConversation:
         """Render a conversation, and search its text for the spans of the answers to train on.
 
         An answer is looked for after the prompt that asks for it, because the same words may stand
@@ -122,10 +124,10 @@ class Template:
                 start = after
             closing = self.special.match(text, end)
             answers.append(slice(start, closing.end() if closing else end))
-        return Formatted(text, answers)
+        return FormattedConversation(text, answers)
 
 
-def format_conversation(messages: Sequence[Message], tokenizer: Any) -> Formatted:
+def format_conversation(messages: Sequence[ChatMessage], tokenizer: Any) -> FormattedConversation:
     """Return a conversation in the format of the tokenizer's own chat template."""
     return Template(tokenizer, for_training=False).search_answers(messages, None)
 
@@ -143,14 +145,14 @@ def _training_template(tokenizer: Any) -> str | None:
     return None
 
 
-def _with_renamed_tool_calls(message: Message) -> Message:
+def _with_renamed_tool_calls(message: ChatMessage) -> ChatMessage:
     """Rename the tools that a message calls, to test whether a template renders tool calls."""
     calls = [each | {"function": each["function"] | {"name": "other"}} for each in message.calls]
     fields = (message.fields or {}) | {"tool_calls": calls}
     return message._replace(fields=fields) if calls else message
 
 
-def _message_as_dict(message: Message, source: str) -> dict[str, Any]:
+def _message_as_dict(message: ChatMessage, source: str) -> dict[str, Any]:
     """Convert a message to a dict, with its reasoning under the key that the template reads."""
     table = {"role": message.role, "content": message.content, **(message.fields or {})}
     if message.reasoning:
@@ -180,7 +182,7 @@ def _find_answer(answer: str, text: str, after: int) -> tuple[int, int]:
 
 
 def _end_of_tool_calls(
-    message: Message, text: str, after: int, so_far: str, special: re.Pattern[str]
+    message: ChatMessage, text: str, after: int, so_far: str, special: re.Pattern[str]
 ) -> int:
     """Return the offset in `text` at which an assistant message with tool calls ends.
 

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from decent.tasks.finetune.columns import Sample
 from decent.tasks.finetune.rows import Problems
-from decent.tasks.finetune.templates import Formatted, Template
+from decent.tasks.finetune.templates import FormattedConversation, Template
 
 NO_END = "ends of answers, which the chat template marks with no special token"
 
@@ -90,7 +90,7 @@ def _tokenize_conversation(
     return Tokens(np.array(found["input_ids"], np.int32), counted)
 
 
-def _marked_answers(sample: Sample, template: Template, text: str) -> Formatted | None:
+def _marked_answers(sample: Sample, template: Template, text: str) -> FormattedConversation | None:
     """Return the spans of the answers to train on, as the chat template marks them.
 
     Returns None if there are no marks, or if it is unclear which belong to masked answers.
@@ -107,4 +107,4 @@ def _marked_answers(sample: Sample, template: Template, text: str) -> Formatted 
             slice(place.start, end.end() if end else place.stop)
             for place, end in zip(marked, ends, strict=True)
         ]
-    return Formatted(text, marked) if marked else None
+    return FormattedConversation(text, marked) if marked else None

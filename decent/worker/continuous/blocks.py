@@ -54,7 +54,7 @@ def blocks_per_piece(sizes: Sequence[int], workers: int) -> int:
     return workers
 
 
-class Blocks:
+class ModelBlocks:
     """Splits the common model into blocks, so that workers can divide the aggregation."""
 
     def __init__(self, common: CommonModel, workers: int) -> None:
@@ -71,11 +71,11 @@ class Blocks:
         """Return the number of values in a block."""
         return len(range(block.offset, self._common.size(block.piece), self.per_piece))
 
-    def number(self, block: Block) -> int:
+    def id_of(self, block: Block) -> int:
         """Return the id of a block in messages. Lower ids stand for whole pieces of the model."""
         return len(self._common.spans) + block.piece * self.per_piece + block.offset
 
-    def with_number(self, number: int) -> Block:
+    def find_by_id(self, number: int) -> Block:
         """Return the block that a message names. Raises ProtocolError for an unknown number."""
         pieces = len(self._common.spans)
         block = Block(*divmod(number - pieces, self.per_piece))
@@ -85,15 +85,15 @@ class Blocks:
 
     def collector(self, block: Block, collectors: Sequence[int]) -> int:
         """Return the worker that aggregates `block`: its owner, or else one of `collectors`."""
-        number = self.number(block)
+        number = self.id_of(block)
         own = number % self._workers
         return own if own in collectors else collectors[number % len(collectors)]
 
-    def decode(self, block: Block, layers: Sequence[Layer], payload: Array) -> sparse.Sparse:
+    def decode(self, block: Block, layers: Sequence[Layer], payload: Array) -> sparse.SparseVector:
         """Decode a sparse update of `block`. Raises ProtocolError if it is malformed."""
         return sparse.decode(layers, payload, self.size(block))
 
-    def in_piece(self, block: Block, vector: sparse.Sparse) -> sparse.Sparse:
+    def to_piece_indices(self, block: Block, vector: sparse.SparseVector) -> sparse.SparseVector:
         """Convert a sparse vector's indices from a block to the model piece that contains it."""
         return vector._replace(positions=vector.positions * self.per_piece + block.offset)
 
@@ -104,7 +104,7 @@ class Blocks:
 
 
 @dataclass
-class Sum:
+class BlockSum:
     """The accumulated updates of one block that this worker has not broadcast yet."""
 
     values: Array
@@ -113,11 +113,11 @@ class Sum:
     """its norm after the latest proposal; None until that is needed"""
 
 
-class Sums:
+class BlockSums:
     """Accumulates the workers' updates for the blocks that this worker aggregates."""
 
-    def __init__(self, blocks: Blocks) -> None:
-        self.of_block: dict[Block, Sum] = {}
+    def __init__(self, blocks: ModelBlocks) -> None:
+        self.of_block: dict[Block, BlockSum] = {}
         """in the order in which they are sent"""
         self._blocks = blocks
 
@@ -127,19 +127,19 @@ class Sums:
         return next((each.due_s for each in self.of_block.values()), math.inf)
 
     @property
-    def values(self) -> int:
+    def parameter_count(self) -> int:
         """The total number of parameters in the blocks with accumulated updates."""
         return sum(each.values.size for each in self.of_block.values())
 
-    def add(self, block: Block, proposal: sparse.Sparse, now_s: float) -> None:
+    def add(self, block: Block, proposal: sparse.SparseVector, now_s: float) -> None:
         """Add a worker's sparse update to the accumulated sum of `block`."""
         if block not in self.of_block:
-            self.of_block[block] = Sum(np.zeros(self._blocks.size(block), np.float32), now_s)
+            self.of_block[block] = BlockSum(np.zeros(self._blocks.size(block), np.float32), now_s)
         total = self.of_block[block]
         total.values[proposal.positions] += proposal.integers * UNIT
         total.full_norm = None
 
-    def subtract(self, block: Block, sent: sparse.Sparse | None, due_s: float) -> None:
+    def subtract(self, block: Block, sent: sparse.SparseVector | None, due_s: float) -> None:
         """Subtract what was `sent` from a block's sum, and schedule the remainder for `due_s`."""
         total = self.of_block.pop(block)
         if sent is None:
@@ -157,4 +157,4 @@ class Sums:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint."""
         for piece, offset, values in state.get("sums", []):
-            self.of_block[Block(piece, offset)] = Sum(values.copy(), -math.inf)
+            self.of_block[Block(piece, offset)] = BlockSum(values.copy(), -math.inf)

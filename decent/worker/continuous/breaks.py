@@ -13,7 +13,7 @@ import math
 from typing import NamedTuple
 
 from decent.worker.context import Context
-from decent.worker.continuous.history import History
+from decent.worker.continuous.history import UpdateHistory
 from decent.worker.peers.peer import Peer
 from decent.worker.wire import messages as m
 
@@ -27,7 +27,7 @@ FEW_ROUNDS = 4
 """If at most this many rounds of a peer's updates are missing, others have relayed them."""
 
 
-class Break(NamedTuple):
+class PeerOutage(NamedTuple):
     """A peer's outage: when it was declared dead, and its last status message."""
 
     peer: Peer
@@ -37,21 +37,21 @@ class Break(NamedTuple):
     rate: float | None  # of the link to it, in bytes per second
 
 
-class Breaks:
+class PeerOutages:
     """The peers that one worker has lost, and that may return."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._breaks: dict[int, Break] = {}
+        self._breaks: dict[int, PeerOutage] = {}
 
     def begin(self, peer: Peer, status: m.Status, rate: float | None) -> None:
         """Note that a peer counts as dead."""
         context = self._context
         silent_steps = context.limits.dead_s / (context.clock.step_s or math.inf)
         own_steps = context.clock.steps - silent_steps
-        self._breaks[peer.id] = Break(peer, status, context.now_s, own_steps, rate)
+        self._breaks[peer.id] = PeerOutage(peer, status, context.now_s, own_steps, rate)
 
-    def _recoverable_outages(self, history: History) -> list[Break]:
+    def _recoverable_outages(self, history: UpdateHistory) -> list[PeerOutage]:
         """Return the outages whose peers can still catch up from the buffered updates."""
         return [
             each
@@ -59,20 +59,20 @@ class Breaks:
             if self._context.now_s < each.began_s + LONGEST_S
             and not each.peer.gone
             and each.status.root == history.root
-            and all(map(int.__le__, history.forgotten, each.status.counts))
+            and all(map(int.__le__, history.evicted_counts, each.status.counts))
         ]
 
-    def awaited_counts(self, history: History) -> list[tuple[int, ...]]:
+    def awaited_counts(self, history: UpdateHistory) -> list[tuple[int, ...]]:
         """Return the update counts of each disconnected peer that can still catch up."""
         return [each.status.counts for each in self._recoverable_outages(history)]
 
-    def bytes_per_second(self, history: History) -> float:
+    def bytes_per_second(self, history: UpdateHistory) -> float:
         """Return the rate at which updates may be buffered while all peers are disconnected."""
         lasting = FILL * history.room / LONGEST_S
         rates = (min(lasting, each.rate or math.inf) for each in self._recoverable_outages(history))
         return min(rates, default=math.inf)
 
-    def on_status(self, status: m.Status, history: History, pieces: int) -> None:
+    def on_status(self, status: m.Status, history: UpdateHistory, pieces: int) -> None:
         """End a peer's outage when a status message arrives from it.
 
         Mark the updates made while both sides trained apart. `pieces` is the number of pieces in

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 
 from decent.worker.continuous import sparse
-from decent.worker.continuous.replica import Other, Replica
+from decent.worker.continuous.replica import PeerState, Replica
 
 MOST_BITS = 2.0
 """the maximum bits per parameter in one round. That sends half of the values, and leaves a tenth of
@@ -37,7 +37,7 @@ def shortest_round_s(values: int, workers: int) -> float:
     return max(WORKER_S * workers, VALUE_S * values)
 
 
-class Budget:
+class SendBudget:
     """A worker's bandwidth and CPU budget for updates. A payload has at most `limit` bytes."""
 
     def __init__(
@@ -67,9 +67,9 @@ class Budget:
         """Return the bytes per second that each peer is sent. The slowest link decides, because all
         peers need the same updates."""
         values = self._replica.slots.values
-        receivers = self._replica.alive
+        receivers = self._replica.live_peers
 
-        def rate_to(other: Other) -> float:
+        def rate_to(other: PeerState) -> float:
             if self._context.local_peers.sees(other.peer.id):
                 return math.inf
             return other.link.rate or FIRST_BITS * values / 8 / round_s
@@ -86,7 +86,7 @@ class Budget:
         """Return the fraction of a piece's `size` values that one round can send to all peers."""
         bits = self._target_link_utilisation * 8 * rate * round_s / self._replica.slots.values
         bits = min(bits, FILL * 8 * self._limit / size)
-        return self._affordable_share(bits, round_s, 1 + len(self._replica.alive))
+        return self._affordable_share(bits, round_s, 1 + len(self._replica.live_peers))
 
     def share_of_blocks(self, rate: float, round_s: float, values: float) -> float:
         """Return the fraction of `values` parameters that fits one link for half of `round_s`."""
@@ -105,7 +105,7 @@ class Budget:
         models in one round.
         """
         affordable = round_s / (SENT_VALUE_S * self._replica.slots.values * models)
-        share = sparse.share_for(min(MOST_BITS, bits))
+        share = sparse.density_for_bits(min(MOST_BITS, bits))
         return min(share, self._effort * self._cpu_budget_fraction * affordable)
 
     @property

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import numpy as np
 
 from decent.errors import ModelError
-from decent.worker.continuous.sparse import Sparse
+from decent.worker.continuous.sparse import SparseVector
 from decent.worker.slots import BLOCK, Array, Slots
 
 UNIT = 2.0**-28
@@ -37,7 +37,8 @@ class CommonModel:
         starts = range(0, slots.chunks, step)
         self.chunks = [range(start, min(start + step, slots.chunks)) for start in starts]
         self.spans = [
-            slice(slots.span(each[0]).start, slots.span(each[-1]).stop) for each in self.chunks
+            slice(slots.slice_of(each[0]).start, slots.slice_of(each[-1]).stop)
+            for each in self.chunks
         ]
         self.pieces: list[Array] = []
 
@@ -71,7 +72,7 @@ class CommonModel:
             values.flags.writeable = False
         return list(self.pieces)
 
-    def add(self, piece: int, update: Sparse) -> None:
+    def add(self, piece: int, update: SparseVector) -> None:
         """Add a sparse update to the model piece `piece`."""
         sums = self.pieces[piece][update.positions] + update.integers
         self._writable_piece(piece, sums)[update.positions] = sums

@@ -55,7 +55,7 @@ MOST_GROWTH = 1.03
 """the maximum factor by which the usual step length grows in a round, as in a warm-up"""
 
 
-class Drift:
+class ClientDriftDetector:
     """Detects client drift from the workers' recent updates, and decides when to correct it."""
 
     def __init__(self, workers: int, values: int) -> None:
@@ -75,7 +75,7 @@ class Drift:
         return self._corrected_rounds > LOST_ROUNDS
 
     @property
-    def gain(self) -> float:
+    def update_scale(self) -> float:
         """The factor that scales updates up, to compensate for the reduced learning rate."""
         return GAIN if self.has_short_steps else 1.0
 
@@ -90,7 +90,7 @@ class Drift:
         if not self.is_strong and self._watched_rounds > FIRST_ROUNDS:
             each, together = self._updates.norms()
             self.is_strong = float(each @ each) > BEGINS * together**2
-            self._updates.fade(MEMORY)
+            self._updates.decay(MEMORY)
         if self.is_strong and delay <= (DELAY_TO_END if self.is_corrected else DELAY_TO_BEGIN):
             self._corrected_rounds += 1
         else:
@@ -101,7 +101,7 @@ class Drift:
         self._corrected_rounds = 0
 
 
-class Aside(NamedTuple):
+class ErrorFeedback(NamedTuple):
     """An error-feedback buffer: unsent changes up to `step`, kept out of the parameters."""
 
     step: int
@@ -119,9 +119,9 @@ class Aside(NamedTuple):
         return total
 
 
-def next_aside(
-    before: Aside | None, difference: Array, step: int, lag: int
-) -> tuple[Aside, Array | float]:
+def next_error_feedback(
+    before: ErrorFeedback | None, difference: Array, step: int, lag: int
+) -> tuple[ErrorFeedback, Array | float]:
     """Return the error-feedback buffer after `step`, and the changes that are clipped away.
 
     `difference` has the unsent changes. It loses what is cut off, and becomes a part of the result.
@@ -133,7 +133,7 @@ def next_aside(
     if before is None or rounds <= LOST_ROUNDS:
         everything = difference.copy()
         difference[:] = 0
-        return Aside(step, difference, np.zeros_like(difference), rounds=rounds), everything
+        return ErrorFeedback(step, difference, np.zeros_like(difference), rounds=rounds), everything
 
     steps = step - before.step
     change = difference - before.unsent
@@ -146,4 +146,4 @@ def next_aside(
         change -= cut
     usual = min(MOST_GROWTH * usual, usual + ADAPTATION * (length - usual))
     change *= lag / steps
-    return Aside(step, difference, change, usual, rounds), cut
+    return ErrorFeedback(step, difference, change, usual, rounds), cut

@@ -21,7 +21,7 @@ from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
 LEAST_ROOM = 64 << 20
-"""bytes for the updates of a small model (see `room_for`)"""
+"""bytes for the updates of a small model (see `history_capacity_bytes`)"""
 MAX_EARLY = 256
 """updates of one worker that may wait for an earlier one"""
 BATCH = 32
@@ -30,7 +30,7 @@ OVERHEAD = 500
 """bytes that an update takes in memory apart from its payload"""
 
 
-def room_for(values: int) -> int:
+def history_capacity_bytes(values: int) -> int:
     """Return the size in bytes of the retransmission buffer, for a model of `values` parameters.
 
     A peer that lacks more is served faster with the whole model.
@@ -38,7 +38,7 @@ def room_for(values: int) -> int:
     return max(LEAST_ROOM, 4 * values)
 
 
-class Entry(NamedTuple):
+class StoredUpdate(NamedTuple):
     """A stored update: its metadata and its encoded values."""
 
     content: m.Content
@@ -54,13 +54,13 @@ class Entry(NamedTuple):
 
 
 @dataclass
-class Origin:
+class UpdatesFromWorker:
     """The updates received from one worker: applied, buffered out of order, or requested again."""
 
     count: int = 0  # how many the common model has
     check: int = 0  # of the last of them
-    kept: deque[Entry] = field(default_factory=deque)  # the latest of them
-    early: dict[int, Entry] = field(default_factory=dict)  # by number; not applied yet
+    kept: deque[StoredUpdate] = field(default_factory=deque)  # the latest of them
+    early: dict[int, StoredUpdate] = field(default_factory=dict)  # by number; not applied yet
     ask_at_s: float = math.inf  # when to ask for missing ones
     asked_until: int = 0  # the last one that was asked for
     overdue_until: int = 0  # the last one that is known to be overdue
@@ -68,12 +68,12 @@ class Origin:
     apart_until: int = 0  # the last one that it has made while both trained apart
 
     @property
-    def forgotten(self) -> int:
+    def evicted_count(self) -> int:
         """The number of old updates that were dropped from the retransmission buffer."""
         return self.count - len(self.kept)
 
 
-class History:
+class UpdateHistory:
     """The log of sparse updates applied to the common model since its version `mark`.
 
     `root` is 0 without a model. The latest updates are kept, in at most `room` bytes.
@@ -83,11 +83,11 @@ class History:
         self.room = room
         self.root = mark.root
         self.generation = mark.generation
-        self.origins = list(map(Origin, mark.counts, mark.checks))
+        self.origins = list(map(UpdatesFromWorker, mark.counts, mark.checks))
         self._kept_bytes = 0
 
     @classmethod
-    def beginning_at(cls, root: int, generation: int, workers: int, room: int) -> History:
+    def beginning_at(cls, root: int, generation: int, workers: int, room: int) -> UpdateHistory:
         """Return a history without any update."""
         return cls(m.Mark(root, generation, (0,) * workers, (0,) * workers), room)
 
@@ -97,17 +97,17 @@ class History:
         return tuple(origin.count for origin in self.origins)
 
     @property
-    def forgotten(self) -> tuple[int, ...]:
+    def evicted_counts(self) -> tuple[int, ...]:
         """How many updates of each worker were dropped from the retransmission buffer."""
-        return tuple(origin.forgotten for origin in self.origins)
+        return tuple(origin.evicted_count for origin in self.origins)
 
     @property
-    def mark(self) -> m.Mark:
+    def model_version(self) -> m.Mark:
         """The version of the common model: the count and last checksum of each worker's updates."""
         checks = tuple(origin.check for origin in self.origins)
         return m.Mark(self.root, self.generation, self.counts, checks)
 
-    def offer(self, entry: Entry) -> bool:
+    def buffer_update(self, entry: StoredUpdate) -> bool:
         """Buffer an update until it can be applied in order. Return False for a duplicate."""
         number = entry.content.number
         origin = self.origins[entry.content.origin]
@@ -117,14 +117,14 @@ class History:
             origin.early[number] = entry
         return True
 
-    def ready(self) -> Entry | None:
+    def next_in_order(self) -> StoredUpdate | None:
         """Return a buffered update that is next in its sender's sequence, or None."""
         for origin in self.origins:
             if origin.early and origin.count + 1 in origin.early:
                 return origin.early[origin.count + 1]
         return None
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: StoredUpdate) -> None:
         """Note that the next update of a worker is in the common model now."""
         origin = self.origins[entry.content.origin]
         origin.count += 1
@@ -134,27 +134,27 @@ class History:
         origin.attempts = 0
         self._keep_for_retransmission(entry)
 
-    def between(self, worker: int, first: int, last: int) -> Iterator[Entry]:
+    def updates_between(self, worker: int, first: int, last: int) -> Iterator[StoredUpdate]:
         """Yield the stored updates of `worker` numbered `first` to `last`, at most `BATCH`."""
         origin = self.origins[worker]
-        start = max(first, origin.forgotten + 1)
+        start = max(first, origin.evicted_count + 1)
         for number in range(start, min(last, origin.count, first + BATCH - 1) + 1):
-            yield origin.kept[number - origin.forgotten - 1]
+            yield origin.kept[number - origin.evicted_count - 1]
 
-    def forget(self, counts_of_peers: Iterable[tuple[int, ...]]) -> None:
+    def evict_acknowledged(self, counts_of_peers: Iterable[tuple[int, ...]]) -> None:
         """Forget the updates that all peers have."""
         for origin, *counts in zip(self.origins, *counts_of_peers, strict=True):
             everywhere = min(counts, default=origin.count)
-            while origin.kept and origin.forgotten < everywhere:
+            while origin.kept and origin.evicted_count < everywhere:
                 self._evict_oldest_update(origin)
 
-    def _keep_for_retransmission(self, entry: Entry) -> None:
+    def _keep_for_retransmission(self, entry: StoredUpdate) -> None:
         self.origins[entry.content.origin].kept.append(entry)
         self._kept_bytes += entry.payload.nbytes + OVERHEAD
         while self._kept_bytes > self.room:
             self._evict_oldest_update(max(self.origins, key=lambda origin: len(origin.kept)))
 
-    def _evict_oldest_update(self, origin: Origin) -> None:
+    def _evict_oldest_update(self, origin: UpdatesFromWorker) -> None:
         self._kept_bytes -= origin.kept.popleft().payload.nbytes + OVERHEAD
 
     # checkpoints
@@ -163,14 +163,16 @@ class History:
         """Return the state for a checkpoint. Updates that are not applied yet are sent again."""
         kept = [entry for origin in self.origins for entry in origin.kept]
         return {
-            "mark": msgspec.to_builtins(self.mark),
+            "mark": msgspec.to_builtins(self.model_version),
             "kept": [[msgspec.to_builtins(entry.content), entry.payload] for entry in kept],
         }
 
     @classmethod
-    def restored(cls, state: Mapping[str, Any], room: int) -> History:
+    def restored(cls, state: Mapping[str, Any], room: int) -> UpdateHistory:
         """Return the history of a checkpoint."""
         history = cls(msgspec.convert(state["mark"], m.Mark), room)
         for content, payload in state["kept"]:
-            history._keep_for_retransmission(Entry(msgspec.convert(content, m.Content), payload))
+            history._keep_for_retransmission(
+                StoredUpdate(msgspec.convert(content, m.Content), payload)
+            )
         return history

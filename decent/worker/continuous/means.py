@@ -31,15 +31,15 @@ from msgspec.structs import replace
 from decent.errors import ProtocolError
 from decent.worker.context import Context
 from decent.worker.continuous import sparse
-from decent.worker.continuous.drift import Aside
-from decent.worker.continuous.history import Entry, History
+from decent.worker.continuous.drift import ErrorFeedback
+from decent.worker.continuous.history import StoredUpdate, UpdateHistory
 from decent.worker.continuous.recovery import Recovery
-from decent.worker.continuous.replica import Other, Replica
+from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.continuous.sender import Sender
 from decent.worker.means.encoding import Encoding
-from decent.worker.means.reduction import Reduction
+from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.peers.peer import Peer
-from decent.worker.progress import Progress
+from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
 
@@ -60,7 +60,7 @@ class ContinuousMeans:
         context: Context,
         slots: Slots,
         peers: Mapping[int, Peer],
-        progress: Progress,
+        progress: ProgressTracker,
         on_joined: Callable[[int], None],
         lr_power: float = 0.0,
         generation: int = 0,
@@ -76,7 +76,9 @@ class ContinuousMeans:
         self._merges = False  # the final merge has been asked for
         self._fixed = False  # its contribution to that is, so the common model changes no more
         self._report: m.Report | None = None  # on that contribution
-        self._decoded: dict[int, tuple[Entry, sparse.Sparse]] = {}  # by origin: its next update
+        self._decoded: dict[
+            int, tuple[StoredUpdate, sparse.SparseVector]
+        ] = {}  # by origin: its next update
         self._status_s = -math.inf  # when the latest status was sent
         self._has_news = False  # since then
         self._pause_s = STATUS_S  # until news are sent
@@ -146,7 +148,7 @@ class ContinuousMeans:
 
     def _recheck_held_changes(self) -> None:
         if self.replica.screen.holds and self.replica.complete and not self._fixed:
-            self.sender.judge()
+            self.sender.passes_outlier_check()
 
     # statuses
 
@@ -166,7 +168,7 @@ class ContinuousMeans:
             replica.complete,
             replica.screen.holds,
             self.sender.flushed,
-            self.sender.collects,
+            self.sender.can_aggregate,
             self.context.greetings,
         )
 
@@ -186,7 +188,7 @@ class ContinuousMeans:
         pause_s = max(self._pause_s, self._min_status_interval_s)
         if pause_s < beat_s:
             # Statuses alone can fill a slow uplink, so they become rarer while it has a queue.
-            queue_s = min((other.link.excess_s for other in self.replica.alive), default=0.0)
+            queue_s = min((other.link.excess_s for other in self.replica.live_peers), default=0.0)
             pause_s = max(pause_s, min(beat_s, 2 * queue_s))
         return self._status_s + pause_s
 
@@ -203,7 +205,7 @@ class ContinuousMeans:
             "generation": history.generation,
             "complete": replica.complete,
             "counts": history.counts,
-            "forgotten": history.forgotten,
+            "forgotten": history.evicted_counts,
             "stage": self._current_stage,
             "weight": self.sender.counted_weight if self.recovery.has_parameters else 0.0,
             "steps": context.clock.steps,
@@ -211,15 +213,15 @@ class ContinuousMeans:
             "recent": replica.screen.recent,
             "round_s": self.sender.round_s,
             "flushed": self.sender.flushed,
-            "collects": self.sender.collects,
+            "collects": self.sender.can_aggregate,
             "dropped": context.stats.left_out.get(str(context.me), 0),
         }
         for other in replica.others.values():
-            if other.peer.met and not other.peer.gone:
+            if other.peer.is_handshake_complete and not other.peer.gone:
                 context.send(other.peer.id, m.Status, receipt=other.meter.receipt, **fields)
         self._forget_updates()
 
-    def _on_status(self, other: Other, status: m.Status) -> None:
+    def _on_status(self, other: PeerState, status: m.Status) -> None:
         before = other.status
         if not len(status.counts) == len(status.forgotten) == self.replica.workers:
             self.context.refuse(f"a status of worker {status.src} for another number of workers")
@@ -244,10 +246,10 @@ class ContinuousMeans:
     def _forget_updates(self) -> None:
         """Forget the updates that no peer will ask for."""
         history = self.replica.history
-        statuses = [other.status for other in self.replica.not_dead]
+        statuses = [other.status for other in self.replica.peers_not_dead]
         counts = [each.counts for each in statuses if each and each.root == history.root]
         if len(counts) == len(statuses):
-            history.forget([*counts, *self.replica.breaks.awaited_counts(history)])
+            history.evict_acknowledged([*counts, *self.replica.breaks.awaited_counts(history)])
 
     def exclude(self, dead: set[int]) -> None:
         """Forget what is known about workers that are dead or have restarted."""
@@ -256,12 +258,12 @@ class ContinuousMeans:
             other = others[worker]
             if other.status is not None:
                 self.replica.breaks.begin(other.peer, other.status, other.link.rate)
-            others[worker] = Other(other.peer)
+            others[worker] = PeerState(other.peer)
 
     def send_heartbeats(self) -> None:
         """Send nothing: all workers are neighbours, and hear each other anyway."""
 
-    def trees(self) -> Iterable[Reduction]:
+    def trees(self) -> Iterable[TreeAllReduce]:
         return ()
 
     def on_silence(self, peer: int) -> None:
@@ -291,12 +293,12 @@ class ContinuousMeans:
             if self.replica.is_large:  # where that takes long, and messages are many
                 self._look_for_gaps_s = self.context.now_s + self.context.limits.beat_s
 
-    def _on_proposal(self, other: Other, proposal: m.Proposal, payload: Array) -> None:
+    def _on_proposal(self, other: PeerState, proposal: m.Proposal, payload: Array) -> None:
         replica = self.replica
         if not replica.complete or proposal.root != replica.history.root:
             return
         try:
-            block = replica.blocks.with_number(proposal.block)
+            block = replica.blocks.find_by_id(proposal.block)
             vector = replica.blocks.decode(block, proposal.layers, payload)
         except ProtocolError as error:
             self.context.refuse(str(error))
@@ -305,9 +307,9 @@ class ContinuousMeans:
             self.context.stats.duplicates += 1
             return
         other.proposals[block] = proposal.seq
-        replica.collect(proposal.src, block, vector)
+        replica.accumulate_block_update(proposal.src, block, vector)
 
-    def _on_update(self, other: Other, update: m.Update, payload: Array) -> None:
+    def _on_update(self, other: PeerState, update: m.Update, payload: Array) -> None:
         content = update.content
         replica = self.replica
         if update.timing is not None:
@@ -324,8 +326,8 @@ class ContinuousMeans:
         except ProtocolError as error:
             self.context.refuse(str(error))
             return
-        entry = Entry(content, payload.copy())  # its memory may belong to a socket
-        if not replica.history.offer(entry):
+        entry = StoredUpdate(content, payload.copy())  # its memory may belong to a socket
+        if not replica.history.buffer_update(entry):
             self.context.stats.duplicates += 1
         elif content.number == replica.history.origins[content.origin].count + 1:
             self._decoded[content.origin] = entry, vector
@@ -334,7 +336,7 @@ class ContinuousMeans:
     def _apply_updates(self) -> None:
         """Apply the buffered updates that are next in their senders' sequences."""
         replica = self.replica
-        while not self._fixed and (entry := replica.history.ready()) is not None:
+        while not self._fixed and (entry := replica.history.next_in_order()) is not None:
             content = entry.content
             if content.previous != replica.history.origins[content.origin].check:
                 # Its origin has restarted, and has used a number again of which it did not know.
@@ -352,7 +354,7 @@ class ContinuousMeans:
     # meetings
 
     @property
-    def met(self) -> int:
+    def synchronised_step(self) -> int:
         """The current step if all workers' updates up to that step are applied here, else 0.
 
         A peer that is further need not flush, and one without samples has nothing to send.
@@ -361,7 +363,7 @@ class ContinuousMeans:
         replica = self.replica
         if self.sender.flushed != step or not replica.complete:
             return 0
-        for other in replica.alive:
+        for other in replica.live_peers:
             status = other.status
             report = self._progress.reports.get(other.peer.id)
             if status is None or report is None:
@@ -421,7 +423,7 @@ class ContinuousMeans:
     def _has_final_updates(self) -> bool:
         """Return whether all workers have sent their last update, and this one has them all."""
         replica = self.replica
-        statuses = [other.status for other in replica.not_dead]
+        statuses = [other.status for other in replica.peers_not_dead]
         if not self.sender.done or not replica.complete:
             return False
         if any(each is None or each.stage < m.Stage.SENT for each in statuses):
@@ -454,12 +456,12 @@ class ContinuousMeans:
         reports = [screen.report] if screen.holds else []
         for piece in range(len(self.replica.common.spans)):
             self.context.keep_alive()
-            self.sender.measure(piece)
+            self.sender.measure_unsent_changes(piece)
             reports.append(screen.report)
         largest = max(reports, key=lambda each: (each.degree, each.change))
         return replace(largest, step=self.context.clock.steps)
 
-    def prepare_merge(self, merge: Reduction) -> None:
+    def prepare_merge(self, merge: TreeAllReduce) -> None:
         """Set up the final `merge` to average whole models, or only to compare their checksums."""
         merge.report = self._report
         if self._report is None:
@@ -497,11 +499,11 @@ class ContinuousMeans:
         replica.screen.usual = state["usual"]
         replica.step_size.ratio = state["ratio"]
         replica.drift.is_strong = state.get("drifts", False)
-        replica.aside = {piece: Aside(*fields) for piece, *fields in state.get("aside", [])}
+        replica.aside = {piece: ErrorFeedback(*fields) for piece, *fields in state.get("aside", [])}
         replica.proposed = {piece: (at, values) for piece, at, values in state.get("proposed", [])}
         replica.sums.restore(state)
         if state["history"] is not None:
-            replica.history = History.restored(state["history"], replica.history.room)
+            replica.history = UpdateHistory.restored(state["history"], replica.history.room)
             replica.common.pieces = list(state["common"])
             replica.complete = True
             replica.keep_difference()

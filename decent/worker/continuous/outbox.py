@@ -9,9 +9,9 @@ import numpy as np
 
 from decent.worker.continuous.blocks import Block
 from decent.worker.continuous.common import UNIT
-from decent.worker.continuous.history import Entry
+from decent.worker.continuous.history import StoredUpdate
 from decent.worker.continuous.replica import Replica
-from decent.worker.continuous.sparse import Encoded
+from decent.worker.continuous.sparse import EncodedVector
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_payload
 
@@ -33,21 +33,21 @@ class Outbox:
         self._replica = replica
         self._context = replica.context
 
-    def send_update(self, piece: int, encoded: Encoded, weight: float, rate: float) -> None:
+    def send_update(self, piece: int, encoded: EncodedVector, weight: float, rate: float) -> None:
         """Add changes of this worker to the common model, here and at all peers."""
         entry = self._next_entry(piece, encoded)
         self._replica.apply(entry, encoded.vector, weight)
         self._send_to_all(entry, rate)
 
-    def send_sum(self, block: Block, encoded: Encoded, rate: float) -> None:
+    def send_sum(self, block: Block, encoded: EncodedVector, rate: float) -> None:
         """Add a block's aggregated updates to the common model, here and at all peers."""
-        entry = self._next_entry(self._replica.blocks.number(block), encoded)
-        self._replica.apply(entry, self._replica.blocks.in_piece(block, encoded.vector))
+        entry = self._next_entry(self._replica.blocks.id_of(block), encoded)
+        self._replica.apply(entry, self._replica.blocks.to_piece_indices(block, encoded.vector))
         self._send_to_all(entry, rate)
 
-    def propose(
+    def send_to_collectors(
         self,
-        proposals: Mapping[Block, Encoded],
+        proposals: Mapping[Block, EncodedVector],
         collectors: Sequence[int],
         weight: float,
         rate: float,
@@ -59,7 +59,7 @@ class Outbox:
         for block, encoded in proposals.items():
             collector = replica.blocks.collector(block, collectors)
             if collector == context.me:
-                replica.collect(context.me, block, encoded.vector)
+                replica.accumulate_block_update(context.me, block, encoded.vector)
                 continue
             context.stats.proposals += 1
             context.send(
@@ -68,16 +68,18 @@ class Outbox:
                 encoded.payload,
                 root=replica.history.root,
                 seq=context.stats.proposals,
-                block=replica.blocks.number(block),
+                block=replica.blocks.id_of(block),
                 layers=encoded.layers,
             )
             nbytes += encoded.payload.nbytes
         self._reserve_uplink_time(nbytes, nbytes / (len(collectors) - 1) / rate)
         self._record_sent_changes(proposals, weight)
 
-    def _record_sent_changes(self, proposals: Mapping[Block, Encoded], weight: float) -> None:
+    def _record_sent_changes(self, proposals: Mapping[Block, EncodedVector], weight: float) -> None:
         replica = self._replica
-        vectors = [replica.blocks.in_piece(block, each.vector) for block, each in proposals.items()]
+        vectors = [
+            replica.blocks.to_piece_indices(block, each.vector) for block, each in proposals.items()
+        ]
         positions = np.concatenate([each.positions for each in vectors])
         values = np.concatenate([each.integers for each in vectors]) * (UNIT / weight)
         order = np.argsort(positions)
@@ -86,19 +88,19 @@ class Outbox:
         if piece in replica.aside:  # then the parameters have no own changes at all
             replica.remove_proposed(piece)
 
-    def _next_entry(self, piece: int, encoded: Encoded) -> Entry:
+    def _next_entry(self, piece: int, encoded: EncodedVector) -> StoredUpdate:
         me = self._context.me
         root = self._replica.history.root
         own = self._replica.history.origins[me]
         content = m.Content(root, me, own.count + 1, own.check, piece, encoded.layers)
-        return Entry(content, encoded.payload)
+        return StoredUpdate(content, encoded.payload)
 
-    def _send_to_all(self, entry: Entry, rate: float) -> None:
+    def _send_to_all(self, entry: StoredUpdate, rate: float) -> None:
         context = self._context
         content, payload = entry
         planned_s = min(m.LONGEST_S, payload.nbytes / rate)
         timing = m.Timing(context.now_s, planned_s, rate)
-        receivers = self._replica.alive
+        receivers = self._replica.live_peers
         for other in receivers:
             context.send(other.peer.id, m.Update, payload, content=content, timing=timing)
         self._reserve_uplink_time(len(receivers) * payload.nbytes, planned_s)

@@ -19,9 +19,9 @@ import math
 from collections.abc import Callable
 
 from decent.errors import RuntimeFault
-from decent.worker.continuous.history import BATCH, History, Origin
+from decent.worker.continuous.history import BATCH, UpdateHistory, UpdatesFromWorker
 from decent.worker.continuous.replica import Replica
-from decent.worker.continuous.transfer import Reading, Snapshot, runs_of
+from decent.worker.continuous.transfer import ModelDownload, ModelSnapshot, message_sized_slices
 from decent.worker.means.screening import BEHIND
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -41,15 +41,15 @@ class Recovery:
     """
 
     def __init__(self, replica: Replica, on_complete: Callable[[m.Status, bool], None]) -> None:
-        self.reading: Reading | None = None
+        self.reading: ModelDownload | None = None
         self.has_parameters = True
         """false while a worker that has joined waits for its first model"""
         self._replica = replica
         self._context = replica.context
         self._on_complete = on_complete
         limit = largest_payload(replica.slots.chunk, replica.slots.array.dtype)
-        self._runs = runs_of(replica.common, limit)
-        self._snapshots: dict[int, Snapshot] = {}  # by the peer that reads it
+        self._runs = message_sized_slices(replica.common, limit)
+        self._snapshots: dict[int, ModelSnapshot] = {}  # by the peer that reads it
         self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
         self._keeps = False  # its parameters, when it has read a model
         self._give_up_s = math.inf  # if it has no parameters by then
@@ -104,7 +104,7 @@ class Recovery:
             patience_s += 2 * (other.status.round_s + other.round_trip_s)
         return patience_s
 
-    def _ask_for_updates(self, worker: int, origin: Origin) -> None:
+    def _ask_for_updates(self, worker: int, origin: UpdatesFromWorker) -> None:
         origin.ask_at_s = math.inf
         statuses = self._replica.statuses(same_root=True)
         ahead = [each for each in statuses if each.counts[worker] > origin.count]
@@ -138,7 +138,7 @@ class Recovery:
         """Send a peer the updates that it asks for."""
         history = self._replica.history
         if missing.root == history.root and missing.origin < self._replica.workers:
-            for entry in history.between(missing.origin, missing.first, missing.last):
+            for entry in history.updates_between(missing.origin, missing.first, missing.last):
                 self._context.send(missing.src, m.Update, entry.payload, content=entry.content)
 
     # the whole model
@@ -153,7 +153,9 @@ class Recovery:
             usable = (
                 each for each in self._snapshots.values() if each.is_continued_by(replica.history)
             )
-            snapshot = next(usable, None) or Snapshot(replica.common, replica.history, self._runs)
+            snapshot = next(usable, None) or ModelSnapshot(
+                replica.common, replica.history, self._runs
+            )
             self._snapshots[read.src] = snapshot
         replica.read_s = self._context.now_s
         snapshot.answer(self._context, read)
@@ -168,7 +170,7 @@ class Recovery:
             return
         if reading.mark is None:
             reading.mark = mark
-            replica.history = History(mark, replica.history.room)
+            replica.history = UpdateHistory(mark, replica.history.room)
             replica.common.clear()
         elif mark != reading.mark:  # the source has had to take another snapshot
             self._abort_download()
@@ -207,7 +209,7 @@ class Recovery:
                 self._cut_off_from.clear()
                 self._keeps = keeps
                 source = replica.others[status.src].peer
-                self.reading = Reading(self._context, source, self._runs)
+                self.reading = ModelDownload(self._context, source, self._runs)
                 self._context.trace("reading the model", peer=source.id)
                 return
         self._cut_off_from.clear()
@@ -226,7 +228,7 @@ class Recovery:
         if status.root == history.root:
             if status.src not in self._cut_off_from:
                 return None
-            if all(map(int.__le__, history.forgotten, status.counts)):
+            if all(map(int.__le__, history.evicted_counts, status.counts)):
                 return False  # the peer can follow this worker
         steps = self._context.clock.steps
         if _is_many_steps_behind(steps, status.steps):
@@ -235,7 +237,7 @@ class Recovery:
             return None
         return True
 
-    def _can_continue_download(self, reading: Reading) -> bool:
+    def _can_continue_download(self, reading: ModelDownload) -> bool:
         """Return whether the source still has the model that is being read."""
         status = self._replica.others[reading.source.id].status
         if status is None or not status.complete or self._cut_off_from:
@@ -252,7 +254,7 @@ class Recovery:
 
     def _is_model_lost(self) -> bool:
         """Return whether no worker that may be alive has a common model."""
-        statuses = [other.status for other in self._replica.not_dead]
+        statuses = [other.status for other in self._replica.peers_not_dead]
         return all(each is not None and not each.complete for each in statuses)
 
     def _restart_from_own_model(self) -> None:

@@ -10,13 +10,13 @@ import numpy as np
 
 from decent.worker.context import Context
 from decent.worker.continuous import sparse
-from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, Blocks, Sums
-from decent.worker.continuous.breaks import Breaks
+from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, BlockSums, ModelBlocks
+from decent.worker.continuous.breaks import PeerOutages
 from decent.worker.continuous.common import UNIT, CommonModel
-from decent.worker.continuous.drift import LOOK_AHEAD, Aside, Drift
-from decent.worker.continuous.history import Entry, History, room_for
-from decent.worker.continuous.screen import Screen
-from decent.worker.continuous.sparse import Sparse
+from decent.worker.continuous.drift import LOOK_AHEAD, ClientDriftDetector, ErrorFeedback
+from decent.worker.continuous.history import StoredUpdate, UpdateHistory, history_capacity_bytes
+from decent.worker.continuous.screen import OutlierScreen
+from decent.worker.continuous.sparse import SparseVector
 from decent.worker.continuous.step_size import StepSize
 from decent.worker.continuous.uplink import DelayMeter, LinkRate
 from decent.worker.peers.peer import Peer
@@ -25,7 +25,7 @@ from decent.worker.wire import messages as m
 
 
 @dataclass
-class Other:
+class PeerState:
     """A peer, its latest status if it has sent one, and the link to it."""
 
     peer: Peer
@@ -53,17 +53,21 @@ class Replica:
         self.context = context
         self.slots = slots
         self.workers = len(peers) + 1
-        self.others = {number: Other(peer) for number, peer in peers.items()}
+        self.others = {number: PeerState(peer) for number, peer in peers.items()}
         self.common = CommonModel(slots)
-        self.history = History.beginning_at(0, 0, self.workers, room_for(slots.values))
-        self.screen = Screen(context.me, len(self.common.spans), context.limits.allows_for_delays)
-        self.breaks = Breaks(context)
+        self.history = UpdateHistory.beginning_at(
+            0, 0, self.workers, history_capacity_bytes(slots.values)
+        )
+        self.screen = OutlierScreen(
+            context.me, len(self.common.spans), context.limits.allows_for_delays
+        )
+        self.breaks = PeerOutages(context)
         self.step_size = StepSize(self.workers, slots.values, power)
-        self.drift = Drift(self.workers, slots.values)
-        self.aside: dict[int, Aside] = {}
+        self.drift = ClientDriftDetector(self.workers, slots.values)
+        self.aside: dict[int, ErrorFeedback] = {}
         """by piece, changes of this worker that are not in its parameters"""
-        self.blocks = Blocks(self.common, self.workers)
-        self.sums = Sums(self.blocks)
+        self.blocks = ModelBlocks(self.common, self.workers)
+        self.sums = BlockSums(self.blocks)
         self.proposed: dict[int, tuple[Array, Array]] = {}
         """by piece, the positions and values of this worker's latest proposals"""
         self.is_large = context.limits.has_collectors and self.workers >= LEAST_COLLECTORS
@@ -78,12 +82,12 @@ class Replica:
         """increases whenever the difference of the parameters to the common model is replaced"""
 
     @property
-    def alive(self) -> list[Other]:
+    def live_peers(self) -> list[PeerState]:
         """The peers that answer."""
         return [other for other in self.others.values() if other.peer.state == "alive"]
 
     @property
-    def not_dead(self) -> list[Other]:
+    def peers_not_dead(self) -> list[PeerState]:
         """The peers that are not declared dead: alive, silent, or not connected yet."""
         return [other for other in self.others.values() if other.peer.state != "dead"]
 
@@ -92,10 +96,10 @@ class Replica:
 
         With `same_root`, skip peers whose common model began with other initial values.
         """
-        found = [other.status for other in self.alive if other.status is not None]
+        found = [other.status for other in self.live_peers if other.status is not None]
         return [each for each in found if not same_root or each.root == self.history.root]
 
-    def difference(self, piece: int) -> tuple[Array, float]:
+    def unsent_changes(self, piece: int) -> tuple[Array, float]:
         """Return a model piece's unsent changes, and the norm of its shared parameters."""
         difference, norm = self.common.difference(piece)
         if piece in self.aside:
@@ -115,7 +119,7 @@ class Replica:
             positions, values = self.proposed.pop(piece)
             self.slots.add_sparse(positions + self.common.spans[piece].start, -values)
 
-    def collect(self, origin: int, block: Block, proposal: Sparse) -> None:
+    def accumulate_block_update(self, origin: int, block: Block, proposal: SparseVector) -> None:
         """Accumulate the update that worker `origin` sent for a block that is aggregated here."""
         self.sums.add(block, proposal, self.context.now_s)
         positions = proposal.positions + self.blocks.start(block)
@@ -125,14 +129,16 @@ class Replica:
         self.step_size.on_update(origin, positions, values)
         self.drift.on_update(origin, positions, values)
 
-    def decode(self, content: m.Content, payload: Array) -> Sparse:
+    def decode(self, content: m.Content, payload: Array) -> SparseVector:
         """Decode an update into a sparse vector. Raises ProtocolError if it is malformed."""
         if content.piece < len(self.common.spans):
             return sparse.decode(content.layers, payload, self.common.size(content.piece))
-        block = self.blocks.with_number(content.piece)
-        return self.blocks.in_piece(block, self.blocks.decode(block, content.layers, payload))
+        block = self.blocks.find_by_id(content.piece)
+        return self.blocks.to_piece_indices(
+            block, self.blocks.decode(block, content.layers, payload)
+        )
 
-    def set_aside(self, piece: int, aside: Aside | None, cut: Array | float = 0.0) -> None:
+    def set_aside(self, piece: int, aside: ErrorFeedback | None, cut: Array | float = 0.0) -> None:
         """Replace the error-feedback buffer of the model piece `piece` with `aside`.
 
         The old buffer is added back to the parameters, and the new one is subtracted. The clipped
@@ -157,14 +163,14 @@ class Replica:
         self.common.copy_from(self.slots.array[0], self.context.keep_alive)
         checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
         root = 1 + (m.checksum(checks) + generation) % 2**48
-        self.history = History.beginning_at(root, generation, self.workers, self.history.room)
+        self.history = UpdateHistory.beginning_at(root, generation, self.workers, self.history.room)
         self.complete = True
         self.start_again()
 
     def lose_common(self) -> None:
         """Discard this worker's copy of the common model, but keep its own parameters."""
         before = self.history
-        self.history = History.beginning_at(0, before.generation, self.workers, before.room)
+        self.history = UpdateHistory.beginning_at(0, before.generation, self.workers, before.room)
         self.common.pieces = []
         self.sums.of_block.clear()
         self.complete = False
@@ -184,7 +190,7 @@ class Replica:
         self.start_again()
         for piece in range(len(self.common.spans)):
             self.context.keep_alive()
-            self.screen.note_unsent(piece, self.difference(piece)[0])
+            self.screen.note_unsent(piece, self.unsent_changes(piece)[0])
 
     def start_again(self) -> None:
         """Reset the baseline for outlier detection to the current step."""
@@ -192,7 +198,9 @@ class Replica:
         self.screen.start_again(self.context.handover.steps_in(chunks, self.context.clock.steps))
         self.version += 1
 
-    def apply(self, entry: Entry, update: Sparse, own_weight: float | None = None) -> None:
+    def apply(
+        self, entry: StoredUpdate, update: SparseVector, own_weight: float | None = None
+    ) -> None:
         """Add a sparse update to the common model and to this worker's own parameters.
 
         If this worker has made it just now, `own_weight` is the factor of its own difference in
@@ -202,7 +210,7 @@ class Replica:
         piece = entry.content.piece
         is_collected = piece >= len(self.common.spans)
         if is_collected:
-            piece = self.blocks.with_number(piece).piece
+            piece = self.blocks.find_by_id(piece).piece
         self.common.add(piece, update)
         self.history.append(entry)
         positions = update.positions + self.common.spans[piece].start
@@ -213,7 +221,7 @@ class Replica:
             self._note_changes(entry.content.origin, positions, values)
         factor = 1.0 if own_weight is None else 1 - 1 / own_weight
         if entry.content.number <= self.history.origins[entry.content.origin].apart_until:
-            self.screen.note_unsent(piece, self.difference(piece)[0])
+            self.screen.note_unsent(piece, self.unsent_changes(piece)[0])
             self.version += 1
         elif not self.screen.holds:
             if piece in self.aside:

@@ -35,7 +35,7 @@ ROUNDING = 1e-6
 """a change below this share of the parameters' norm may come from rounding"""
 
 
-class Decision(Enum):
+class OutlierDecision(Enum):
     """What a worker does with its own changes after checking whether they are outliers."""
 
     SEND = auto()
@@ -48,7 +48,7 @@ class Decision(Enum):
 
 
 @dataclass
-class Unsent:
+class UnsentChanges:
     """A sample and the norm of a model piece's unsent changes, after `step` local steps."""
 
     step: int
@@ -56,7 +56,7 @@ class Unsent:
     norm: float = 0.0
 
 
-class Screen:
+class OutlierScreen:
     """Detects whether the updates of worker `me` are far larger than its peers'.
 
     `pieces` is the number of pieces in the model. For `allows_for_delays`, see `Limits`.
@@ -72,14 +72,14 @@ class Screen:
         self.usual = 0.0  # the largest size of a change that was sent
         self.recent = 0.0  # the same, but it halves every `HALF_LIFE` steps
         self._recent_step = 0  # at which it was that large
-        self._unsent = [Unsent(0) for _ in range(pieces)]
+        self._unsent = [UnsentChanges(0) for _ in range(pieces)]
         self._held_at: int | None = None
         self._full_size = 0.0  # of the change that was measured last
 
     def start_again(self, step: int) -> None:
         """Note that the worker's parameters equal the common model at this step."""
         self.holds = False
-        self._unsent = [Unsent(step) for _ in self._unsent]
+        self._unsent = [UnsentChanges(step) for _ in self._unsent]
 
     def measure(
         self, piece: int, difference: Array, norm: float, step: int, written: bool, planned: int
@@ -120,7 +120,7 @@ class Screen:
         unsent.sample = _subsample_values(difference).copy()
         unsent.norm = _norm(difference)
 
-    def decide(self, step: int, statuses: Sequence[Status]) -> Decision:
+    def decide(self, step: int, statuses: Sequence[Status]) -> OutlierDecision:
         """Decide whether to send the latest change, by comparing its size with the peers'."""
         self.recent *= 0.5 ** (max(0, step - self._recent_step) / HALF_LIFE)
         self._recent_step = step
@@ -137,9 +137,9 @@ class Screen:
                 self._held_at = step
             self.report = replace(own, held_at=self._held_at)
             if self.holds:
-                return Decision.HOLD
+                return OutlierDecision.HOLD
             self.dropped = True
-            return Decision.DROP
+            return OutlierDecision.DROP
 
         self.report = replace(own, held_at=None)
         if own.change:
@@ -147,10 +147,10 @@ class Screen:
             self.dropped = False
         writers = sum(map(has_replaced_values, [own, *others]))
         if has_replaced_values(own) and 2 * writers > len(others) + 1:
-            return Decision.REPLACE
+            return OutlierDecision.REPLACE
         self.usual = max(self.usual, self._full_size)
         self.recent = max(self.recent, self._full_size)
-        return Decision.SEND
+        return OutlierDecision.SEND
 
 
 def _report_at(step: int, status: Status) -> Report:

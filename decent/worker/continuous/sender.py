@@ -19,16 +19,16 @@ import numpy as np
 
 from decent.worker.continuous import drift, sparse
 from decent.worker.continuous.blocks import ENOUGH_SHARE, LEAST_COLLECTORS
-from decent.worker.continuous.budget import MOST_BITS, SENT_VALUE_S, Budget, shortest_round_s
+from decent.worker.continuous.budget import MOST_BITS, SENT_VALUE_S, SendBudget, shortest_round_s
 from decent.worker.continuous.common import LARGEST, UNIT
 from decent.worker.continuous.outbox import Outbox
 from decent.worker.continuous.replica import Replica
-from decent.worker.continuous.screen import ROUNDING, Decision
-from decent.worker.continuous.shares import Member, Share, share_of
-from decent.worker.continuous.step_size import warmth
+from decent.worker.continuous.screen import ROUNDING, OutlierDecision
+from decent.worker.continuous.shares import UpdateWeight, WeightedWorker, update_weight_of
+from decent.worker.continuous.step_size import warmup_progress
 from decent.worker.deferred import Action
 from decent.worker.means.screening import BEHIND
-from decent.worker.progress import Progress
+from decent.worker.progress import ProgressTracker
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 
@@ -54,7 +54,7 @@ def end_s(training_s: float) -> float:
 
 
 @dataclass
-class Round:
+class SendRound:
     """One pass that sends an update for each model piece, begun after `steps` local steps."""
 
     steps: int
@@ -69,7 +69,7 @@ class Round:
 
 
 @dataclass
-class Flush:
+class FlushRequest:
     """A request to send all changes up to `step`, with a deadline and a limit on rounds."""
 
     step: int
@@ -80,7 +80,7 @@ class Flush:
 class Sender:
     """Selects, encodes and paces the sparse updates that one worker sends."""
 
-    def __init__(self, replica: Replica, progress: Progress) -> None:
+    def __init__(self, replica: Replica, progress: ProgressTracker) -> None:
         self.weight = 1.0
         self.round_s = 0.0
         """the planned duration of the latest round"""
@@ -95,15 +95,17 @@ class Sender:
         self.passes_sums_on = True
         """whether what was proposed to this worker may still change the common model"""
         self._sends_sum = False  # in the latest turn
-        self._flush: Flush | None = None
+        self._flush: FlushRequest | None = None
         self._replica = replica
         self._context = replica.context
         self._progress = progress
         self._has_straggled = False  # so its difference has the changes of many steps
         self._has_script_written = False  # to the parameters, apart from optimizer steps
-        self._round: Round | None = None
+        self._round: SendRound | None = None
         self._outbox = Outbox(replica)
-        self._budget = Budget(replica, self._outbox.limit, lambda: self.ending or self._is_flushing)
+        self._budget = SendBudget(
+            replica, self._outbox.limit, lambda: self.ending or self._is_flushing
+        )
         self._began_s: float | None = None  # when the first round began
         self._end_s: float | None = None  # when the last round has to begin
         self._planned_steps = 1  # of the latest round
@@ -120,7 +122,7 @@ class Sender:
 
     def weights(self) -> list[float]:
         """Return the weights of this worker and of the peers that are not dead."""
-        statuses = [other.status for other in self._replica.not_dead]
+        statuses = [other.status for other in self._replica.peers_not_dead]
         return [self.weight, *(each.weight for each in statuses if each is not None)]
 
     def end(self, sends_rest: bool) -> None:
@@ -132,7 +134,7 @@ class Sender:
 
     def flush(self, within_s: float) -> None:
         """Start to send all unsent changes, for at most `within_s` or until the next step."""
-        self._flush = Flush(self._progress.step, self._context.now_s + within_s)
+        self._flush = FlushRequest(self._progress.step, self._context.now_s + within_s)
 
     @property
     def _is_flushing(self) -> bool:
@@ -182,7 +184,7 @@ class Sender:
         replica = self._replica
         counts = replica.history.counts
         count = counts[me]
-        for other in replica.not_dead:
+        for other in replica.peers_not_dead:
             status = other.status
             if status is None:
                 if other.peer.state == "alive" or not replica.came_late:  # its weight is needed
@@ -218,16 +220,18 @@ class Sender:
         step = status.steps + (report.training.ahead if report else 0)
         return status.stage != m.Stage.TRAINING and step < (1 - BEHIND) * self._progress.step
 
-    def share(self) -> Share:
+    def update_weight(self) -> UpdateWeight:
         """Return how much this worker's updates count, from all workers' weights and speeds."""
-        members = [Member(self.weight, self._progress.report())]
-        for other in self._replica.not_dead:
+        members = [WeightedWorker(self.weight, self._progress.report())]
+        for other in self._replica.peers_not_dead:
             status = other.status
             if status is not None and status.weight and not self._has_ended_early(status):
-                members.append(Member(status.weight, self._progress.reports.get(status.src)))
+                members.append(
+                    WeightedWorker(status.weight, self._progress.reports.get(status.src))
+                )
         if not self._context.limits.weighs_by_speed:
-            members = [Member(each.weight, None) for each in members]
-        return share_of(members)
+            members = [WeightedWorker(each.weight, None) for each in members]
+        return update_weight_of(members)
 
     # one piece: look at it, encode it, send it
 
@@ -243,15 +247,15 @@ class Sender:
             self._outbox.free_s = self._context.now_s + ARRIVAL_S
             round.began_s += ARRIVAL_S
             return
-        measured = self.measure(round.piece)
+        measured = self.measure_unsent_changes(round.piece)
         if measured is None:
             return
         difference, norm = measured
         round.norm += norm**2
-        if self.judge():
+        if self.passes_outlier_check():
             self._difference = difference, replica.version
 
-    def measure(self, piece: int) -> tuple[Array, float] | None:
+    def measure_unsent_changes(self, piece: int) -> tuple[Array, float] | None:
         """Record the size of a model piece's unsent changes, for outlier detection.
 
         Return the changes and the common model's norm there. If training has diverged, stop this
@@ -260,7 +264,7 @@ class Sender:
         replica = self._replica
         if self.ending:
             replica.set_aside(piece, None)
-        difference, norm = replica.difference(piece)
+        difference, norm = replica.unsent_changes(piece)
         if not max(difference.max(), -difference.min()) < LARGEST * 2**16:
             self._context.fail_diverged()
             return None
@@ -271,24 +275,24 @@ class Sender:
         replica.screen.measure(piece, difference, norm, step, written, self._planned_steps)
         return difference, norm
 
-    def judge(self) -> bool:
+    def passes_outlier_check(self) -> bool:
         """Check whether the latest change is an outlier, and return whether it may be sent."""
         replica = self._replica
         context = self._context
         steps = context.clock.steps
-        statuses = [other.status for other in replica.not_dead if other.status is not None]
+        statuses = [other.status for other in replica.peers_not_dead if other.status is not None]
         decision = replica.screen.decide(steps, [each for each in statuses if each.root])
         for worker in replica.screen.suspect:
             context.count_far_change(worker, left_out=False)
-        if decision is Decision.DROP:
+        if decision is OutlierDecision.DROP:
             context.count_far_change(context.me, left_out=True)
             replica.take_common()
-        elif decision is Decision.REPLACE:
+        elif decision is OutlierDecision.REPLACE:
             replica.begin_history(replica.history.generation + 1)
-        if decision is not Decision.SEND:
+        if decision is not OutlierDecision.SEND:
             self._round = None
             self.next_step = steps + 1
-        return decision is Decision.SEND
+        return decision is OutlierDecision.SEND
 
     def _encode_update(self, difference: Array, version: int) -> None:
         """Sparsify a piece's changes and send them. Encoding is slow, so it holds no lock."""
@@ -301,20 +305,20 @@ class Sender:
             return
         is_straggler = self._is_straggler()
         self._has_straggled |= is_straggler
-        part = self.share()
+        part = self.update_weight()
         weight = part.share
         report = self._replica.screen.report
         self._has_script_written |= report.written
         if not report.written:  # what a script has written is no step
             weight = part.share if self._has_straggled else part.factor
-            weight *= self._replica.step_size.gain * self._replica.drift.gain
+            weight *= self._replica.step_size.gain * self._replica.drift.update_scale
         aside = None
         cut: Array | float = 0.0
         is_usual = weight and not (report.written or is_straggler or self.ending)
         if self._replica.drift.is_corrected and is_usual:
             before = self._replica.aside.get(round.piece)
             lag = self._context.handover.lag
-            aside, cut = drift.next_aside(before, difference, report.step, lag)
+            aside, cut = drift.next_error_feedback(before, difference, report.step, lag)
         send_selected = None
         if weight and not is_straggler:
             select = self._select_proposals if round.collectors else self._select_update
@@ -337,7 +341,7 @@ class Sender:
         self._waits = True
         self._context.deferred.run("update", send, self._context.now_s)
 
-    def _select_update(self, round: Round, difference: Array, weight: float) -> Action | None:
+    def _select_update(self, round: SendRound, difference: Array, weight: float) -> Action | None:
         """Take the largest values out of `difference`; return a callback that broadcasts them."""
         rate = self._budget.bytes_per_second(round.seconds)
         round.share = self._broadcast_fraction(rate, round.seconds, difference.size)
@@ -355,7 +359,7 @@ class Sender:
     # collectors (see `blocks`)
 
     @property
-    def collects(self) -> bool:
+    def can_aggregate(self) -> bool:
         """True if this worker is available to aggregate its peers' updates for some blocks."""
         replica = self._replica
         if not replica.is_large or self._context.limits.merges_whole:
@@ -365,7 +369,7 @@ class Sender:
 
     def _choose_collectors(self, round_s: float) -> list[int]:
         """Return the workers that aggregate the next round's updates; [] to broadcast directly."""
-        if not self.collects:
+        if not self.can_aggregate:
             return []
         peers = [each.src for each in self._replica.statuses(same_root=True) if each.collects]
         rate = self._budget.bytes_per_second(round_s)
@@ -374,7 +378,9 @@ class Sender:
             return []
         return sorted([self._context.me, *peers])
 
-    def _select_proposals(self, round: Round, difference: Array, weight: float) -> Action | None:
+    def _select_proposals(
+        self, round: SendRound, difference: Array, weight: float
+    ) -> Action | None:
         """Take the largest values out of `difference`; return a callback that sends each block's
         values to the worker that aggregates it."""
         blocks = self._replica.blocks
@@ -390,7 +396,7 @@ class Sender:
                 proposals[block] = encoded
         if not proposals:
             return None
-        return partial(self._outbox.propose, proposals, round.collectors, weight, rate)
+        return partial(self._outbox.send_to_collectors, proposals, round.collectors, weight, rate)
 
     @property
     def _sum_due_s(self) -> float:
@@ -409,7 +415,7 @@ class Sender:
         rounds_s = [self.round_s, *(each.round_s for each in replica.statuses())]
         round_s = max(median(rounds_s), shortest_round_s(replica.slots.values, replica.workers))
         rate = self._budget.bytes_per_second(round_s)
-        share = self._budget.share_of_blocks(rate, round_s, replica.sums.values)
+        share = self._budget.share_of_blocks(rate, round_s, replica.sums.parameter_count)
         np.clip(total.values, -LARGEST, LARGEST, out=total.values)
         encoded = sparse.encode_within(total.values, share, UNIT, self._outbox.limit)
         due_s = max(total.due_s + round_s, self._context.now_s + round_s / 2)
@@ -421,13 +427,18 @@ class Sender:
 
     def _staleness(self) -> float:
         """Estimate the staleness of an update, in steps of the fastest worker."""
-        way_s = max((other.round_trip_s / 2 for other in self._replica.alive), default=math.inf)
-        reports = [self._progress.report(), *(each for _, each in self._progress.living())]
+        way_s = max(
+            (other.round_trip_s / 2 for other in self._replica.live_peers), default=math.inf
+        )
+        reports = [
+            self._progress.report(),
+            *(each for _, each in self._progress.live_peer_reports()),
+        ]
         steps_s = [each.step_s for each in reports if each.step_s] or [self.round_s]
         steps = max(self._planned_steps, self._context.handover.lag)
         return (steps * max(steps_s) + way_s) / min(steps_s)
 
-    def _watch_drift(self, round: Round) -> None:
+    def _watch_drift(self, round: SendRound) -> None:
         """Decide after a round whether the next one corrects drift."""
         replica = self._replica
         is_sgd = 0 < replica.step_size.power < 1
@@ -441,7 +452,7 @@ class Sender:
 
     # rounds
 
-    def _begin_round(self) -> Round:
+    def _begin_round(self) -> SendRound:
         context = self._context
         replica = self._replica
         if self._began_s is None:
@@ -468,16 +479,16 @@ class Sender:
         if self._is_flushing and not self.ending:  # no longer than the processor needs for it
             seconds = min(seconds, max(least_s, SENT_VALUE_S * replica.slots.values))
         collectors = self._choose_collectors(seconds)
-        return Round(context.clock.steps, seconds, context.now_s, length, collectors)
+        return SendRound(context.clock.steps, seconds, context.now_s, length, collectors)
 
-    def _count_flush_round(self, flush: Flush, round: Round, is_all_sent: bool) -> None:
-        flush.rounds -= round.share / sparse.share_for(MOST_BITS)
+    def _count_flush_round(self, flush: FlushRequest, round: SendRound, is_all_sent: bool) -> None:
+        flush.rounds -= round.share / sparse.density_for_bits(MOST_BITS)
         is_late = max(self._context.now_s, self._outbox.free_s) >= flush.end_s
         if is_all_sent or is_late or flush.rounds <= 0:
             self.flushed = flush.step
             self._flush = None
 
-    def _end_round(self, round: Round) -> None:
+    def _end_round(self, round: SendRound) -> None:
         context = self._context
         stats = context.stats
         self._round = None
@@ -502,16 +513,16 @@ class Sender:
             self._traced_step = round.steps
             context.trace("mean", number=stats.means - 1, among=sorted([context.me, *among]))
 
-    def _update_step_size(self, round: Round, workers: int) -> None:
+    def _update_step_size(self, round: SendRound, workers: int) -> None:
         """Rescale the learning rate and the updates after a round with `workers` participants."""
         step_size = self._replica.step_size
         corrects_drift = self._replica.drift.is_corrected
         training = self._progress.training
-        part = self.share()
+        part = self.update_weight()
         machines = min(workers, part.machines)
         if corrects_drift or training.part is not None:  # an unchanged script keeps its step size
             machines = 1.0
-        warm = warmth(self._progress.step, training.planned)
+        warm = warmup_progress(self._progress.step, training.planned)
         step_size.on_round(round.share, round.length, machines, warm, bool(round.collectors))
         stats = self._context.stats
         stats.speed = part.speed if self._progress.is_speed_known else 1.0

@@ -30,14 +30,14 @@ MOST_FACTOR = 2.0
 """the maximum factor by which a slow worker's update is scaled"""
 
 
-class Member(NamedTuple):
+class WeightedWorker(NamedTuple):
     """A worker, with its report on its progress if there is one."""
 
     weight: float
     progress: m.Progress | None
 
 
-class Share(NamedTuple):
+class UpdateWeight(NamedTuple):
     """How much one worker's updates count in the common model."""
 
     share: float
@@ -49,7 +49,7 @@ class Share(NamedTuple):
     """the effective number of workers: how many of the fastest would give equally little noise"""
 
 
-def share_of(members: Sequence[Member]) -> Share:
+def update_weight_of(members: Sequence[WeightedWorker]) -> UpdateWeight:
     """Return how much the updates of `members[0]` count, given all weights and speeds."""
     reports = [each.progress or m.Progress(m.Training()) for each in members]
     parts = [each.training.part for each in reports]
@@ -57,7 +57,7 @@ def share_of(members: Sequence[Member]) -> Share:
     if parts[0] is not None and not parts[0].is_whole and len(fingerprints) < 2:
         total = sum(each.share for each in parts if each is not None)
         share = parts[0].share / max(1.0, total)  # while parts change, reports may add up to more
-        return Share(share, share, 1.0, 1.0)
+        return UpdateWeight(share, share, 1.0, 1.0)
 
     shortest_s = min((each.step_s for each in reports if each.step_s), default=0.0)
     paces = [_relative_speed(shortest_s, each.step_s) for each in reports]
@@ -74,14 +74,14 @@ def share_of(members: Sequence[Member]) -> Share:
     ]
     total = sum(counted)
     if not total:
-        return Share(0.0, 0.0, rates[0], 1.0)
+        return UpdateWeight(0.0, 0.0, rates[0], 1.0)
     shares = [each / total for each in counted]
     factor = shares[0]
     if min(paces) < 1:
         pace = sum(share * own for share, own in zip(shares, paces, strict=True))
         factor = min(MOST_FACTOR, shares[0] * pace / paces[0])
     noise = sum(share**2 / rate for share, rate in zip(shares, rates, strict=True))
-    return Share(shares[0], factor, rates[0], max(1.0, 1 / noise))
+    return UpdateWeight(shares[0], factor, rates[0], max(1.0, 1 / noise))
 
 
 def _relative_speed(shortest_s: float, step_s: float) -> float:

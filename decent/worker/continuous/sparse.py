@@ -28,27 +28,27 @@ BITS = SHARES * (np.log2(1 / SHARES) + 2.9 + 1.2 * SHARES)
 """the bits per element needed to send each fraction in `SHARES` of a Gaussian vector"""
 
 
-class Sparse(NamedTuple):
+class SparseVector(NamedTuple):
     """A vector that has the `integers` at ascending `positions`, and zeros elsewhere."""
 
     positions: Array
     integers: Array
 
 
-class Encoded(NamedTuple):
+class EncodedVector(NamedTuple):
     """A sparse `vector` and its wire form: the magnitude levels `layers`, and the `payload`."""
 
-    vector: Sparse
+    vector: SparseVector
     layers: tuple[Layer, ...]
     payload: Array
 
 
-def share_for(bits: float) -> float:
+def density_for_bits(bits: float) -> float:
     """Return the fraction of a vector's values that fits into a budget of `bits` per element."""
     return float(np.interp(bits, BITS, SHARES))
 
 
-def encode(values: Array, share: float, unit: float) -> Encoded | None:
+def encode(values: Array, share: float, unit: float) -> EncodedVector | None:
     """Encode about the largest fraction `share` of the finite `values`, in multiples of `unit`.
     Return None if all are smaller than `unit`."""
     magnitudes = np.abs(values)
@@ -84,12 +84,12 @@ def encode(values: Array, share: float, unit: float) -> Encoded | None:
         magnitudes = magnitudes[chosen]
     negative = selected < 0
     payload = np.packbits(np.concatenate([*bits, negative.view(np.uint8)]))
-    return Encoded(
+    return EncodedVector(
         _assemble_vector(members, layers, negative.view(np.uint8)), tuple(layers), payload
     )
 
 
-def encode_within(values: Array, share: float, unit: float, limit: int) -> Encoded | None:
+def encode_within(values: Array, share: float, unit: float, limit: int) -> EncodedVector | None:
     """Encode the largest `values`, halving `share` until the payload fits into `limit` bytes."""
     encoded = encode(values, share, unit)
     while encoded is not None and encoded.payload.nbytes > limit:
@@ -98,7 +98,7 @@ def encode_within(values: Array, share: float, unit: float, limit: int) -> Encod
     return encoded
 
 
-def decode(layers: Sequence[Layer], payload: Array, size: int) -> Sparse:
+def decode(layers: Sequence[Layer], payload: Array, size: int) -> SparseVector:
     """Decode a sparse vector of length `size`. Raises ProtocolError if it is malformed.
 
     The memory that this takes is bounded by a multiple of the payload's size.
@@ -126,7 +126,9 @@ def _magnitude_threshold(magnitudes: Array, share: float) -> float:
     return float(np.partition(sample, rank)[rank])
 
 
-def _assemble_vector(members: Sequence[Array], layers: Sequence[Layer], negative: Array) -> Sparse:
+def _assemble_vector(
+    members: Sequence[Array], layers: Sequence[Layer], negative: Array
+) -> SparseVector:
     """Build a sparse vector from its signs and its nested magnitude levels, `layers`.
 
     `members` has each level's indices into the level before.
@@ -137,7 +139,7 @@ def _assemble_vector(members: Sequence[Array], layers: Sequence[Layer], negative
         within = chosen if within is None else within[chosen]
         integers[within] = layer.magnitude
     integers *= 1 - 2 * negative.view(np.int8)
-    return Sparse(members[0], integers)
+    return SparseVector(members[0], integers)
 
 
 def _rice_parameter(count: int, size: int) -> int:

@@ -49,7 +49,7 @@ WARM_STEPS = 300
 """the length of the warm-up of f if the number of steps is not known"""
 
 
-def largest_factor(workers: int, power: float) -> float:
+def largest_lr_factor(workers: int, power: float) -> float:
     """Return the maximum learning-rate factor for `workers`. For `power`, see `StepSize`."""
     (exponent, _), _ = NORMALISED if power == 1 else WITH_MOMENTUM
     collected = min(MOST_COLLECTED_RATIO, workers) ** COLLECTED[0]
@@ -57,7 +57,7 @@ def largest_factor(workers: int, power: float) -> float:
     return float(max(direct, collected) if workers >= LEAST_COLLECTORS else direct)
 
 
-def warmth(step: int, planned: int) -> float:
+def warmup_progress(step: int, planned: int) -> float:
     """Return the warm-up progress of the learning-rate factor, from 0 to 1.
 
     Early in a training, the best learning rate of one machine is already near the highest that is
@@ -83,7 +83,7 @@ class RecentUpdates:
         """Return the norm of each worker's sum, and that of all together."""
         return np.linalg.norm(self._sums, axis=1), float(np.linalg.norm(self._sums.sum(0)))
 
-    def fade(self, factor: float) -> None:
+    def decay(self, factor: float) -> None:
         """Decay the accumulated updates by `factor`."""
         self._sums *= factor
 
@@ -118,7 +118,7 @@ class StepSize:
         """Recompute `lr_factor` and `gain` after a round that sent a fraction `share` of values.
 
         The round covered `steps` local steps. `machines` is the effective number of workers, and
-        `warm` the result of `warmth`. A round that `is_collected` went through collectors.
+        `warm` the result of `warmup_progress`. A round that `is_collected` went through collectors.
         """
         if not self.power:
             return
@@ -128,7 +128,7 @@ class StepSize:
             ratio = (float(each.sum()) / total) ** 2
             self.ratio += SMOOTHING * (min(ratio, most) - self.ratio)
         self.ratio = min(self.ratio, machines, most)
-        self._recent.fade(MEMORY)
+        self._recent.decay(MEMORY)
 
         interval = min(RARE, max(PROMPT, steps / share))
         rarity = math.log(interval / PROMPT) / math.log(RARE / PROMPT)

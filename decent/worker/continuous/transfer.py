@@ -11,7 +11,7 @@ import numpy as np
 
 from decent.worker.context import Context
 from decent.worker.continuous.common import CommonModel
-from decent.worker.continuous.history import History
+from decent.worker.continuous.history import UpdateHistory
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -20,7 +20,7 @@ Run = tuple[int, slice]
 """a piece, and the part of it that fits into one message"""
 
 
-def runs_of(common: CommonModel, payload_bytes: int) -> list[Run]:
+def message_sized_slices(common: CommonModel, payload_bytes: int) -> list[Run]:
     """Split the common model into slices that each fit into one message."""
     step = payload_bytes // np.dtype(np.int64).itemsize
     return [
@@ -30,17 +30,17 @@ def runs_of(common: CommonModel, payload_bytes: int) -> list[Run]:
     ]
 
 
-class Snapshot:
+class ModelSnapshot:
     """The common model at one moment, for peers that read it."""
 
-    def __init__(self, common: CommonModel, history: History, runs: list[Run]) -> None:
-        self.mark = history.mark
+    def __init__(self, common: CommonModel, history: UpdateHistory, runs: list[Run]) -> None:
+        self.mark = history.model_version
         self._pieces = common.snapshot()
         self._runs = runs
 
-    def is_continued_by(self, history: History) -> bool:
+    def is_continued_by(self, history: UpdateHistory) -> bool:
         """Return whether `history` still has all updates since this snapshot."""
-        pairs = zip(history.forgotten, self.mark.counts, strict=True)
+        pairs = zip(history.evicted_counts, self.mark.counts, strict=True)
         return history.root == self.mark.root and all(lost <= had for lost, had in pairs)
 
     def answer(self, context: Context, read: m.Read) -> None:
@@ -52,7 +52,7 @@ class Snapshot:
             context.send(read.src, m.Values, payload, **fields)
 
 
-class Reading:
+class ModelDownload:
     """A download of the common model from the peer `source`."""
 
     def __init__(self, context: Context, source: Peer, runs: list[Run]) -> None:
@@ -68,7 +68,7 @@ class Reading:
 
     def poll(self) -> None:
         """Request the next slices of the model, and retry those that have timed out."""
-        for chunk in self._stream.due():
+        for chunk in self._stream.chunks_to_send():
             self._context.send(
                 self.source.id,
                 m.Read,

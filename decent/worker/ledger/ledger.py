@@ -33,7 +33,7 @@ from decent.worker.context import Context
 from decent.worker.instrument import Instrument
 from decent.worker.ledger import entries
 from decent.worker.ledger.entries import Number, Sums
-from decent.worker.ledger.probes import PROBES, Probes, StepMeter, kept_chunks
+from decent.worker.ledger.probes import PROBES, RandomProjections, StepMeter, audited_chunks
 from decent.worker.slots import Array, Slots
 from decent.worker.stored_fields import Checkpointed
 from decent.worker.wire.messages import Content
@@ -45,7 +45,7 @@ UPDATES = 50
 MIXED_BEFORE = "mixed before its ledger began"
 
 
-class Mixed(NamedTuple):
+class MixedChunk(NamedTuple):
     """The audit's record of how one pairwise exchange changed a chunk of parameters."""
 
     moved: Sums  # ⟨p, m_peer − m_own⟩ [PROBES]; zeros if the chunk is not measured
@@ -53,11 +53,11 @@ class Mixed(NamedTuple):
     mix: Sums  # b
 
 
-NOTHING = Mixed(np.zeros(PROBES), 0.0, np.zeros(0))
+NOTHING = MixedChunk(np.zeros(PROBES), 0.0, np.zeros(0))
 
 
 @dataclass
-class Account(Checkpointed):
+class ChunkTotals(Checkpointed):
     """The audit's running totals for K chunks since the last check, as random projections."""
 
     expected: Sums  # [K, S, PROBES], in the relative basis
@@ -67,7 +67,7 @@ class Account(Checkpointed):
     events: Sums  # [K]: number of drifts and exchanges
 
 
-class Accounts(Checkpointed):
+class ChunkAccounts(Checkpointed):
     """Compares the expected with the actual random projections of the audited chunks, `kept`.
 
     `stepped` has the totals of a `StepMeter`, which may be in another process. It is read and
@@ -76,13 +76,17 @@ class Accounts(Checkpointed):
 
     stored_fields = "conserved", "_now", "_stepped"
 
-    def __init__(self, slots: Slots, probes: Probes, kept: Sequence[int], stepped: Array) -> None:
+    def __init__(
+        self, slots: Slots, probes: RandomProjections, kept: Sequence[int], stepped: Array
+    ) -> None:
         self._slots = slots
         self._probes = probes
         self._stepped = stepped
         self.kept = {chunk: row for row, chunk in enumerate(kept)}
         self.conserved = _time_invariant_projection(slots.system)
-        self.latest: dict[int, Mixed] = {}  # chunk → its last exchange, until that has an entry
+        self.latest: dict[
+            int, MixedChunk
+        ] = {}  # chunk → its last exchange, until that has an entry
         self._known_system = slots.system
         self.reopen()
 
@@ -92,12 +96,12 @@ class Accounts(Checkpointed):
         sizes = []
         for chunk in self.kept:
             between()
-            rows = self._slots.array[:, self._slots.span(chunk)]
+            rows = self._slots.array[:, self._slots.slice_of(chunk)]
             held.append([self._probes(chunk, row) for row in rows])
             norms = [float(np.linalg.norm(row)) for row in rows]
             sizes.append(np.max(np.abs(self._slots.systems[chunk].inverse) @ norms))
         sums: Sums = np.array(held)
-        self._now = Account(
+        self._now = ChunkTotals(
             expected=sums,
             sizes=np.array(sizes),
             steps=np.zeros_like(sums),
@@ -154,7 +158,7 @@ class Accounts(Checkpointed):
             )
             row = self.kept[chunk]  # a far larger change than the state is rounded more coarsely
             self._now.sizes[row] = max(self._now.sizes[row], size / 2)
-        self.latest[chunk] = Mixed(moved, size, mix)
+        self.latest[chunk] = MixedChunk(moved, size, mix)
 
     def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
         """Record a direct write to one state vector as a local step in the audit."""
@@ -213,7 +217,7 @@ class Ledger(Instrument):
         resumed: bool = False,
         written: int = 0,
     ) -> None:
-        self.probes = Probes(seed)
+        self.probes = RandomProjections(seed)
         self.every = every
         self.due_step = every
         self._record = record
@@ -228,14 +232,14 @@ class Ledger(Instrument):
         """Start to record the changes of the worker's state, `slots`."""
         kept = self._kept
         if kept is None:
-            kept = kept_chunks(True, 0, slots.values, slots.chunk)
+            kept = audited_chunks(True, 0, slots.values, slots.chunk)
         assert kept is not None
         stepped = self._stepped
         if stepped is None:
             stepped = np.zeros((len(kept), PROBES))
         self._context = context
         self._slots = slots
-        self._accounts = Accounts(slots, self.probes, kept, stepped)
+        self._accounts = ChunkAccounts(slots, self.probes, kept, stepped)
         self._step_meter = StepMeter(slots.array[0], slots.chunk, kept, self.probes, stepped)
         context.instrument = self
         slots.instrument = self
@@ -307,7 +311,7 @@ class Ledger(Instrument):
         entry.last = content.number
         entry.check = check
         entry.size += np.linalg.norm(values)
-        for chunk, part in self._slots.split(positions):
+        for chunk, part in self._slots.group_by_chunk(positions):
             if chunk in self._accounts.kept:
                 entry.added += self.probes(
                     chunk, self._dense_chunk(chunk, positions[part], values[part])
@@ -318,7 +322,7 @@ class Ledger(Instrument):
     def _dense_chunk(self, chunk: int, positions: Array, values: Array) -> Array:
         """Return a chunk that has `values` at these `positions` of the vector, and else zeros."""
         dense = np.zeros(self._slots.size(chunk), values.dtype)
-        dense[positions - self._slots.span(chunk).start] = values
+        dense[positions - self._slots.slice_of(chunk).start] = values
         return dense
 
     def on_exchange(
@@ -371,7 +375,7 @@ class Ledger(Instrument):
         for chunk in chunks:
             moved, _, mix = self._accounts.latest.pop(chunk, NOTHING)
             total = total + moved
-            squares += np.linalg.norm(self._slots.array[0, self._slots.span(chunk)]) ** 2
+            squares += np.linalg.norm(self._slots.array[0, self._slots.slice_of(chunk)]) ** 2
         size = Number(squares**0.5)
         self._write(
             entries.Mean(self._rounded_time_s, number, weight, list(among), mix, size, moved=total)
@@ -445,7 +449,7 @@ class Ledger(Instrument):
         total = np.zeros(PROBES)
         for chunk in range(self._slots.chunks):
             self._context.keep_alive()
-            total += self.probes(chunk, vector[self._slots.span(chunk)])
+            total += self.probes(chunk, vector[self._slots.slice_of(chunk)])
         return total
 
     # checkpoints

@@ -32,7 +32,7 @@ SHARE = 16
 Mode = Literal["auto"] | bool
 
 
-def kept_chunks(mode: Mode, seed: int, values: int, chunk: int) -> tuple[int, ...] | None:
+def audited_chunks(mode: Mode, seed: int, values: int, chunk: int) -> tuple[int, ...] | None:
     """Return the indices of the parameter chunks to audit. All workers choose the same ones.
 
     These are all chunks (True), about a sixteenth of them, drawn at random ("auto"), or None if
@@ -47,7 +47,7 @@ def kept_chunks(mode: Mode, seed: int, values: int, chunk: int) -> tuple[int, ..
     return tuple(sorted(drawn.tolist()))
 
 
-class Probes:
+class RandomProjections:
     """Projects chunks onto random sign vectors, which all workers derive from the same `seed`.
 
     For a chunk of up to `dense` values, each sign is drawn separately.
@@ -60,9 +60,9 @@ class Probes:
 
     def __call__(self, chunk: int, values: Array) -> Sums:
         """Return the random projections [PROBES] of the values of `chunk`."""
-        return self.on(chunk, values)()
+        return self.projector_for(chunk, values)()
 
-    def on(self, chunk: int, values: Array) -> Callable[[], Sums]:
+    def projector_for(self, chunk: int, values: Array) -> Callable[[], Sums]:
         """Return a function that cheaply recomputes the projections of `values` as they change."""
         if values.size <= self._dense:
             signs = stream(self.seed, "probe", chunk).choice((-1.0, 1.0), (PROBES, values.size))
@@ -94,9 +94,16 @@ class StepMeter:
     """
 
     def __init__(
-        self, vector: Array, chunk: int, kept: Sequence[int], probes: Probes, totals: Array
+        self,
+        vector: Array,
+        chunk: int,
+        kept: Sequence[int],
+        probes: RandomProjections,
+        totals: Array,
     ) -> None:
-        self._products = [probes.on(each, vector[each * chunk :][:chunk]) for each in kept]
+        self._products = [
+            probes.projector_for(each, vector[each * chunk :][:chunk]) for each in kept
+        ]
         self._starts = [each * chunk for each in kept]
         self._chunk = chunk
         self._size = len(vector)
@@ -106,7 +113,7 @@ class StepMeter:
         # interrupted, and this one continues it.
         self._before: dict[int, Sums] = {}
 
-    def within(self, span: slice) -> StepMeter:
+    def restrict_to(self, span: slice) -> StepMeter:
         """Limit the next measurement to the parameters in `span`, and return this meter."""
         self._span = span
         return self

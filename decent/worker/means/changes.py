@@ -33,7 +33,7 @@ LARGEST = 1e300
 """the largest size that a report can have"""
 
 
-class Change(NamedTuple):
+class ParameterChange(NamedTuple):
     """How far some parameters have moved since the last model average.
 
     `norm` is the norm of that average.
@@ -64,7 +64,7 @@ class PartState:
     """whether the values that it holds back have some that its script has written"""
 
 
-class Changes:
+class ModelChangeMonitor:
     """Measures how far a worker's model moves between averaging rounds, to detect outliers.
 
     Each of the model's `parts` is a range of chunks. `clip` is the largest distance from the common
@@ -84,7 +84,7 @@ class Changes:
         self._common = None if slots.system.at_means else slots.array[0].copy()
 
     @property
-    def refused(self) -> bool:
+    def was_rejected(self) -> bool:
         """Whether this worker's change was rejected in the latest average of any model part."""
         return any(part.held_at is not None for part in self._parts)
 
@@ -143,7 +143,7 @@ class Changes:
         part = self._parts[number]
         part.means = means
         if self._common is not None:
-            start = self._slots.span(self._chunks[number][0]).start
+            start = self._slots.slice_of(self._chunks[number][0]).start
             self._common[start : start + len(mean)] = mean
         part.dropped = own.worker in verdict.dropped
         part.written = own.written and own.worker in verdict.held
@@ -176,11 +176,11 @@ class Changes:
         """
         number = next(k for k, chunks in enumerate(self._chunks) if chunk in chunks)
         change = self._measure_change(range(chunk, chunk + 1), self._parts[number])
-        if self.refused or self._is_far_above_usual(change) or math.isinf(change.size):
+        if self.was_rejected or self._is_far_above_usual(change) or math.isinf(change.size):
             return self._last_average_of_chunk(chunk).copy()
-        return self._slots.array[0, self._slots.span(chunk)].copy()
+        return self._slots.array[0, self._slots.slice_of(chunk)].copy()
 
-    def _measure_change(self, chunks: range, part: PartState) -> Change:
+    def _measure_change(self, chunks: range, part: PartState) -> ParameterChange:
         """Measure how far `chunks` have moved since their last average; inf if not finite."""
         squared = 0.0
         squared_norm = 0.0
@@ -188,7 +188,7 @@ class Changes:
             for chunk in chunks:
                 self._context.keep_alive()
                 common = self._last_average_of_chunk(chunk)
-                difference = self._slots.array[0, self._slots.span(chunk)] - common
+                difference = self._slots.array[0, self._slots.slice_of(chunk)] - common
                 squared += float(np.dot(difference, difference))
                 squared_norm += float(np.dot(common, common))
         distance = math.sqrt(squared) if math.isfinite(squared) else math.inf
@@ -196,15 +196,15 @@ class Changes:
         size = distance / math.sqrt(sum(map(self._slots.size, chunks)) * max(1, steps))
         if steps <= 0 and not self._usual and math.isfinite(size):
             size = 0.0  # what rounding has left says nothing about this worker's steps
-        return Change(size, distance, math.sqrt(squared_norm))
+        return ParameterChange(size, distance, math.sqrt(squared_norm))
 
     def _last_average_of_chunk(self, chunk: int) -> Array:
         if self._common is None:
             return self._slots.read(chunk, ANCHOR)
-        values: Array = self._common[self._slots.span(chunk)]
+        values: Array = self._common[self._slots.slice_of(chunk)]
         return values
 
-    def _severity_of_change(self, change: Change, part: PartState) -> Degree:
+    def _severity_of_change(self, change: ParameterChange, part: PartState) -> Degree:
         if change.distance <= SLIGHT * change.norm:
             return Degree.SLIGHT
         if part.dropped:
@@ -213,7 +213,7 @@ class Changes:
             return Degree.ABRUPT
         return Degree.ORDINARY
 
-    def _is_far_above_usual(self, change: Change) -> bool:
+    def _is_far_above_usual(self, change: ParameterChange) -> bool:
         return 0 < FAR * self._usual < change.size
 
     def _times_averaged(self, part: PartState) -> int | None:

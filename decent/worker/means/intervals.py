@@ -35,10 +35,10 @@ import numpy as np
 
 from decent.dynamics.outer import ANCHOR, MOMENTUM
 from decent.worker.codecs import Codec
-from decent.worker.means.changes import Changes
+from decent.worker.means.changes import ModelChangeMonitor
 from decent.worker.means.encoding import Encoding
-from decent.worker.means.reduction import Reduction
-from decent.worker.means.reductions import FIRST_MEAN, Reductions
+from decent.worker.means.reduction import TreeAllReduce
+from decent.worker.means.reductions import FIRST_MEAN, AllReduceRounds
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array, Slots, copy_in_slices
 from decent.worker.wire import messages as m
@@ -60,13 +60,13 @@ MERGE_ERROR = 2**-9
 
 
 @dataclass(eq=False, kw_only=True)
-class Means(Reductions):
+class PeriodicAveraging(AllReduceRounds):
     """One worker's side of the periodic, non-blocking averaging of the model over all workers."""
 
     slots: Slots
     codec: Codec = field(default_factory=Codec)
     weight: float = 1.0
-    changes: Changes | None = None  # set by `begin_reporting`
+    changes: ModelChangeMonitor | None = None  # set by `begin_reporting`
     begun: int = 0  # the number of the next part
     downloading: bool = False  # has no parameters yet, so it takes part in no mean
     over: bool = False  # no further part is begun
@@ -94,7 +94,7 @@ class Means(Reductions):
     def begin_reporting(self) -> None:
         """Start to report the size of this worker's updates, for outlier detection."""
         parts = [self._chunks_of_part(number) for number in range(self.parts)]
-        self.changes = Changes(self.context, self.slots, parts, self.codec.clip)
+        self.changes = ModelChangeMonitor(self.context, self.slots, parts, self.codec.clip)
 
     @property
     def open(self) -> bool:
@@ -134,12 +134,12 @@ class Means(Reductions):
         """Return a copy of the parameters in `chunk`, for a worker that joins."""
         if self.changes is not None:
             return self.changes.trusted_values(chunk)
-        return self.slots.array[0, self.slots.span(chunk)].copy()
+        return self.slots.array[0, self.slots.slice_of(chunk)].copy()
 
     def end(self) -> None:
         self.over = True
 
-    def trees(self) -> Iterable[Reduction]:
+    def trees(self) -> Iterable[TreeAllReduce]:
         return self.values()
 
     def on_silence(self, peer: int) -> None:
@@ -178,7 +178,7 @@ class Means(Reductions):
     def _span_of_part(self, number: int) -> slice:
         """Return the slice of the parameter vector that all-reduce `number` averages."""
         chunks = self._chunks_of_part(number)
-        return slice(self.slots.span(chunks[0]).start, self.slots.span(chunks[-1]).stop)
+        return slice(self.slots.slice_of(chunks[0]).start, self.slots.slice_of(chunks[-1]).stop)
 
     def _first_tree(self, number: int) -> int:
         """Return the index of the spanning tree for a part's first chunk. It rotates over time."""
@@ -220,7 +220,7 @@ class Means(Reductions):
             del self[round]
         self._begin_next_all_reduce()
 
-    def _announce_all_reduce(self, reduction: Reduction) -> None:
+    def _announce_all_reduce(self, reduction: TreeAllReduce) -> None:
         """Tell the other workers that an all-reduce has begun."""
         reduction.send_heartbeats()
 
@@ -228,7 +228,7 @@ class Means(Reductions):
         """Yield each chunk of all-reduce `number`, with its slice of that all-reduce's buffer."""
         start = self._span_of_part(number).start
         for chunk in self._chunks_of_part(number):
-            span = self.slots.span(chunk)
+            span = self.slots.slice_of(chunk)
             yield chunk, slice(span.start - start, span.stop - start)
 
     def _copy_part(self, number: int, time: float) -> Array:
@@ -250,7 +250,7 @@ class Means(Reductions):
         on_one_machine = all(map(self.context.local_peers.sees, self.peers))
         return Encoding(*self.codec.for_means, reference, unchanged=on_one_machine)
 
-    def prepare_merge(self, merge: Reduction) -> None:
+    def prepare_merge(self, merge: TreeAllReduce) -> None:
         """Set the compression and the outlier report of the final `merge`. Call this once, after
         all periodic means have finished."""
         merge.encoding = self._encoding_of_merge()
@@ -279,17 +279,19 @@ class Means(Reductions):
             return self.open
         return 2 * (self._ended - self._began) > time - self._began
 
-    def _check_result(self, reduction: Reduction) -> None:
+    def _check_result(self, reduction: TreeAllReduce) -> None:
         """Apply a finished all-reduce to the parameters, as soon as the optimizer releases them."""
         if reduction.round in self._open and reduction.result is not None:
             action = partial(self._apply_mean, reduction, reduction.vector, reduction.result)
             self.context.deferred.run(("taken up", reduction.round), action, self.context.now_s)
 
-    def _apply_mean(self, reduction: Reduction, ours: Array, mean: Array) -> None:
+    def _apply_mean(self, reduction: TreeAllReduce, ours: Array, mean: Array) -> None:
         if reduction.round not in self._open:
             return
         number = reduction.round - FIRST_MEAN
-        if reduction.void or not self._is_safely_finite(mean):  # all workers have it, and skip it
+        if reduction.has_zero_total_weight or not self._is_safely_finite(
+            mean
+        ):  # all workers have it, and skip it
             self.context.trace("fault", what="mean not usable", number=number // self.parts)
             del self._open[reduction.round]
             self._begin_next_all_reduce()
@@ -335,7 +337,7 @@ class Means(Reductions):
         me = self.context.me
         time = self.context.time
         slots = self.slots
-        kept = slots.array[0, slots.span(chunk)].copy() if me in verdict.held else None
+        kept = slots.array[0, slots.slice_of(chunk)].copy() if me in verdict.held else None
         if not slots.system.at_means:
             moved = slots.add(chunk, time, mean - ours, 2 * slots.system.mix)
         else:
@@ -421,4 +423,4 @@ class Means(Reductions):
                 self._open[reduction.round] = each["steps"]
             if each["result"] is not None:
                 verdict = msgspec.convert(each["verdict"], m.Verdict)
-                reduction.hold(each["result"], each["among"], each["total"], verdict)
+                reduction.restore_result(each["result"], each["among"], each["total"], verdict)

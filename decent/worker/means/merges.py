@@ -1,5 +1,5 @@
 """The final merge, and the means of other vectors that follow it. They wait for the means during
-the run, of which there are two kinds: `means.Means` and `continuous.means.ContinuousMeans`."""
+the run, of which there are two kinds: `PeriodicAveraging` and `ContinuousMeans`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from decent.worker.means.missed_peers import ANSWER, QUESTION, MissedPeers
-from decent.worker.means.reduction import Reduction
-from decent.worker.means.reductions import Reductions
+from decent.worker.means.reduction import TreeAllReduce
+from decent.worker.means.reductions import AllReduceRounds
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -34,7 +34,7 @@ class RunningMeans(Protocol):
     def send_heartbeats(self) -> None:
         """Send heartbeats, if this way of averaging needs its own."""
 
-    def trees(self) -> Iterable[Reduction]:
+    def trees(self) -> Iterable[TreeAllReduce]:
         """Return the tree all-reduces that this way of averaging currently keeps."""
 
     def on_silence(self, peer: int) -> None:
@@ -46,7 +46,7 @@ class RunningMeans(Protocol):
     def end(self) -> None:
         """Note that training is over."""
 
-    def prepare_merge(self, merge: Reduction) -> None:
+    def prepare_merge(self, merge: TreeAllReduce) -> None:
         """Set the compression and the outlier report of the final `merge`. This is called once,
         after all other averaging has finished."""
 
@@ -58,7 +58,7 @@ class RunningMeans(Protocol):
 
 
 @dataclass(eq=False, kw_only=True)
-class Merges(Reductions):
+class FinalAllReduces(AllReduceRounds):
     """The all-reduces after training. Round 0 is the final merge of the models."""
 
     means: RunningMeans
@@ -66,7 +66,7 @@ class Merges(Reductions):
     def __post_init__(self) -> None:
         self._missed = MissedPeers(self.context, self.topology, self.peers)
 
-    def join(self, round: int, vector: Array, weight: float) -> Reduction:
+    def join(self, round: int, vector: Array, weight: float) -> TreeAllReduce:
         """Contribute `vector` with `weight` to the final model merge or a later all-reduce."""
         if not self and self.context.limits.asks_about_missed:
             self._missed.begin()
@@ -82,7 +82,7 @@ class Merges(Reductions):
         super().exclude(missed.to_leave_out())
         missed.ask()
 
-    def _on_excluded(self, reduction: Reduction, workers: set[int]) -> None:
+    def _on_excluded(self, reduction: TreeAllReduce, workers: set[int]) -> None:
         """Log a fault when the final merge has to restart without `workers`.
 
         Nothing is logged if they were dead before the merge, or its result has them.
@@ -126,7 +126,7 @@ class Merges(Reductions):
             if all(reduction.closed for reduction in self.values()):
                 self.tree_neighbours.clear()
 
-    def _forget_old_tree_neighbours(self, reductions: Iterable[Reduction]) -> None:
+    def _forget_old_tree_neighbours(self, reductions: Iterable[TreeAllReduce]) -> None:
         """Stop expecting heartbeats from peers that are in none of the open `reductions`.
 
         They send no heartbeats any more, and would be declared dead.

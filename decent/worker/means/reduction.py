@@ -36,7 +36,7 @@ from msgspec import UNSET, UnsetType
 
 from decent.topology import Topology
 from decent.worker.context import Context, Limits
-from decent.worker.flow import Stream
+from decent.worker.flow import ChunkStream
 from decent.worker.means import screening
 from decent.worker.means.encoding import Encoding
 from decent.worker.slots import Array
@@ -86,19 +86,19 @@ def spanning_trees(
     return [first, *(spanning_tree(topology, dead, root) for root in sorted(first)[1:most])]
 
 
-class Place(NamedTuple):
+class TreePosition(NamedTuple):
     """The neighbours of one worker in a tree. The root has no parent."""
 
     parent: int | None
     children: list[int]
 
     @classmethod
-    def of(cls, worker: int, tree: Tree) -> Place:
+    def of(cls, worker: int, tree: Tree) -> TreePosition:
         return cls(tree[worker], [child for child, parent in tree.items() if parent == worker])
 
 
 @dataclass(eq=False)
-class Reduction:
+class TreeAllReduce:
     """One worker's side of a fault-tolerant tree all-reduce that computes a weighted mean.
 
     `stream` returns the stream of chunks to a peer. `freeze` is called once, when the contribution
@@ -110,7 +110,7 @@ class Reduction:
     round: int
     vector: Array
     offered: float  # the weight of this worker, unless the verdict leaves it out
-    stream: Callable[[int], Stream]
+    stream: Callable[[int], ChunkStream]
     dead: tuple[int, ...]  # in ascending order
     freeze: Callable[[], object]
     first_tree: int = 0  # number of the tree that the first chunk uses, counted in a circle
@@ -138,7 +138,7 @@ class Reduction:
         """Restart the all-reduce on spanning trees without the workers `dead`."""
         self.dead = dead
         trees = spanning_trees(self.topology, dead, self.limits.trees)
-        self._places = [Place.of(self.me, tree) for tree in trees]
+        self._places = [TreePosition.of(self.me, tree) for tree in trees]
         self.parent, self.children = self._places[0]
         self._begun = False
         self._agreed = 0  # once begun: the checksum of the reference that all workers have, or 0
@@ -160,7 +160,7 @@ class Reduction:
         self._have: set[int] = set()  # chunks whose mean is known
         if self._from_earlier_tree:
             self._have.update(range(self.chunks))
-        self._streams: dict[int, Stream] = {}
+        self._streams: dict[int, ChunkStream] = {}
         self._fetching: set[int] = set()  # peers that get the whole result from this worker
         self._repeat_at_s = -np.inf
 
@@ -178,7 +178,7 @@ class Reduction:
         """Identifies the awaited result: (excluded workers, whether a peer already holds it)."""
         return self._result_dead, self._source is not None
 
-    def _place_in_tree(self, chunk: int) -> Place:
+    def _place_in_tree(self, chunk: int) -> TreePosition:
         """Return this worker's place in the tree that `chunk` uses."""
         return self._places[self._tree_of_chunk(chunk)]
 
@@ -198,7 +198,7 @@ class Reduction:
         return sum(sent) / self.chunks
 
     @property
-    def void(self) -> bool:
+    def has_zero_total_weight(self) -> bool:
         """Whether all workers have weight 0, so that the average is undefined.
 
         Every worker has to learn this.
@@ -211,7 +211,9 @@ class Reduction:
             return list(self.children)
         return [*self.children, self.parent]
 
-    def hold(self, result: Array, among: Iterable[int], total: float, verdict: m.Verdict) -> None:
+    def restore_result(
+        self, result: Array, among: Iterable[int], total: float, verdict: m.Verdict
+    ) -> None:
         """Restore a finished result from a checkpoint, so that other workers can fetch it."""
         self.verdict = verdict
         self.among = tuple(among)
@@ -257,7 +259,7 @@ class Reduction:
         if self.closed:  # by the root, just now
             return
         for peer, stream in self._streams.items():
-            for chunk in stream.due():
+            for chunk in stream.chunks_to_send():
                 self._send_chunk(peer, chunk)
 
     def next_s(self) -> float:
@@ -522,7 +524,7 @@ class Reduction:
             for child in self.children:
                 self._send(child, m.Close)
 
-    def _stream_to(self, peer: int) -> Stream:
+    def _stream_to(self, peer: int) -> ChunkStream:
         if peer not in self._streams:
             self._streams[peer] = self.stream(peer)
         return self._streams[peer]

@@ -1,7 +1,7 @@
 """All reductions that one worker takes part in, and the peers that it has to watch for them.
 
-A `Reduction` handles one mean, on one tree after another. This module connects several of them, by
-round, with what the worker knows about its peers: which are dead, which are next to it in a tree
+A `TreeAllReduce` handles one mean, on one tree after another. This module connects several of them,
+by round, with what the worker knows about its peers: which are dead, which are next to it in a tree
 without being neighbours, and which have started a mean before it.
 """
 
@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from decent.errors import DeclaredDead, ModelError, NoOtherWorker
 from decent.topology import Topology
 from decent.worker.context import Context
-from decent.worker.flow import Stream
+from decent.worker.flow import ChunkStream
 from decent.worker.means.encoding import Encoding
-from decent.worker.means.reduction import Reduction
+from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -30,7 +30,7 @@ FIRST_MEAN = 1 << 40
 
 
 @dataclass(eq=False)
-class Reductions(dict[int, Reduction]):
+class AllReduceRounds(dict[int, TreeAllReduce]):
     """One worker's all-reduce operations, by round number. `peers` are its neighbours.
 
     `freeze` is called when the final merge starts to use the parameters.
@@ -69,7 +69,7 @@ class Reductions(dict[int, Reduction]):
         first_tree: int = 0,
         encoding: Encoding | None = None,
         report: m.Report | None = None,
-    ) -> Reduction:
+    ) -> TreeAllReduce:
         """Start the all-reduce of `round`, contributing `vector` with `weight`.
 
         Its first chunk uses the tree number `first_tree`. Without an `encoding`, values are sent
@@ -78,7 +78,7 @@ class Reductions(dict[int, Reduction]):
         if not 0 <= weight <= MAX_WEIGHT:
             allowed = f"a number from 0 to {MAX_WEIGHT:g}"
             raise ModelError(f"a worker's weight in a merge must be {allowed}, not {weight}")
-        reduction = Reduction(
+        reduction = TreeAllReduce(
             self.context,
             self.topology,
             round,
@@ -120,7 +120,7 @@ class Reductions(dict[int, Reduction]):
     def receive(self, message: m.ReduceMessage, payload: Array | None) -> None:
         """Pass a message to the all-reduce of its round, or buffer it if that has not begun."""
         peer = self.peers.get(message.src) or self.tree_neighbours.get(message.src)
-        if peer is not None and peer.greeted and peer.hear(self.context.now_s):
+        if peer is not None and peer.has_sent_hello and peer.mark_alive(self.context.now_s):
             self.context.trace("heard again", peer=peer.id)
         reduction = self.get(message.round)
         if reduction is None:
@@ -142,7 +142,7 @@ class Reductions(dict[int, Reduction]):
         for reduction in self.values():
             self._exclude(reduction, dead)
 
-    def _send_dead_workers(self, to: int, reduction: Reduction) -> None:
+    def _send_dead_workers(self, to: int, reduction: TreeAllReduce) -> None:
         self.context.send(to, m.DeadWorkers, round=reduction.round, dead=reduction.dead)
 
     def _store_early_message(self, message: m.ReduceMessage, payload: Array | None) -> None:
@@ -156,7 +156,7 @@ class Reductions(dict[int, Reduction]):
             if message.src not in self.peers:  # it waits for this worker, and needs a sign of life
                 self.context.send(message.src, m.Beat)
 
-    def _exclude(self, reduction: Reduction, dead: set[int]) -> None:
+    def _exclude(self, reduction: TreeAllReduce, dead: set[int]) -> None:
         if self.context.me in dead:
             self._fail_excluded()
             return
@@ -165,7 +165,7 @@ class Reductions(dict[int, Reduction]):
             self._on_excluded(reduction, further)
             self._watch_tree(reduction)
 
-    def _on_excluded(self, reduction: Reduction, workers: set[int]) -> None:
+    def _on_excluded(self, reduction: TreeAllReduce, workers: set[int]) -> None:
         """Handle the restart of an all-reduce without these `workers`. By default do nothing, since
         periodic means also exclude workers that have simply finished."""
 
@@ -173,10 +173,10 @@ class Reductions(dict[int, Reduction]):
         problem = "did not answer for so long that its peers merged without it"
         self.context.fail(DeclaredDead(f"worker {self.context.me} {problem}"))
 
-    def _stream(self, peer: int) -> Stream:
+    def _stream(self, peer: int) -> ChunkStream:
         return (self.peers.get(peer) or self.tree_neighbours[peer]).stream(self.context)
 
-    def _watch_tree(self, reduction: Reduction) -> None:
+    def _watch_tree(self, reduction: TreeAllReduce) -> None:
         """Watch the neighbours in the tree, also those that are not neighbours in the topology."""
         now_s = self.context.now_s
         for peer in reduction.peers():
@@ -185,9 +185,9 @@ class Reductions(dict[int, Reduction]):
                     peer, now_s, epoch=0, heard_s=now_s, state="alive"
                 )
 
-    def _check_result(self, reduction: Reduction) -> None:
+    def _check_result(self, reduction: TreeAllReduce) -> None:
         """Report a new result, or stop this worker if the merge has none."""
-        if reduction.void:
+        if reduction.has_zero_total_weight:
             if reduction.closed:  # now all workers know it
                 message = "every worker has the weight 0 in the merge"
                 self.context.fail(ModelError(message, remedy="give at least one a weight above 0"))
@@ -206,7 +206,7 @@ class Reductions(dict[int, Reduction]):
             instrument.on_merge(own, reduction.rounded, reduction.result, reduction.weight, among)
             self._fail_if_merged_alone(among)
 
-    def _count_outliers(self, reduction: Reduction) -> None:
+    def _count_outliers(self, reduction: TreeAllReduce) -> None:
         """Count the outlier workers of an all-reduce in the statistics."""
         verdict = reduction.verdict
         for worker in (*verdict.dropped, *verdict.suspect):

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from decent.worker.means.encoding import Encoding
-from decent.worker.means.intervals import Means
-from decent.worker.means.reduction import Reduction
+from decent.worker.means.intervals import PeriodicAveraging
+from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.slots import Array
 
 
-class UncalledMeans(Means):
+class UncalledMeans(PeriodicAveraging):
     """Periodic averaging in which each worker starts rounds only by its own schedule.
 
     A round begins when the previous one is done. Each mean has the whole model in one part, and its
@@ -29,7 +29,7 @@ class UncalledMeans(Means):
     def _schedule_parts_through(self, number: int) -> None:
         """Ignore a peer's request to start an averaging round."""
 
-    def _announce_all_reduce(self, reduction: Reduction) -> None:
+    def _announce_all_reduce(self, reduction: TreeAllReduce) -> None:
         """Send nothing: the other workers follow their own schedules."""
 
     def _encoding(self, reference: Array | None) -> Encoding:

@@ -23,9 +23,9 @@ import numpy as np
 from decent.errors import ProtocolError, RuntimeFault
 from decent.worker.codecs import EncodedChunk
 from decent.worker.context import Context
-from decent.worker.flow import Window
-from decent.worker.pairs.mixing import NOT_FINITE, Mixing, Overwritten
-from decent.worker.peers.peer import EXCHANGE_FIELDS, Answers, Exchange, Peer
+from decent.worker.flow import SendWindow
+from decent.worker.pairs.mixing import NOT_FINITE, ChunkMixer, PayloadOverwritten
+from decent.worker.peers.peer import EXCHANGE_FIELDS, Exchange, Peer, ReplyCache
 from decent.worker.wire import messages as m
 
 STARTED_AT_ONCE = "both ends started at once"
@@ -36,7 +36,7 @@ PATIENCE = 4
 class Exchanges:
     """Runs one worker's pairwise parameter exchanges, as initiator and as responder."""
 
-    def __init__(self, context: Context, mixing: Mixing, peers: Mapping[int, Peer]) -> None:
+    def __init__(self, context: Context, mixing: ChunkMixer, peers: Mapping[int, Peer]) -> None:
         self.context = context
         self.mixing = mixing
         self.peers = peers
@@ -68,8 +68,8 @@ class Exchanges:
             queue=deque(chunks),
             context=self.context,
             round_trip=peer.round_trip,
-            window=Window(fixed=True) if local else peer.window,
-            shared=self.mixing.shared_with(peer.id),
+            window=SendWindow(fixed=True) if local else peer.window,
+            shared=self.mixing.shares_memory_with(peer.id),
             **fields,
         )
         self.open[peer.id] = exchange
@@ -84,7 +84,7 @@ class Exchanges:
         limits = self.context.limits
         if peer.state != "alive":
             return f"peer {peer.state}"
-        if not peer.met:
+        if not peer.is_handshake_complete:
             return "peer expected"
         settled_s = peer.answers.last_s + PATIENCE * peer.round_trip.timeout_s(limits)
         if peer.id in self.open or (peer.answers.replies and self.context.now_s < settled_s):
@@ -108,9 +108,9 @@ class Exchanges:
             chunk = exchange.queue.popleft()
             sent = None
             if exchange.shared:
-                self.mixing.share(chunk)
+                self.mixing.refresh_shared_chunk(chunk)
             else:
-                sent = self.mixing.request(peer.id, chunk)
+                sent = self.mixing.encode_request(peer.id, chunk)
             exchange.on_sent(chunk, sent)
             self._send_request(peer, exchange, chunk)
 
@@ -139,7 +139,7 @@ class Exchanges:
             elif item in self.open:
                 self._send_more_chunks(self.peers[item])
         for exchange in self.open.values():
-            for chunk in exchange.overdue():
+            for chunk in exchange.overdue_chunks():
                 action = partial(self._resend_request, self.peers[exchange.peer], exchange, chunk)
                 key = "again", exchange.peer, chunk
                 self.context.deferred.run(key, action, self.context.now_s)
@@ -151,7 +151,7 @@ class Exchanges:
         flight = exchange.in_flight[chunk]
         if flight.sent is None:  # perhaps the peer cannot read the shared memory
             exchange.shared = False
-            flight.sent = self.mixing.request(peer.id, chunk)
+            flight.sent = self.mixing.encode_request(peer.id, chunk)
         self._send_request(peer, exchange, chunk)
 
     def next_s(self) -> float:
@@ -167,7 +167,7 @@ class Exchanges:
         answers = peer.answers
         assert isinstance(request, m.ChunkRequest)
         if request.seq > answers.seq:
-            answers = peer.answers = Answers(request.seq)
+            answers = peer.answers = ReplyCache(request.seq)
         if request.seq < answers.seq or request.chunk in answers.answered:
             self.context.stats.duplicates += 1
             if request.seq == answers.seq and request.chunk in answers.replies:
@@ -184,11 +184,11 @@ class Exchanges:
         try:
             if answers.refusal:
                 raise ProtocolError(answers.refusal)
-            payload = self.mixing.answer(packet)
+            payload = self.mixing.mix_and_reply(packet)
         except ProtocolError as error:
             answers.refusal = str(error)
             self._send_decline(peer, request, answers.refusal)
-        except Overwritten:
+        except PayloadOverwritten:
             self.context.stats.refused += 1
         else:
             answers.answered.add(request.chunk)
@@ -252,7 +252,7 @@ class Exchanges:
         except ProtocolError as error:
             self.abandon(peer, f"chunk {reply.chunk}: {error}")
             return
-        except Overwritten:  # the chunk will be requested again
+        except PayloadOverwritten:  # the chunk will be requested again
             self.context.stats.refused += 1
             return
         exchange.on_reply(reply.chunk, reply.asked_s)
@@ -276,7 +276,7 @@ class Exchanges:
             return
         sent = exchange.in_flight.pop(decline.chunk).sent
         if decline.reason == NOT_FINITE:
-            self.mixing.diagnose(decline.chunk, sent)
+            self.mixing.fail_if_not_finite(decline.chunk, sent)
         exchange.queue.clear()
         exchange.declined = decline.reason or "without a reason"
         self._finish_exchange_if_complete(peer, exchange)
@@ -301,7 +301,7 @@ class Exchanges:
         stats.completed += 1
         self.context.count_exchange(peer.id)
         stats.last_distance = math.sqrt(exchange.squared)
-        self.mixing.meter.completed(self.context.time - exchange.started)
+        self.mixing.meter.record_duration(self.context.time - exchange.started)
 
     # exchanges that cannot be completed
 

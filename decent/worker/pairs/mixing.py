@@ -29,11 +29,11 @@ MEASURED = 8
 NOT_FINITE = "the difference is not finite"
 
 
-class Overwritten(Exception):
+class PayloadOverwritten(Exception):
     """A payload in shared memory was overwritten before it was read. It has to be sent again."""
 
 
-class Mixing(Checkpointed):
+class ChunkMixer(Checkpointed):
     """Encodes chunks of a worker's state for pairwise averaging, and applies those of its peers.
 
     If the codec needs it, this remembers the values that both ends agreed on, by peer and chunk. It
@@ -56,11 +56,11 @@ class Mixing(Checkpointed):
         self._norm = 0.0
         self._encoded = 0
 
-    def shared_with(self, peer: int) -> bool:
+    def shares_memory_with(self, peer: int) -> bool:
         """Return whether `peer` can read our parameters in shared memory, so that none are sent."""
         return self._exact and self.slots.sends_parameters and self.context.local_peers.sees(peer)
 
-    def request(self, peer: int, chunk: int) -> EncodedChunk:
+    def encode_request(self, peer: int, chunk: int) -> EncodedChunk:
         """Return our encoded values of `chunk`, to start an exchange with `peer`."""
         self.context.before_use(chunk, False)
         values = self._values_to_send(peer, chunk)
@@ -70,14 +70,14 @@ class Mixing(Checkpointed):
         self.context.stats.models_sent += encoded.size / self.slots.values
         return encoded
 
-    def share(self, chunk: int) -> None:
+    def refresh_shared_chunk(self, chunk: int) -> None:
         """Bring `chunk` up to date for a peer that reads it in shared memory."""
         self.context.before_use(chunk, False)
         self.slots.drift(chunk, self.context.time)
         self.context.stats.bytes_sent += self.slots.size(chunk) * self._dtype.itemsize
         self.context.stats.models_sent += self.slots.size(chunk) / self.slots.values
 
-    def answer(self, packet: m.Packet) -> Array:
+    def mix_and_reply(self, packet: m.Packet) -> Array:
         """Average our chunk with the one in a peer's request, and return the reply's payload.
 
         The payload is the difference that was mixed, or our own encoded values if the codec is
@@ -179,7 +179,7 @@ class Mixing(Checkpointed):
         def read(block: slice) -> None:
             compute(block, difference[block])
             if not packet.intact():
-                raise Overwritten
+                raise PayloadOverwritten
 
         chunk: int = packet.message.chunk  # type: ignore[attr-defined]
         time = self.context.time
@@ -191,7 +191,7 @@ class Mixing(Checkpointed):
         else:
             squared = self.slots.add(chunk, time, difference, np.array(mix), sign, read)
         if squared is None:
-            self.diagnose(chunk, ours)
+            self.fail_if_not_finite(chunk, ours)
             raise ProtocolError(NOT_FINITE)
         self.context.stats.values_mixed += difference.size
         values = difference.size if ours is None else ours.size
@@ -236,7 +236,7 @@ class Mixing(Checkpointed):
                 self.context.fail_diverged()
                 return
 
-    def diagnose(self, chunk: int, sent: EncodedChunk | None) -> None:
+    def fail_if_not_finite(self, chunk: int, sent: EncodedChunk | None) -> None:
         """Stop this worker with an error if its chunk is not finite, or overflows the codec."""
         values = self.slots.snapshot(chunk, self.context.time)
         self.check(values)

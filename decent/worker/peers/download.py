@@ -10,7 +10,7 @@ import numpy as np
 
 from decent.errors import RuntimeFault
 from decent.worker.context import Context
-from decent.worker.flow import Stream
+from decent.worker.flow import ChunkStream
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
@@ -37,7 +37,7 @@ def send_parameters(
 
 
 @dataclass
-class Download:
+class ParameterDownload:
     """Reads the parameters from the first of `peers` that has some.
 
     That changes nothing at the peer. It goes chunk by chunk, and each chunk is as it is when it is
@@ -49,7 +49,7 @@ class Download:
     peers: Mapping[int, Peer]
     done: Callable[[Array, int], None]
     _source: Peer | None = None
-    _stream: Stream | None = None
+    _stream: ChunkStream | None = None
     _mute_s: float = math.inf  # when to try another source, if this one has sent nothing
     _end_s: float = math.inf  # when to give up
 
@@ -70,7 +70,7 @@ class Download:
         if not alive or self.context.now_s >= self._mute_s:
             self._choose_source()
         if self._source is not None and self._stream is not None:
-            for chunk in self._stream.due():
+            for chunk in self._stream.chunks_to_send():
                 self.context.send(self._source.id, m.Show, chunk=chunk, asked_s=self.context.now_s)
 
     def next_s(self) -> float:
@@ -80,7 +80,11 @@ class Download:
 
     def _choose_source(self) -> None:
         """Switch the download to the next live neighbour. One without parameters sends nothing."""
-        met = [peer for peer in self.peers.values() if peer.met and peer.state == "alive"]
+        met = [
+            peer
+            for peer in self.peers.values()
+            if peer.is_handshake_complete and peer.state == "alive"
+        ]
         self._mute_s = math.inf
         if not met:
             self._source = None
@@ -96,7 +100,7 @@ class Download:
         stream = self._stream
         if source is None or stream is None or shown.src != source.id:
             return
-        span = self.slots.span(shown.chunk)
+        span = self.slots.slice_of(shown.chunk)
         if payload.size != span.stop - span.start or not np.isfinite(payload).all():
             return
         if stream.on_reply(shown.chunk, shown.asked_s) is not None:

@@ -23,10 +23,10 @@ from typing import Any
 
 from decent.errors import NoOtherWorker, PeerRefused
 from decent.worker.context import Context
-from decent.worker.means.merges import Merges
+from decent.worker.means.merges import FinalAllReduces
 from decent.worker.pairs.exchanges import Exchanges
-from decent.worker.peers.peer import Answers, Peer
-from decent.worker.progress import Progress
+from decent.worker.peers.peer import Peer, ReplyCache
+from decent.worker.progress import ProgressTracker
 from decent.worker.wire import messages as m
 
 
@@ -40,8 +40,8 @@ class Membership:
     context: Context
     identity: dict[str, Any]
     exchanges: Exchanges
-    reductions: Merges
-    progress: Progress
+    reductions: FinalAllReduces
+    progress: ProgressTracker
     beat_at_s: float = -math.inf
     _beats: int = 0  # how many were sent to each peer
 
@@ -75,7 +75,9 @@ class Membership:
             if theirs != ours:
                 problem = f"{name}: {theirs} at worker {hello.src}, {ours} at worker {me}"
                 self.refuse(hello, problem)
-                if not peer.greeted and peer.state != "dead":  # else it is late, and not needed
+                if (
+                    not peer.has_sent_hello and peer.state != "dead"
+                ):  # else it is late, and not needed
                     self.context.fail(PeerRefused(problem))
                 return
         if hello.epoch < peer.epoch:
@@ -87,13 +89,13 @@ class Membership:
         self.reductions.tell_excluded(peer.id)
         if hello.answer:
             self.greet(peer, hello)
-        elif hello.to_epoch == self.context.epoch and not peer.met:
+        elif hello.to_epoch == self.context.epoch and not peer.is_handshake_complete:
             peer.round_trip.measure(self.context.now_s - hello.asked_s)
             self.context.greetings += 1
 
     def _begin_epoch(self, peer: Peer, epoch: int) -> None:
         """Prepare for a peer that has just started, or has restarted and remembers nothing."""
-        if peer.greeted:
+        if peer.has_sent_hello:
             self.exchanges.abandon_all(peer, "the peer has restarted")
             self.exchanges.mixing.forget(peer.id)
             self.context.trace("fault", what="peer restarted", peer=peer.id)
@@ -105,7 +107,7 @@ class Membership:
         self.context.greetings += 1
         peer.epoch = epoch
         peer.gone = False
-        peer.answers = Answers()
+        peer.answers = ReplyCache()
 
     def is_stranger(self, message: m.Message) -> bool:
         """Return whether to ignore a `message` whose sender is not a neighbour. A hello is never
@@ -157,13 +159,13 @@ class Membership:
             return False
         if self.context.limits.stall_s < late_s < math.inf:
             for peer in self._watched_peers():
-                peer.discount(late_s, now_s)
+                peer.extend_timeouts(late_s, now_s)
         self.beat_at_s = now_s + self.context.limits.beat_s
         measured = self.context.stats.round_trips_s
         asks = self._beats % self.context.limits.beats_per_answer == 0
         report = self.progress.report()
         for peer in self.peers.values():
-            if peer.met:
+            if peer.is_handshake_complete:
                 answer = asks or str(peer.id) not in measured
                 asked_s = now_s if answer else None
                 self.context.send(peer.id, m.Beat, asked_s=asked_s, answer=answer, progress=report)
@@ -175,17 +177,17 @@ class Membership:
         """Return the peers from which this worker expects heartbeats."""
         return [*self.peers.values(), *self.reductions.tree_neighbours.values()]
 
-    def excuse(self, worker: int, silence_s: float) -> None:
+    def extend_timeout(self, worker: int, silence_s: float) -> None:
         """Extend the heartbeat timeout of `worker` by `silence_s`, a delay with a known cause."""
         for peer in self._watched_peers():
             if peer.id == worker:
-                peer.discount(silence_s, self.context.now_s)
+                peer.extend_timeouts(silence_s, self.context.now_s)
 
     def send_progress(self) -> None:
         """Tell the peers this worker's progress before the next heartbeat is due."""
         report = self.progress.report()
         for peer in self.peers.values():
-            if peer.met:
+            if peer.is_handshake_complete:
                 self.context.send(peer.id, m.Beat, progress=report)
 
     def _note_progress(self, message: m.Hello | m.Beat) -> None:
@@ -210,13 +212,13 @@ class Membership:
         excluded = any(peer.id in reduction.dead for reduction in self.reductions.values())
         if peer.state == "dead" and not peer.gone and not excluded:
             peer.state = "silent"  # until now
-        if peer.hear(self.context.now_s):
+        if peer.mark_alive(self.context.now_s):
             self.context.trace("heard again", peer=peer.id)
 
     def note_alive(self, message: m.Message) -> None:
         """Count `message` as a sign of life now, although it will be handled later."""
         peer = self.peers.get(message.src) or self.reductions.tree_neighbours.get(message.src)
-        if peer is not None and peer.greeted and peer.epoch in (message.epoch, 0):
+        if peer is not None and peer.has_sent_hello and peer.epoch in (message.epoch, 0):
             peer.heard_s = self.context.now_s
 
     def poll(self) -> None:
@@ -224,14 +226,14 @@ class Membership:
         if not self.send_heartbeats():
             return
         for peer in self.peers.values():
-            if not peer.met and peer.state != "dead":
+            if not peer.is_handshake_complete and peer.state != "dead":
                 self.greet(peer)
         may_have_ended = self.reductions.complete  # then silence is no fault
         for peer in self._watched_peers():
             change = peer.check_silence(self.context.now_s, self.context.limits)
             if change and not may_have_ended:
                 self.context.trace("fault", what=f"peer {change}", peer=peer.id)
-            if change == "dead" and peer.doubt and not peer.greeted:
+            if change == "dead" and peer.doubt and not peer.has_sent_hello:
                 self.context.fail(PeerRefused(peer.doubt))
             if change == "dead":
                 self._on_death(peer)
@@ -258,7 +260,7 @@ class Membership:
         """
         self.exchanges.abandon_all(peer, "the peer is dead")
         self.reductions.exclude({peer.id})
-        if any(each.state != "dead" or each.greeted for each in self.peers.values()):
+        if any(each.state != "dead" or each.has_sent_hello for each in self.peers.values()):
             return
         me = self.context.me
         if self.reductions.returned:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from decent.worker.context import Context, Limits
-from decent.worker.flow import RoundTrip, Stream, Window
+from decent.worker.flow import ChunkStream, RoundTrip, SendWindow
 from decent.worker.slots import Array
 
 State = Literal["expected", "alive", "silent", "dead"]
@@ -18,7 +18,7 @@ EXCHANGE_FIELDS = "seq", "mix", "started", "mixed", "squared", "declined"
 
 
 @dataclass(kw_only=True)
-class Exchange(Stream):
+class Exchange(ChunkStream):
     """The initiator's half of an exchange with `peer`."""
 
     peer: int
@@ -42,7 +42,7 @@ class Exchange(Stream):
 
 
 @dataclass
-class Answers:
+class ReplyCache:
     """A cache of our replies in a peer's latest exchange, to answer retransmitted requests.
 
     A new exchange settles every earlier one.
@@ -64,27 +64,27 @@ class Peer:
     epoch: int = -1  # of its latest hello; −1 before the first
     heard_s: float = 0.0
     state: State = "expected"
-    answers: Answers = field(default_factory=Answers)
+    answers: ReplyCache = field(default_factory=ReplyCache)
     round_trip: RoundTrip = field(default_factory=RoundTrip)  # of chunks
     pulse: RoundTrip = field(default_factory=RoundTrip)  # of heartbeats
-    window: Window = field(default_factory=Window)
+    window: SendWindow = field(default_factory=SendWindow)
     doubt: str = ""  # why a connection to it may be impossible
     seq: int = 0  # of our next exchange with it
     gone: bool = False  # it has stopped for good in this epoch
 
     @property
-    def greeted(self) -> bool:
+    def has_sent_hello(self) -> bool:
         """Whether the peer has sent a hello."""
         return self.epoch >= 0
 
     @property
-    def met(self) -> bool:
+    def is_handshake_complete(self) -> bool:
         """Whether the peer has sent a hello, and has answered ours."""
-        return self.greeted and self.round_trip.mean_s is not None
+        return self.has_sent_hello and self.round_trip.mean_s is not None
 
-    def stream(self, context: Context, chunks: Iterable[int] = ()) -> Stream:
+    def stream(self, context: Context, chunks: Iterable[int] = ()) -> ChunkStream:
         """Return a stream of chunks to or from this peer."""
-        return Stream(context, self.round_trip, self.window, deque(chunks))
+        return ChunkStream(context, self.round_trip, self.window, deque(chunks))
 
     def begin(self, now_s: float) -> None:
         """Start the peer's connection and heartbeat timeouts at `now_s`."""
@@ -92,12 +92,12 @@ class Peer:
         self.heard_s = now_s
         self.answers.last_s = now_s
 
-    def discount(self, silence_s: float, now_s: float) -> None:
+    def extend_timeouts(self, silence_s: float, now_s: float) -> None:
         """Extend the peer's timeouts by `silence_s`, during which it could not have been heard."""
         self.since_s = min(now_s, self.since_s + silence_s)
         self.heard_s = min(now_s, self.heard_s + silence_s)
 
-    def hear(self, now_s: float) -> bool:
+    def mark_alive(self, now_s: float) -> bool:
         """Note a sign of life. Return True if the peer was silent before. A dead peer stays
         dead."""
         was_silent = self.state == "silent"
@@ -145,5 +145,5 @@ class Peers(dict[int, Peer]):
             peer = self[key]
             peer.epoch = stored["epoch"]
             peer.seq = stored["seq"]
-            peer.answers = Answers(**answers)
+            peer.answers = ReplyCache(**answers)
             peer.state = "dead" if stored["state"] == "dead" else "expected"

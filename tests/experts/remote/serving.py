@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent.experts.remote.server import Served, Server, open_server
-from decent.transport.curve import Curve
+from decent.experts.remote.server import ServedExpert, Server, open_server
+from decent.transport.curve import CurveEncryption
 
 SHAPE = (3,)
 LOCAL = "tcp://127.0.0.1:*"
@@ -33,19 +33,21 @@ def expert(k: int) -> Callable[..., Tensor]:
     return velocity
 
 
-def served(*numbers: int, model: Callable[..., Tensor] | None = None) -> dict[int, Served]:
-    return {k: Served(model or expert(k), f"digest-{k}", SHAPE, classes=5) for k in numbers}
+def served(*numbers: int, model: Callable[..., Tensor] | None = None) -> dict[int, ServedExpert]:
+    return {k: ServedExpert(model or expert(k), f"digest-{k}", SHAPE, classes=5) for k in numbers}
 
 
 @contextmanager
-def running_server(experts: Mapping[int, Served], door: Curve | None = None) -> Iterator[Server]:
+def running_server(
+    experts: Mapping[int, ServedExpert], door: CurveEncryption | None = None
+) -> Iterator[Server]:
     """A server in a thread of this process."""
     stop = threading.Event()
     with open_server(experts, LOCAL, door) as server:
 
         def run() -> None:
             while not stop.is_set():
-                server.round(0.02)
+                server.serve_once(0.02)
 
         thread = threading.Thread(target=run)
         thread.start()

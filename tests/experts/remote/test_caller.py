@@ -42,7 +42,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
         with torch.no_grad():
             for parameter in module.parameters():
                 parameter.normal_(0, 0.3, generator=generator)
-        record = store.Record(
+        record = store.NetworkRecord(
             network="mlp", shape=(6,), classes=CLASSES, outputs=outputs, options=OPTIONS
         )
         store.save(folder / name, module, record)

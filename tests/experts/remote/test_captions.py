@@ -19,7 +19,7 @@ from decent.experts.encoding import texts
 from decent.experts.model.ensemble import EulerSteps
 from decent.experts.remote import connect, protocol, server
 from decent.experts.remote.protocol import Caption, Captioned, Hello, Velocity
-from decent.experts.remote.server import CaptionStore, Served, Server
+from decent.experts.remote.server import CaptionStore, ServedExpert, Server
 from experts import encoders
 from experts.conftest import ensemble
 from experts.remote.serving import PATIENCE_S, SHAPE, hosts, inputs, running_server
@@ -47,8 +47,8 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[type[Any]]:
     return kinds
 
 
-def served(shape: tuple[int, ...] = CAPTION) -> dict[int, Served]:
-    return {0: Served(expert, "digest-0", SHAPE, caption=shape)}
+def served(shape: tuple[int, ...] = CAPTION) -> dict[int, ServedExpert]:
+    return {0: ServedExpert(expert, "digest-0", SHAPE, caption=shape)}
 
 
 @pytest.mark.parametrize("shape", [CAPTION, (5,)])

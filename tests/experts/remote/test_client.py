@@ -20,7 +20,7 @@ from decent.experts.remote import connect, protocol
 from decent.experts.remote.protocol import Answer, Hello, Refuse, Velocity, Welcome
 from decent.experts.remote.server import Server
 from decent.files import keys
-from decent.transport.curve import Curve, new_keys
+from decent.transport.curve import CurveEncryption, new_keys
 from decent.transport.zeromq import ZeroMQ
 from experts.remote.serving import (
     LOCAL,
@@ -209,14 +209,14 @@ def test_a_caller_can_connect_again(file: Path) -> None:
     """Sockets of one process that are closed leave nothing that another could be given."""
     for _ in range(30):
         with running_server(served(0)) as server, connect(hosts(file, at(server)), 1) as experts:
-            assert experts.absent == {}
+            assert experts.unavailable_hosts == {}
 
 
 def test_an_unreachable_host_means_a_lost_expert(file: Path) -> None:
     with running_server(served(0)) as server:
         nobody = server.address
     with connect(hosts(file, {"number": 0, "address": nobody}, connect_s=0.3), 1) as experts:
-        assert list(experts.absent) == [nobody]
+        assert list(experts.unavailable_hosts) == [nobody]
         with pytest.raises(ExpertLost, match=r"cannot be reached|does not answer"):
             experts[0](*inputs())
 
@@ -235,7 +235,7 @@ def _why_not(file: Path) -> str:
     """Why the island cannot be asked; ZeroMQ learns of a key that is missing now and then alone."""
     try:
         with connect(file, 1) as experts:
-            return " ".join(experts.absent.values())
+            return " ".join(experts.unavailable_hosts.values())
     except ConfigError as error:
         return str(error)
 
@@ -245,7 +245,7 @@ def test_only_known_keys_are_accepted(file: Path, tmp_path: Path) -> None:
     for name, pair in (("mine", mine), ("stranger", stranger)):
         keys.write_keys(pair, str(tmp_path / name))
     x, t = inputs()
-    with running_server(served(0), Curve(own, {mine.public: 0}.get)) as server:
+    with running_server(served(0), CurveEncryption(own, {mine.public: 0}.get)) as server:
         table = at(server, key=own.public)
         with connect(hosts(file, table, key="mine.key"), 1) as experts:
             assert torch.equal(experts[0](x, t), expert(0)(x, t))

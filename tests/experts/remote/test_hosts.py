@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from decent.errors import ConfigError
-from decent.experts.remote import Hosts, connect
+from decent.experts.remote import HostsFile, connect
 from decent.inputs import toml
 from decent.transport.curve import new_keys
 from experts.remote.serving import hosts
@@ -20,7 +20,7 @@ KEY = new_keys().public
 
 def test_a_complete_file(tmp_path: Path) -> None:
     file = hosts(tmp_path / "h.toml", HERE, AWAY | {"key": KEY}, deadline_s=2.0, hedge_s=0.5)
-    found = toml.load(file, Hosts)
+    found = toml.load(file, HostsFile)
     assert [(host.number, host.key) for host in found.expert] == [(0, None), (0, KEY)]
     assert (found.deadline_s, found.hedge_s, found.key) == (2.0, 0.5, None)
 

@@ -14,13 +14,13 @@ from torch import Tensor
 
 from decent.errors import RuntimeFault
 from decent.experts.folder import store
-from decent.experts.folder.store import Record
+from decent.experts.folder.store import NetworkRecord
 from decent.experts.model import networks
 from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.flow import AsVelocity, Model
 from decent.experts.model.sampling import sample
 from decent.experts.remote import connect
-from decent.experts.remote.caller import Experts
+from decent.experts.remote.caller import RemoteExperts
 from decent.files import keys
 from decent.transport.curve import new_keys
 from experts.remote.serving import Process, hosts
@@ -46,7 +46,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
         with torch.no_grad():
             for parameter in module.parameters():
                 parameter.normal_(0, 0.3, generator=generator)
-        record = Record(network="mlp", shape=SHAPE, classes=3, options={"width": 8, "depth": 1})
+        record = NetworkRecord(
+            network="mlp", shape=SHAPE, classes=3, options={"width": 8, "depth": 1}
+        )
         store.save(place / store.expert_name(k), module, record)
     return place
 
@@ -91,7 +93,7 @@ def islands(folder: Path) -> Iterator[Islands]:
     started.end()
 
 
-def drawn(experts: list[Model] | Experts, strategy: str, guidance: float = 1.0) -> Tensor:
+def drawn(experts: list[Model] | RemoteExperts, strategy: str, guidance: float = 1.0) -> Tensor:
     model = Ensemble(experts, router, PI, strategy)
     condition = LABELS if guidance != 1 else None
     found = sample(model, NOISE, STEPS, condition=condition, guidance=guidance)

@@ -11,7 +11,7 @@ from torch import Tensor
 from decent.experts.remote import protocol, server
 from decent.experts.remote.protocol import Answer, Message, Refuse, Velocity
 from decent.experts.remote.server import SLICE_S, Server
-from decent.transport.zeromq import Arrival
+from decent.transport.zeromq import ReceivedMessage
 from experts.remote.serving import SHAPE, expert, served
 
 ROW_S = 2e-5
@@ -25,7 +25,7 @@ class Wire:
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self.inbox: deque[Arrival] = deque()
+        self.inbox: deque[ReceivedMessage] = deque()
         self.said: dict[bytes, list[tuple[float, Message]]] = {}
         self.deaf: set[bytes] = set()
         self.poller = self
@@ -44,7 +44,7 @@ class Wire:
     def refusals(self) -> list[Any]:
         return []
 
-    def receive(self, at_most: int) -> list[Arrival]:
+    def receive(self, at_most: int) -> list[ReceivedMessage]:
         return [self.inbox.popleft() for _ in range(min(at_most, len(self.inbox)))]
 
     def answer(self, client: bytes, frames: list[Any]) -> bool:
@@ -56,7 +56,7 @@ class Wire:
     def ask(self, client: bytes, seq: int, rows: int, steps: int = 1) -> None:
         message = Velocity(seq, expert=0, digest="digest-0", steps=steps, h=1 / steps)
         tensors = {"x": torch.ones(rows, *SHAPE), "t": torch.ones(rows)}
-        self.inbox.append(Arrival(None, client, protocol.encode(message, tensors)))
+        self.inbox.append(ReceivedMessage(None, client, protocol.encode(message, tensors)))
 
     def until(self, client: bytes, seq: int) -> float:
         """The time at which it has the answer."""
@@ -65,7 +65,7 @@ class Wire:
                 if message.seq == seq:
                     assert isinstance(message, Answer)
                     return when_s
-            self.server.round(1.0)
+            self.server.serve_once(1.0)
 
 
 def test_long_and_frequent_requests_do_not_delay_others() -> None:
@@ -97,12 +97,12 @@ def test_a_caller_that_does_not_read_is_disconnected() -> None:
     for seq in range(1, 300):
         wire.ask(b"deaf", seq, 8 if seq == 1 else protocol.ROWS)
         for _ in range(2):
-            wire.server.round(1.0)
+            wire.server.serve_once(1.0)
     assert wire.server.counts.requests == 1
     (queue,) = wire.server.queues.values()
     assert len(queue.unsent) == server.UNREAD
     while wire.server.queues:
-        wire.server.round(1.0)
+        wire.server.serve_once(1.0)
     assert wire.now_s < 2 * server.PATIENCE_S
     wire.ask(b"polite", 1, 8)
     wire.until(b"polite", 1)

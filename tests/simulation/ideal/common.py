@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from decent.dynamics import Acid, Dadao, Dynamics, Gossip, State, System, exchange
 from decent.simulation.ideal.engine import Engine, initial_state
-from decent.simulation.ideal.events import Events, Source
+from decent.simulation.ideal.events import Events, EventSource
 from decent.tasks.ridge import Quadratic
 from decent.testing import systems
 from decent.topology import Topology, family
@@ -91,7 +91,11 @@ class Problem:
         return initial_state(dynamics, torch.from_numpy(self.start))
 
     def engine(
-        self, dynamics: Dynamics, topology: Topology, source: Source, patient: bool | None = None
+        self,
+        dynamics: Dynamics,
+        topology: Topology,
+        source: EventSource,
+        patient: bool | None = None,
     ) -> Engine:
         system = dynamics.system(topology.chi_1, topology.chi_2)
         return Engine(self.objective, system, source, self.state(dynamics), patient=patient)

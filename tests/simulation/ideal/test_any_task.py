@@ -9,9 +9,9 @@ import torch
 from decent import config as configs
 from decent.config import Config
 from decent.learning import Trainer
-from decent.model.vector import bind, to_vector
+from decent.model.vector import bind_to_vector, to_vector
 from decent.simulation import simulate
-from decent.simulation.cluster import paces
+from decent.simulation.cluster import step_durations
 from decent.simulation.ideal.run import IdealRun
 from decent.testing import Cluster, Limits, cluster
 
@@ -35,12 +35,19 @@ def in_the_network(config: Config, until: float) -> tuple[Cluster, list[Trainer]
     trainers = [Trainer.of(config, me, n) for me in range(n)]
     starts = np.stack([to_vector(trainer.model) for trainer in trainers])
     c = cluster(
-        topology, config.make_dynamics(), config.make_schedule(), initial=starts, steps=1000,
-        learner=lambda worker: trainers[worker.me].step(), paces=paces(config, n, unit=True),
-        follow=False, seed=config.seed, limits=Limits(chunk=400),
-    )  # fmt: skip
+        topology,
+        config.make_dynamics(),
+        config.make_schedule(),
+        initial=starts,
+        steps=1000,
+        learner=lambda worker: trainers[worker.me].step(),
+        paces=step_durations(config, n, unit=True),
+        follow=False,
+        seed=config.seed,
+        limits=Limits(chunk=400),
+    )
     for me, trainer in enumerate(trainers):
-        bind(trainer.model, c.workers[me].slots.array[0])
+        bind_to_vector(trainer.model, c.workers[me].slots.array[0])
     c.run(until_s=until)
     for worker in c.workers.values():
         worker.refresh(until)
@@ -62,7 +69,7 @@ def test_digits_train_as_in_the_network(overrides: tuple[str, ...]) -> None:
     run = IdealRun(config)
     run.engine.run(until)
     c, trainers = in_the_network(config, until)
-    expected = np.stack([worker.slots.plain() for worker in c.workers.values()], 1)
+    expected = np.stack([worker.slots.in_original_basis() for worker in c.workers.values()], 1)
     assert run.engine.tally[0].tolist() == [trainer.steps for trainer in trainers]
     assert run.engine.exchanges == sum(w.context.stats.started for w in c.workers.values()) > 5
     np.testing.assert_allclose(run.engine.state(until), expected, rtol=0, atol=3e-6)

@@ -69,7 +69,7 @@ def in_the_network(
         [each.started for each in stats],
         [round(each.answered) for each in stats],
     ]
-    return np.stack([worker.slots.plain() for worker in workers], 1), counts
+    return np.stack([worker.slots.in_original_basis() for worker in workers], 1), counts
 
 
 def compare(

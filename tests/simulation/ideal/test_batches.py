@@ -10,7 +10,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.simulation.ideal.batches import Plan, plan, split
+from decent.simulation.ideal.batches import EventBatches, batch_events, group_batches
 from decent.simulation.ideal.events import Events
 
 Event = tuple[float, int, int]
@@ -50,7 +50,7 @@ def rows_of(events: Events) -> list[Event]:
     return list(zip(*(column.tolist() for column in events), strict=True))
 
 
-def unpacked(made: Plan) -> Iterator[list[tuple[Event, list[float]]]]:
+def unpacked(made: EventBatches) -> Iterator[list[tuple[Event, list[float]]]]:
     """Yield the events of each batch, and the time since each worker's previous event."""
     start = 0
     assert sum(g + 2 * e for g, e in made.sizes) == len(made.worker) == len(made.elapsed)
@@ -85,7 +85,7 @@ def test_every_event_once_in_its_workers_order(
     patient: bool, whole: bool, drawn: tuple[int, Events]
 ) -> None:
     workers, events = drawn
-    made, left = plan(events, np.zeros(workers), patient=patient, whole=whole)
+    made, left = batch_events(events, np.zeros(workers), patient=patient, whole=whole)
     done = [event for batch in unpacked(made) for event, _ in batch]
     assert not (whole and len(left.time))
     assert Counter(done + rows_of(left)) == Counter(rows_of(events))
@@ -98,7 +98,7 @@ def test_a_batch_touches_each_worker_once(
     patient: bool, whole: bool, drawn: tuple[int, Events]
 ) -> None:
     workers, events = drawn
-    made, _ = plan(events, np.zeros(workers), patient=patient, whole=whole)
+    made, _ = batch_events(events, np.zeros(workers), patient=patient, whole=whole)
     for batch in unpacked(made):
         ends = [end for (_, *both), _ in batch for end in both if end >= 0]
         assert len(set(ends)) == len(ends)
@@ -119,7 +119,7 @@ def test_elapsed_time_is_since_the_workers_previous_event(
     for start, end in pairwise([0, *ends, len(events.time)]):
         window = left.then(events.select(np.arange(start, end)))
         finish = whole or end == len(events.time)
-        made, left = plan(window, last, patient=patient, whole=finish)
+        made, left = batch_events(window, last, patient=patient, whole=finish)
         for (time, *both), elapsed in (each for batch in unpacked(made) for each in batch):
             who = [worker for worker in both if worker >= 0]
             assert [time - clock[worker] for worker in who] == elapsed
@@ -142,7 +142,7 @@ def test_as_few_batches_as_the_longest_chain_allows(drawn: tuple[int, Events]) -
         due[level, event] += 1
         for worker in ends:
             depth[worker] = level + 1
-    made, _ = plan(events, np.zeros(workers))
+    made, _ = batch_events(events, np.zeros(workers))
     found = Counter((k, event) for k, batch in enumerate(unpacked(made)) for event, _ in batch)
     assert found == due
 
@@ -151,7 +151,7 @@ def test_small_batches_at_the_end_wait() -> None:
     """Ten workers take a gradient, and then one of them takes more."""
     crowd = [(1.0, worker, -1) for worker in range(10)]
     alone = [(2.0 + k, 0, -1) for k in range(5)]
-    made, left = plan(columns(crowd + alone), np.zeros(10), whole=False)
+    made, left = batch_events(columns(crowd + alone), np.zeros(10), whole=False)
     assert made.sizes == [(10, 0)]
     assert rows_of(left) == alone
 
@@ -160,8 +160,8 @@ def test_patience_takes_more_gradients_at_once() -> None:
     """There is a chain of exchanges, and each worker takes a gradient after its last exchange."""
     chain = [(float(k), k, k + 1) for k in range(5)]
     steps = [(10.0, worker, -1) for worker in range(6)]
-    eager, _ = plan(columns(chain + steps), np.zeros(6))
-    patient, _ = plan(columns(chain + steps), np.zeros(6), patient=True)
+    eager, _ = batch_events(columns(chain + steps), np.zeros(6))
+    patient, _ = batch_events(columns(chain + steps), np.zeros(6), patient=True)
     assert sum(g > 0 for g, _ in eager.sizes) == 5
     assert [size for size in patient.sizes if size[0]] == [(6, 0)]
 
@@ -172,8 +172,8 @@ def test_groups_are_consecutive_and_no_larger_than_asked(
     drawn: tuple[int, Events], most: int
 ) -> None:
     workers, events = drawn
-    made, _ = plan(events, np.zeros(workers))
-    groups = list(split(made, most))
+    made, _ = batch_events(events, np.zeros(workers))
+    groups = list(group_batches(made, most))
     assert [size for _, sizes in groups for size in sizes] == made.sizes
     covered = [row for span, _ in groups for row in range(len(made.worker))[span]]
     assert covered == list(range(len(made.worker)))

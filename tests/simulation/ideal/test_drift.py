@@ -15,7 +15,7 @@ from numpy.testing import assert_allclose
 from decent.dynamics import Acid, Array, Dadao, Dynamics, Gossip, System
 from decent.simulation.ideal.engine import Engine
 from decent.simulation.ideal.events import Recorded
-from decent.simulation.ideal.flow import Modes, drift
+from decent.simulation.ideal.flow import EigenbasisSolver, choose_ode_solver
 from decent.tasks.convex import ZeroObjective
 from decent.testing import systems
 
@@ -120,4 +120,4 @@ def test_drift_can_be_split(system: System, first: float, then: float) -> None:
 @pytest.mark.parametrize("method", [Acid(), Dadao(1, 10)])
 def test_short_vectors_of_every_method_are_kept_in_its_modes(method: Dynamics) -> None:
     """Matrix exponentials would take most of the time."""
-    assert isinstance(drift(method.system(3.0, 0.2), short=True), Modes)
+    assert isinstance(choose_ode_solver(method.system(3.0, 0.2), short=True), EigenbasisSolver)

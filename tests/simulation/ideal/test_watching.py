@@ -11,7 +11,7 @@ import torch
 
 from decent import config as configs
 from decent.simulation import simulate
-from decent.simulation.stacked_run import divergence
+from decent.simulation.stacked_run import jensen_shannon_divergence
 
 
 def run(out: Path | None = None, **given: Any) -> dict[str, Any]:
@@ -40,5 +40,5 @@ def test_a_curve_has_measures_of_a_merged_model() -> None:
 
 def test_divergence_of_models_that_never_agree() -> None:
     sure = torch.eye(4)[:, None].expand(4, 3, 4)
-    assert divergence([*sure]) == pytest.approx(math.log(4))
-    assert divergence([sure[0], sure[0]]) == pytest.approx(0)
+    assert jensen_shannon_divergence([*sure]) == pytest.approx(math.log(4))
+    assert jensen_shannon_divergence([sure[0], sure[0]]) == pytest.approx(0)

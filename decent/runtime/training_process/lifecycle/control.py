@@ -11,7 +11,7 @@ LEAVE_S = 60.0
 """how long a worker that leaves may take for its last exchanges"""
 
 
-class Control:
+class StopRequestPoller:
     """Checks for user commands and stop signals, between steps and while the worker waits.
 
     `close` ends the training of a worker that leaves the run.
@@ -43,7 +43,9 @@ class Control:
 
     def stop_if_asked(self) -> None:
         """If a stop signal has arrived, save the state and wait for the signal to exit."""
-        self._state.world.stop.heed(self._save_before_stop, self.poll_while_waiting)
+        self._state.world.stop.save_and_stop_if_signalled(
+            self._save_before_stop, self.poll_while_waiting
+        )
 
     def leave_if_asked(self) -> None:
         """Leave the run before its end, if `decent leave` has asked for it.
@@ -56,7 +58,7 @@ class Control:
             return
         self._reporter.send_status(state="leaving")
         state.checkpointer.check_time(state.progress.own_steps, leaves=True)
-        state.result.note(left_to=state.session.leave(LEAVE_S))
+        state.result.add_fields(left_to=state.session.leave(LEAVE_S))
         state.result.ended = "left"
         state.save_own_model()
         self._close()

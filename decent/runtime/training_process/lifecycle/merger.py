@@ -10,8 +10,8 @@ import numpy as np
 from torch import nn
 
 from decent.errors import ModelError
-from decent.model.buffers import Replica
-from decent.model.memory import SomeValues
+from decent.model.buffers import WeightedModel
+from decent.model.memory import SampledValues
 from decent.model.modules import unfrozen
 from decent.runtime.training_process import phases
 from decent.runtime.training_process.lifecycle.reporter import Reporter
@@ -28,7 +28,7 @@ class Merger:
         self._reporter = reporter
         self._merged_on_exit = False
         """whether the end of the `with` block has merged"""
-        self._merged_values: SomeValues | None = None
+        self._merged_values: SampledValues | None = None
 
     def has_model_changed(self) -> bool:
         """Return whether the script has changed the parameters since the merge."""
@@ -57,31 +57,31 @@ class Merger:
         state.world.readers.end()
         state.rates.close()
         if not state.group.is_first:
-            state.group.follow()
+            state.group.serve_rank_zero()
             state.result.set_merged(state.group.broadcast(), state.settings.apart)
             return
 
         weight = state.settings.merge.weight(state.settings.samples if samples is None else samples)
-        state.result.note(weight=weight)
+        state.result.add_fields(weight=weight)
         state.progress.end()
-        state.result.note(**state.session.end_training())
+        state.result.add_fields(**state.session.end_training())
         state.result.check_included()
         with unfrozen(state.learnable):
             weight = self._merge_parameters(weight)
-            state.result.note(**state.progress.data_seen(), **state.progress.data_identity())
+            state.result.add_fields(**state.progress.data_seen(), **state.progress.data_identity())
             if not state.settings.apart:
                 if state.world.ranks > 1:
                     batches = None
                 base = state.frozen.unchanged().keys()
-                replica = Replica(state.whole_model, weight, batches, forward, base)
+                replica = WeightedModel(state.whole_model, weight, batches, forward, base)
                 state.result.finish_merge(
                     [replica],
                     state.world.config.merge,
                     self._mean_over_workers,
                     state.session.factors_off,
                 )
-        self._merged_values = SomeValues(state.learnable)
-        state.group.let_continue()
+        self._merged_values = SampledValues(state.learnable)
+        state.group.release_other_ranks()
         state.group.broadcast(list(state.result.among))
         self._reporter.write_result()  # not only in close(): some scripts end with os._exit()
         phases.show_alive(state.world)
@@ -99,7 +99,7 @@ class Merger:
         state.result.set_merged(among, state.settings.apart)
         if state.session.merged_weight is not None:  # 0 if this model was left out
             weight = state.session.merged_weight
-            state.result.note(weight=weight)
+            state.result.add_fields(weight=weight)
         return weight
 
     def mean(self, vector: Vector, weight: float) -> Vector:

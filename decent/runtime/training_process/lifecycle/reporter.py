@@ -30,12 +30,14 @@ class Reporter:
             "dtype": layout.dtype,
             "method": names,
         }
-        state.result.note(method=names)
+        state.result.add_fields(method=names)
         if has_own_topology:
-            state.result.note(topology=summarise_topology(names["graph"], state.settings.topology))
+            state.result.add_fields(
+                topology=summarise_topology(names["graph"], state.settings.topology)
+            )
         if world.phase > 1:
             self.status["phase"] = world.phase
-            state.result.note(phase=world.phase)
+            state.result.add_fields(phase=world.phase)
 
     def send_status(self, **news: Any) -> None:
         """Send this worker's status to the launcher, updated with the fields in `news`."""
@@ -43,7 +45,9 @@ class Reporter:
         self.sent_s = time.perf_counter()
         self.status |= cast(Status, news) | state.session.status()
         if state.has_stepped:
-            self.status |= cast(Status, {"step": state.progress.step, **state.progress.fields()})
+            self.status |= cast(
+                Status, {"step": state.progress.step, **state.progress.result_fields()}
+            )
             self.status["batch_size"] = state.progress.batch_size
         state.world.report({"steps": state.progress.planned, **self.status})
 
@@ -52,7 +56,7 @@ class Reporter:
         state = self._state
         result = state.result.write(
             steps=state.progress.step,
-            **state.progress.fields(),
+            **state.progress.result_fields(),
             loss=self.status.get("loss"),
             stats=self.stats,
             checkpoints=state.checkpointer.report(),

@@ -8,12 +8,14 @@ from contextlib import suppress
 from decent.errors import RuntimeFault
 from decent.model.modules import unfrozen
 from decent.runtime.training_process import seeding
-from decent.runtime.training_process.lifecycle.control import Control
+from decent.runtime.training_process.lifecycle.control import StopRequestPoller
 from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.state import WorkerState
 
 
-def save_unfinished_work(state: WorkerState, reporter: Reporter, control: Control) -> None:
+def save_unfinished_work(
+    state: WorkerState, reporter: Reporter, control: StopRequestPoller
+) -> None:
     """Save a checkpoint or this worker's own model, if it ends before the merge is complete."""
     if state.result.ended == "training":  # perhaps because this process has to stop
         state.world.stop.expect_after(sys.exception())

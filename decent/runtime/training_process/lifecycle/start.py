@@ -10,9 +10,9 @@ from decent.runtime.training_process import seeding
 from decent.runtime.training_process.first_batch import FirstBatch
 from decent.runtime.training_process.lifecycle.reporter import Reporter
 from decent.runtime.training_process.lifecycle.state import WorkerState
-from decent.runtime.training_process.session import PeerSession, spec_of
+from decent.runtime.training_process.session import PeerSession, communicator_spec
 from decent.schedule import Continuous
-from decent.worker.continuous.step_size import largest_factor
+from decent.worker.continuous.step_size import largest_lr_factor
 
 
 def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[], None]) -> None:
@@ -21,11 +21,13 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     method = state.settings.method
     topology = state.settings.topology
     layout = state.inventory.layout
-    state.result.note(parameters=layout.numel)
+    state.result.add_fields(parameters=layout.numel)
     if world.config.runtime.record:
-        state.result.note(arithmetic=arithmetic_environment())
+        state.result.add_fields(arithmetic=arithmetic_environment())
     weight = state.settings.merge.weight(state.settings.samples)
-    spec = spec_of(world, topology, method, layout, state.progress.planned, weight, state.lr_power)
+    spec = communicator_spec(
+        world, topology, method, layout, state.progress.planned, weight, state.lr_power
+    )
     session = PeerSession(
         world,
         spec,
@@ -38,7 +40,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     state.session = session
     if session.warnings:
         print(*session.warnings, sep="\n", flush=True)
-        state.result.note(notices=session.warnings)
+        state.result.add_fields(notices=session.warnings)
     reporter.send_status(state="starting", communicator=session.pid)
     is_shared = world.config.shares_progress_with(method.names["averaging"])
     knows_all = len(topology.neighbours(world.me)) == topology.n - 1
@@ -50,7 +52,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
         state.progress.joined_after = steps
     scales_rates = isinstance(method.schedule, Continuous) and method.schedule.scale_lr
     if scales_rates and not world.is_attached:
-        largest = largest_factor(topology.n, state.lr_power)
+        largest = largest_lr_factor(topology.n, state.lr_power)
         told = scaled_rates.describe(state.optimizers, state.lr_power, largest)
         print(f"worker {world.me}: {told}", flush=True)
     reporter.send_status(state="ready")
@@ -64,7 +66,7 @@ def begin_training(state: WorkerState, reporter: Reporter, steps: int | None) ->
     state.synchronise_group()
     found = state.checkpointer.found
     read = found.get("read") if found else None
-    counts, resumed, read = state.group.broadcast((state.progress.counts, bool(found), read))
+    counts, resumed, read = state.group.broadcast((state.progress.step_counts, bool(found), read))
     state.resumed = resumed
     state.progress.begin(*counts)
     world.readers.begin(model, state.progress.step, state.progress.planned, read)
@@ -75,6 +77,6 @@ def begin_training(state: WorkerState, reporter: Reporter, steps: int | None) ->
         state.first_batch = FirstBatch(model)
     seeding.save_initial_model(world, state.inventory, state.progress.own_steps)
     state.checkpointer.begin(state.session, state.progress.state)
-    steps_before = state.progress.fields()["own_steps"]
+    steps_before = state.progress.result_fields()["own_steps"]
     reporter.send_status(state="training", step=state.progress.step, steps_before=steps_before)
     world.stop.patient = True

@@ -11,27 +11,27 @@ from torch.optim import Optimizer
 from decent.learning import scaled_rates
 from decent.learning.result import ResultWriter
 from decent.merge import Merge
-from decent.model.inventory import Inventory
+from decent.model.inventory import ParameterInventory
 from decent.model.modules import unfrozen
 from decent.runtime.training_process import seeding, tracker
 from decent.runtime.training_process.checkpointer import Checkpointer
 from decent.runtime.training_process.first_batch import FirstBatch
-from decent.runtime.training_process.method import Method
-from decent.runtime.training_process.metrics import Metrics
+from decent.runtime.training_process.method import ExchangeMethod
+from decent.runtime.training_process.metrics import MetricsLog
 from decent.runtime.training_process.progress import RunProgress
 from decent.runtime.training_process.schedulers import Schedulers
 from decent.runtime.training_process.session import Session
-from decent.runtime.training_process.worker_group import group_of
+from decent.runtime.training_process.worker_group import process_group_of
 from decent.runtime.world import World
 from decent.topology import Topology
 
 
 @dataclass(frozen=True)
-class Settings:
+class WorkerSettings:
     """How a worker trains: the run's configuration, combined with the arguments of `Gossip`."""
 
     topology: Topology
-    method: Method
+    method: ExchangeMethod
     merge: Merge
     apart: bool
     """whether the workers train independently, and are never merged"""
@@ -58,8 +58,8 @@ class WorkerState:
     def __init__(
         self,
         world: World,
-        settings: Settings,
-        inventory: Inventory,
+        settings: WorkerSettings,
+        inventory: ParameterInventory,
         optimizers: list[Optimizer],
         while_waiting: Callable[[], None],
     ) -> None:
@@ -78,7 +78,7 @@ class WorkerState:
         """the state of the random generators that all workers had before the training"""
 
         planned = settings.planned
-        self.group = group_of(world, inventory, optimizers)
+        self.group = process_group_of(world, inventory, optimizers)
         self.whole_model = self.group.whole_model(inventory.model)
         self.checkpointer = Checkpointer(
             world, settings.workers, inventory, self.group.whole_optimizers(optimizers)
@@ -100,7 +100,7 @@ class WorkerState:
             self.frozen,
             world.is_attached,
         )
-        self.metrics = Metrics(self.checkpointer.journal, planned, tracker.of(world))
+        self.metrics = MetricsLog(self.checkpointer.journal, planned, tracker.open_tracker(world))
         uses_process_group = not settings.apart and settings.workers == 1 and world.ranks == 1
         self.session = Session(world, inventory.model, uses_process_group)
         self.progress.connect(self.session, is_shared=False, knows_all=False)
@@ -108,7 +108,7 @@ class WorkerState:
             self.rates = scaled_rates.ScaledRates(optimizers, keeps_decay=True)
         else:
             scaled = optimizers if self.lr_power else []
-            self.rates = scaled_rates.ScaledRates(scaled, self.progress.share)
+            self.rates = scaled_rates.ScaledRates(scaled, self.progress.fraction_done)
 
     @property
     def is_training(self) -> bool:
@@ -130,7 +130,7 @@ class WorkerState:
     def end_first_batch(self) -> None:
         """Record a digest of the first batch in the result, and stop watching the batches."""
         if self.first_batch is not None:
-            self.result.note(first_batch=self.first_batch.close())
+            self.result.add_fields(first_batch=self.first_batch.close())
             self.first_batch = None
 
     def synchronise_group(self) -> None:
@@ -139,19 +139,19 @@ class WorkerState:
             self.group.lr_factor = self.session.lr_factor
             self.group.target = self.progress.target
             self.group.is_over = self.progress.is_over
-            self.group.let_continue()
+            self.group.release_other_ranks()
         else:
-            self.group.follow()
+            self.group.serve_rank_zero()
             self.progress.target = self.group.target
             self.progress.is_over = self.group.is_over
         self.rates.set_factor(self.group.lr_factor)
 
 
-def _choose_lr_power(world: World, settings: Settings, optimizers: list[Optimizer]) -> float:
+def _choose_lr_power(world: World, settings: WorkerSettings, optimizers: list[Optimizer]) -> float:
     """Return the exponent with which learning rates are scaled up; 0 if they stay as they are."""
     if settings.workers <= 1:
         return 0.0
-    power = scaled_rates.power_for(settings.method.schedule, optimizers)
+    power = scaled_rates.joint_lr_scaling_power(settings.method.schedule, optimizers)
     if world.is_attached and power == 1:  # `attached.step_size` has its own factor for Adam
         return 0.0
     return power
