@@ -383,7 +383,7 @@ def test_a_friend_gets_the_method_of_the_run(words: str, tmp_path: Path) -> None
     terms = msgspec.json.decode(
         msgspec.json.encode(LaunchSettings.of(config, [0])), type=LaunchSettings
     )
-    tables = invitation.received_tables(terms.settings, invitation.OfferedRun.of(config), tmp_path)
+    tables = invitation.received_config(terms.settings, invitation.OfferedRun.of(config), tmp_path)
     received = execution.make_plan(tables, ["runtime.threads=2"]).config
     assert (method_of(received), received.defaulted) == (method_of(config), config.defaulted)
     LaunchSettings.of(received, [1]).check(terms, "the first machine")

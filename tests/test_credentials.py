@@ -135,7 +135,7 @@ def test_a_secret_argument_is_hidden_and_left_out(place: str) -> None:
         hidden = credentials.hide_in_arguments(words)
         assert value not in " ".join(hidden)
         assert credentials.hide_in_arguments(hidden) == hidden
-        assert credentials.leave_out_hidden(hidden)[0] == ["--push", "--lr", "1", "last"]
+        assert credentials.drop_redacted_arguments(hidden)[0] == ["--push", "--lr", "1", "last"]
     for name, value in ORDINARY:
         words = place.format(name=name, value=value).split()
         assert [*credentials.hide_in_arguments(words)] == words

@@ -156,7 +156,9 @@ def launch_with_invitation(
             err=True,
         )
     offering = OfferedRunBuilder(new.config, data, terms)
-    return _run_as_inviter(invite, new, own, successors.new_code(code), offering, command, plan.out)
+    return _run_as_inviter(
+        invite, new, own, successors.code_for_next_run(code), offering, command, plan.out
+    )
 
 
 def _run_as_inviter(
@@ -338,7 +340,7 @@ def _print_files(offer: OfferedRun, data: OutgoingFiles, arguments: Sequence[str
         lines.append(
             f"Others have to install {_list_names(own)} themselves: yours is not from PyPI."
         )
-    secret = credentials.leave_out_hidden(arguments)[1]
+    secret = credentials.drop_redacted_arguments(arguments)[1]
     if secret:
         lines.append(f"This secret argument is not sent: {make_printable(' '.join(secret))}")
     if lines:
@@ -354,8 +356,8 @@ def _print_invitation(participant: Participant) -> None:
     lines = ["", "To train together, others run this line:", "", f"  decent join {line}", ""]
     lines.append("They need your version of decent, from its repository (not from PyPI).")
     lines.append(f"They have to reach {' or '.join(line.addresses)}.")
-    if entrance.describe_reach() and not participant.offer.has_relay:
-        lines.append(entrance.describe_reach())
+    if entrance.describe_who_can_join() and not participant.offer.has_relay:
+        lines.append(entrance.describe_who_can_join())
     if participant.network.is_open:
         lines.append("In this network they can leave out the code; then you are asked to confirm.")
     print("\n".join(lines) + "\n", file=sys.stderr, flush=True)

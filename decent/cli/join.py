@@ -169,7 +169,7 @@ def _ask_to_join_local_run(network: LocalNetwork, own: RunOptions, yes: bool) ->
     if interrupted is not None:
         return interrupted
     chosen = _choose_run(network)
-    for folder in folders.folders_of_friend(chosen.run, own.out):  # it was let in before
+    for folder in folders.joined_run_folders(chosen.run, own.out):  # it was let in before
         code = folders.read_invitation_code(folder)
         if code is not None:
             return code
@@ -226,9 +226,9 @@ def _earlier_folder(code: InvitationCode, out: Path | None) -> Path | None:
     """
     from decent.files.run_folder import RunFolder
     from decent.files.writing import is_locked
-    from decent.launcher.friends.folders import folders_of_friend
+    from decent.launcher.friends.folders import joined_run_folders
 
-    found = folders_of_friend(code.run, out)
+    found = joined_run_folders(code.run, out)
     for folder in found:
         if RunFolder(folder).merged.exists():
             raise ConfigError(f"this run has ended, and its model is {RunFolder(folder).merged}")
@@ -299,7 +299,7 @@ def _find_run(
         before = folders.own_machine(earlier) if earlier else None
         if earlier is not None and before is not None:
             with suppress(OSError, InputError):
-                terms = folders.read_terms(earlier, before)
+                terms = folders.read_launch_settings(earlier, before)
                 return join.FoundRun(terms, folders.read_offer(earlier))
         if not error.advice:
             raise
@@ -339,7 +339,7 @@ def _ask_for_consent(
     _warn_of_version(found)
     for warning in needs.check(arguments, own.settings):
         click.echo(f"decent: warning: {make_printable(warning)}", err=True)
-    workplace.download.check_room()
+    workplace.download.check_disk_space()
     if not yes and (offer.has_code or offer.data or environment):
         _confirm_received_files(offer)
     return environment
@@ -393,11 +393,11 @@ def _make_plan(
     from decent import execution
     from decent.config import NAMED
     from decent.inputs import trust
-    from decent.launcher.friends.invitation import received_tables
+    from decent.launcher.friends.invitation import received_config
 
     offer = found.offer
-    offer.allow_code(workplace.folder)
-    tables = received_tables(found.terms.settings | found.terms.inherited, offer, workplace.folder)
+    offer.trust_received_code(workplace.folder)
+    tables = received_config(found.terms.settings | found.terms.inherited, offer, workplace.folder)
     if offer.has_script:
         tables["script"]["arguments"] = workplace.arguments
     trust.check([tables.get(name) for name in NAMED], Path("this invitation"))

@@ -86,9 +86,9 @@ def worker(
             launch = str(meeting.port)
             if resume:
                 given["workers"] = None
-                resume = stack.enter_context(hosts.own_folder(resume, place[0], launch))
+                resume = stack.enter_context(hosts.reserve_run_folder(resume, place[0], launch))
             elif given["out"]:
-                out = stack.enter_context(hosts.own_folder(given["out"], place[0], launch))
+                out = stack.enter_context(hosts.reserve_run_folder(given["out"], place[0], launch))
                 given["out"] = out
         own = RunOptions(**given)
         share = AssignedWorkers(place, meeting, token, interface, may_start_over=resume is None)

@@ -264,7 +264,7 @@ NAMES: dict[str, str] = {
     "decent.experts.cache:fill": "decent.experts.data.cache:compute_rows",
     "decent.experts.cache:read": "decent.experts.data.cache:read_rows",
     "decent.experts.cache:remove": "decent.experts.data.cache:remove_rows",
-    "decent.experts.checks:divided": "decent.experts.folder.checks:check_division",
+    "decent.experts.checks:divided": "decent.experts.folder.checks:check_cluster_sizes",
     "decent.experts.checks:divisible": "decent.experts.folder.checks:check_data",
     "decent.experts.checks:first_image": "decent.experts.folder.checks:check_first_image",
     "decent.experts.checks:names": "decent.experts.folder.checks:check_names",
@@ -279,7 +279,9 @@ NAMES: dict[str, str] = {
     "decent.experts.evaluation:frechet": "decent.experts.training.evaluation:frechet_distance",
     "decent.experts.evaluation:held_out": "decent.experts.training.evaluation:held_out_samples",
     "decent.experts.evaluation:nats": "decent.experts.training.evaluation:entropy_in_nats",
-    "decent.experts.evaluation:occupancy": "decent.experts.training.evaluation:share_distance",
+    "decent.experts.evaluation:occupancy": (
+        "decent.experts.training.evaluation:distance_to_cluster_prior"
+    ),
     "decent.experts.extras:check_place": "decent.experts.extras:check_model_path",
     "decent.experts.extras:extra": "decent.experts.extras:import_extra",
     "decent.experts.flow:at": "decent.experts.model.flow:inputs_on_device",

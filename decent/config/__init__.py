@@ -474,7 +474,7 @@ class Config(Strict, frozen=True):
                 remedy="write a script that trains in DistributedDataParallel",
             )
         if self.method.name == "network":
-            _merge.check_live(self.make_merge())
+            _merge.check_works_over_network(self.make_merge())
         if self.init == "own" and (self.merge.base or getattr(self.make_merge(), "based", False)):
             raise ConfigError(
                 'this merge needs the same initial model at all workers, but init = "own"',

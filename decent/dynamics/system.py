@@ -264,7 +264,7 @@ class Dynamics(Protocol):
         """Return the update rule for a graph with the spectral constants χ₁ and χ₂."""
 
     def initial(self, x: State) -> State:
-        """Return a worker's initial state [S, d] for the parameters `x[d]`, without momentum."""
+        """Return a worker's initial state [slots, d] for the parameters `x`, with zero momentum."""
 
 
 def system_on(dynamics: Dynamics, topology: Topology, pace: float = 1.0) -> System:

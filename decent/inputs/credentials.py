@@ -161,7 +161,7 @@ def hide_in_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
     return tuple(hidden)
 
 
-def leave_out_hidden(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+def drop_redacted_arguments(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split off the redacted arguments with their flags; return (kept, removed)."""
     kept: list[str] = []
     left_out: list[str] = []

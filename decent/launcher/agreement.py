@@ -117,7 +117,11 @@ class LaunchSettings(msgspec.Struct, frozen=True):
             workers=[*workers],
             protocol=OWN.protocol,
             format=FORMAT,
-            settings={key: value for key, value in settings.items() if must_agree(key, value)},
+            settings={
+                key: value
+                for key, value in settings.items()
+                if must_match_on_all_machines(key, value)
+            },
             graph=topology_digest(config.make_topology()),
             code={key: digest for key, digest in code.items() if digest},
             modules={
@@ -181,7 +185,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
             )
 
 
-def must_agree(key: str, value: Any) -> bool:
+def must_match_on_all_machines(key: str, value: Any) -> bool:
     """Return whether a setting has to be equal on all machines of a run.
 
     Paths among a task's options may differ.

@@ -92,7 +92,7 @@ class AssignedWorkers:
         stored = driver.read_models(config, out, self.workers)
         own = driver.own_machine(config, out)
         own.mark_waiting(stored, self.may_start_over)
-        driver.remove_published(out, self.workers)
+        driver.remove_published_files(out, self.workers)
         agreement = SettingsMatchCheck(config, out, self.workers)
         agreement.publish()
         runtime = config.runtime
@@ -145,7 +145,7 @@ class _Connection:
         if is_starting:
             self._rendezvous.check_token()
 
-    def on_place(self) -> SettingsMatchCheck:
+    def on_workers_reserved(self) -> SettingsMatchCheck:
         return self._agreement
 
     def reachable(self, config: Config) -> Config:

@@ -61,7 +61,7 @@ class MachineConnection(Protocol):
     def poll(self, is_starting: bool) -> None:
         """Do the connection's periodic work. `is_starting`: the workers do not train yet."""
 
-    def on_place(self) -> SettingsMatchCheck:
+    def on_workers_reserved(self) -> SettingsMatchCheck:
         """Publish this machine's settings once its worker numbers are reserved.
 
         Return the object that compares these settings with the other machines'.
@@ -97,7 +97,7 @@ def read_models(config: Config, out: Path, workers: Sequence[int]) -> StoredChec
     return stored
 
 
-def remove_published(out: Path, own: Sequence[int], also_own: bool = True) -> None:
+def remove_published_files(out: Path, own: Sequence[int], also_own: bool = True) -> None:
     """Delete the addresses, results and other files that workers published before a restart.
 
     The terms of the `own` workers stay, and the description of the first model.
@@ -129,7 +129,7 @@ class MachineDriver(supervisor.StartStopControl):
         self._on_status = on_status
         self._mirror = mirror = connection.mirror
         self._own = mirror.own.member
-        self._agreement = connection.on_place() if setup.is_assigned else None
+        self._agreement = connection.on_workers_reserved() if setup.is_assigned else None
         with mirror.lock:
             self._machine = MachineLifecycle(
                 setup, mirror.own, mirror.roster, stored, time.perf_counter()
@@ -151,9 +151,9 @@ class MachineDriver(supervisor.StartStopControl):
             if not self.must_stop() or not outcome["interrupted"] or outcome["signal"]:
                 break
             self._stored = read_models(self._config, self._out, self._own.workers)
-            with self._mirror.changing_run():
+            with self._mirror.pausing_sync():
                 machine.on_stopped(self._stored, time.perf_counter())
-                remove_published(self._out, self._own.workers)
+                remove_published_files(self._out, self._own.workers)
 
         with self._mirror.lock:
             machine.on_ended(outcome)
@@ -230,13 +230,13 @@ class MachineDriver(supervisor.StartStopControl):
                 with self._mirror.lock:
                     self._machine.on_claim(workers, is_granted)
                 if is_granted:
-                    self._agreement = self._connection.on_place()
+                    self._agreement = self._connection.on_workers_reserved()
             case SetAside(worker):
                 stored_models.set_aside(self._out, worker)
                 self._stored = StoredCheckpoints(self._stored.run)
             case KeepModel():
                 group_size = _group_size(self._config)
-                copy = stored_models.keep_copy(
+                copy = stored_models.back_up_models(
                     self._out, self._own.workers, self._stored, group_size
                 )
                 if copy is not None:
@@ -257,8 +257,8 @@ class MachineDriver(supervisor.StartStopControl):
             self._discard_checkpoints()
             self._files.worker(0).first_model.unlink(missing_ok=True)
             own.documents.pop(FIRST_MODEL, None)
-        with self._mirror.changing_run():
-            remove_published(self._out, own.workers, also_own=not start.follows)
+        with self._mirror.pausing_sync():
+            remove_published_files(self._out, own.workers, also_own=not start.follows)
             self._machine.on_start()
         for worker in run.returning:  # its epoch has to be higher than any before at this place
             epochs = _endpoint_epochs(

@@ -210,7 +210,7 @@ def read_token(die_with_parent: bool) -> str:
 
 
 @contextmanager
-def own_folder(out: Path, worker: int, launch: str) -> Iterator[Path]:
+def reserve_run_folder(out: Path, worker: int, launch: str) -> Iterator[Path]:
     """Reserve a run folder for this host during a `with` block, and yield its path.
 
     It is `out`, or `out-2` and so on if several hosts have this folder in common, as on a shared

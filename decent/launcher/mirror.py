@@ -123,7 +123,7 @@ class RunFolderMirror:
         self.servers.close(leaving)
 
     @contextmanager
-    def changing_run(self) -> Iterator[None]:
+    def pausing_sync(self) -> Iterator[None]:
         """Pause syncing while the `with` block deletes outdated files and renames the run."""
         with self.lock:
             yield
@@ -158,7 +158,7 @@ class RunFolderMirror:
             candidates += sorted(absent, key=lambda each: -each.step)
         for member in [each for each in candidates if each.workers][:CANDIDATES]:
             for place in parse_valid_addresses(member.addresses):
-                self.servers.keep_in_touch(place, rank=member.workers[0])
+                self.servers.start_sync_thread(place, rank=member.workers[0])
 
     def publish(self, now: bool = False) -> None:
         """Queue this machine's files and status for sending, if they changed or a status is due."""

@@ -105,7 +105,7 @@ class Rendezvous:
 
     def __enter__(self) -> Rendezvous:
         self.mirror.start()
-        self.mirror.servers.keep_in_touch(self._first.place)
+        self.mirror.servers.start_sync_thread(self._first.place)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -162,7 +162,7 @@ class Rendezvous:
             host = own_address_towards(self.address.host)
             self._server = RendezvousServer(host, 0, self._token)
             member.addresses = [f"{host}:{self._server.port}"]
-            self.mirror.servers.keep_in_touch((host, self._server.port))
+            self.mirror.servers.start_sync_thread((host, self._server.port))
         member.server = self._server.id
         self.mirror.publish(now=True)
 

@@ -50,7 +50,7 @@ def reveal(config: Config) -> Config:
         else:
             write_secret(_secrets_file(script), json.dumps(arguments).encode())
     if arguments is None:
-        words = " ".join(credentials.leave_out_hidden(script.arguments)[1])
+        words = " ".join(credentials.drop_redacted_arguments(script.arguments)[1])
         raise ConfigError(
             f"the script's arguments have a secret that this machine does not know: {words}",
             remedy=f"repeat the first command, or write it in the place of {HIDDEN} in config.toml",

@@ -149,7 +149,7 @@ class RendezvousConnections:
         """Return the connection to the server at this host and port; create it if necessary."""
         return self._links.setdefault(place, ServerConnection(place))
 
-    def keep_in_touch(self, place: Place, rank: int = -1) -> None:
+    def start_sync_thread(self, place: Place, rank: int = -1) -> None:
         """Start a thread that syncs messages with the rendezvous server at the address `place`.
 
         See `ServerConnection` for the `rank`.

@@ -61,7 +61,7 @@ def _recent_checkpoints(files: Checkpoints, damaged: list[str]) -> tuple[list[Ch
     return recent, newest.get("progress", {}).get("step", own_steps)
 
 
-def keep_copy(
+def back_up_models(
     out: Path, workers: Iterable[int], stored: StoredCheckpoints, group_size: int
 ) -> Path | None:
     """Back up the workers' newest checkpoints and saved models, and return the backup folder.

@@ -213,7 +213,7 @@ class Supervisor:
         return [each for each in self.processes if each.state not in ("waiting", *ENDED)]
 
     def watch(self, on_status: OnStatus, control: StartStopControl) -> None:
-        """Return when every worker has ended. Raises the InputError that a worker reports, and
+        """Wait until every worker has ended. Raises the InputError that a worker reports, and
         KeyboardInterrupt if `control` stops the workers."""
         while self.running:
             self._receive_reports(self.running)

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from decent.errors import ConfigError
 from decent.learning.recipe import Recipe, learning_rate_factor
-from decent.model.devices import most_precise
+from decent.model.devices import most_precise_dtype
 
 
 @dataclass
@@ -103,7 +103,7 @@ class Adam(LocalOptimizer):
         steps += 1
         for rows, new in zip(self.state.values(), (m, v, steps), strict=True):
             rows.index_copy_(0, workers, new)
-        t = steps.to(most_precise(steps.device))[:, None]
+        t = steps.to(most_precise_dtype(steps.device))[:, None]
         scale: Tensor = -self.lr / (1 - beta_1**t)
         correction: Tensor = 1 - beta_2**t
         moved: Tensor = m.div_(v.div_(correction.to(v.dtype)).sqrt_().add_(self.eps))

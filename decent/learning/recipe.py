@@ -81,7 +81,7 @@ def learning_rate_factor(step: int, recipe: Recipe) -> float:
     return min(1.0, rising, falling)
 
 
-def count_parts(batch_size: int, micro_batch: int) -> int:
+def count_micro_batches(batch_size: int, micro_batch: int) -> int:
     """Return the number of micro-batches in a batch. Raises ConfigError if there is a remainder."""
     if micro_batch and batch_size % micro_batch:
         raise ConfigError(

@@ -149,7 +149,7 @@ class ResultWriter:
         `whole` tells whether all parameters are in this process. If this worker is part of the
         merged model already, the model that it saved then is kept.
         """
-        if self._folder is None or self._me in (read_merged_among(self._folder) or []):
+        if self._folder is None or self._me in (read_merged_workers(self._folder) or []):
             return
         try:
             if not whole:  # the other processes would have to help, and may have ended
@@ -223,17 +223,17 @@ class ResultWriter:
             return True
         return False
 
-    def check_included(self) -> None:
+    def check_included_in_merge(self) -> None:
         """Raise DeclaredDead if the other workers have merged without this one.
 
         That happens if this process was suspended for so long that its peers declared it dead.
         """
         if self._folder is None or self.among:
             return
-        merged = read_merged_among(self._folder)
+        merged = read_merged_workers(self._folder)
         if merged is None:  # the others may have begun their next training
             phase = RunFolder(self._folder).phase(self._result.get("phase", 1))
-            merged = read_merged_among(phase.path)
+            merged = read_merged_workers(phase.path)
         if merged and self._me not in merged:
             raise DeclaredDead(
                 f"the other workers have merged without worker {self._me}, which did not answer in "
@@ -296,7 +296,7 @@ def save_merged_model(
             save_run_model(own, model, texts, without)
         else:
             _save_with_adapter(own, peft_model, model, texts)
-        existing = read_merged_among(folder)
+        existing = read_merged_workers(folder)
         if existing is not None and sets.main_result([existing, among]) != among:
             return own
         if existing is not None and existing != among:
@@ -327,7 +327,7 @@ def _save_with_adapter(
         save_run_model(path, applied, {**metadata, ADAPTERS: "applied"})
 
 
-def read_merged_among(folder: Path) -> list[int] | None:
+def read_merged_workers(folder: Path) -> list[int] | None:
     """Return the workers whose mean is the run's `merged.safetensors`.
 
     None means that there is no such file, and an empty list that it does not name its workers.

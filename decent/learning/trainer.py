@@ -32,7 +32,7 @@ from decent.learning.recipe import (
     BFloat16Module,
     Recipe,
     WeightAverage,
-    count_parts,
+    count_micro_batches,
     learning_rate_factor,
     split_options,
 )
@@ -75,7 +75,7 @@ class Trainer:
         self.loss = math.nan
         """moving average of the loss"""
         self._batch_size = batch_size
-        self.parts = 1 if recipe is None else count_parts(batch_size, recipe.micro_batch)
+        self.parts = 1 if recipe is None else count_micro_batches(batch_size, recipe.micro_batch)
         """the number of micro-batches in a batch"""
         self._name = named[-1] if named else f"worker {worker}"
         self._data = worker_dataset(task, worker, workers)

@@ -89,7 +89,7 @@ def get(name: str, **options: Any) -> Merge:
     return found
 
 
-def check_live(merge: object) -> None:
+def check_works_over_network(merge: object) -> None:
     """Raise ConfigError for an operator that real workers cannot compute over a network."""
     if isinstance(merge, Joint):
         raise ConfigError(

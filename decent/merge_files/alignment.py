@@ -86,7 +86,7 @@ def find_permutations(
                 changed = True
                 found[k] = found[k][order]
                 for axis in axes:
-                    index = expand_order(order, axis)
+                    index = expand_permutation(order, axis)
                     current[axis.name] = np.take(current[axis.name], index, axis.dim)
         if not changed:
             break
@@ -114,7 +114,7 @@ def _as_unit_matrix(values: NDArray[np.float64], axis: NeuronAxis) -> NDArray[np
     return np.moveaxis(values, axis.dim, 0).reshape(count, -1)
 
 
-def expand_order(order: Order, axis: NeuronAxis) -> Order:
+def expand_permutation(order: Order, axis: NeuronAxis) -> Order:
     """Expand a permutation of neurons to one of tensor indices, `axis.span` for each neuron."""
     return (order[:, None] * axis.span + np.arange(axis.span)).reshape(-1)
 
@@ -123,5 +123,5 @@ def reorder_tensor(name: str, tensor: Tensor, orders: Mapping[NeuronAxis, Order]
     """Return a tensor of the model, called `name`, with its units permuted by `orders`."""
     for axis, order in orders.items():
         if axis.name == name:
-            tensor = tensor[(slice(None),) * axis.dim + (expand_order(order, axis),)]
+            tensor = tensor[(slice(None),) * axis.dim + (expand_permutation(order, axis),)]
     return tensor

@@ -53,7 +53,7 @@ from decent.merge_files.meanings import align_labels_and_tokens
 from decent.merge_files.merge_inputs import MergeInput, align_names, open_tensors, weight_files
 from decent.model.buffers import Vector, flatten_tensors, restore_tensors, running_mean_of
 from decent.model.model_file import ALIASES, FOR_TRANSFORMERS
-from decent.model.norms import infer_dimension, leading_vectors, spectral_norms
+from decent.model.norms import infer_dimension, leading_singular_vectors, spectral_norms
 
 DTYPE_NAMES = {dtype: name for name, dtype in _TYPES.items()}
 """dtype → its name in a safetensors file"""
@@ -352,7 +352,7 @@ class _TensorMerger:
         dim = infer_dimension(first.tensor(norm.weight), u, v)
         if dim is None:
             return self._average_tensor(name)
-        new_u, new_v = leading_vectors(self._average_tensor(norm.weight), dim, u)
+        new_u, new_v = leading_singular_vectors(self._average_tensor(norm.weight), dim, u)
         return (new_v if name == norm.v else new_u).to(u.dtype)
 
     def _average_tensor(self, name: str, *related: str) -> Tensor:

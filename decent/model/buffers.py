@@ -29,13 +29,13 @@ from torch import Tensor, nn
 
 from decent.config import MergeTable
 from decent.errors import ModelError
-from decent.model.frozen import packed_names
+from decent.model.frozen import quantised_or_offloaded_names
 from decent.model.memory import digest_tensors
-from decent.model.modules import plain_name
+from decent.model.modules import without_wrapper_prefix
 from decent.model.norms import (
     dimension_in_model,
     layers_with_statistics,
-    leading_vectors,
+    leading_singular_vectors,
     recalibrate,
     spectral_norms,
 )
@@ -116,8 +116,12 @@ def averaged_tensors(model: nn.Module, table: MergeTable, without: Collection[st
         found |= kinds[NORMS]
     if table.buffers != "local":
         found |= kinds[BUFFERS] | kinds[FROZEN]
-    left_out = {*without, *packed_names(model)}
-    return {name: each for name, each in found.items() if plain_name(model, name) not in left_out}
+    left_out = {*without, *quantised_or_offloaded_names(model)}
+    return {
+        name: each
+        for name, each in found.items()
+        if without_wrapper_prefix(model, name) not in left_out
+    }
 
 
 def describe_tensors(model: nn.Module, table: MergeTable) -> dict[str, str]:
@@ -180,7 +184,7 @@ def update_spectral_norms(model: nn.Module) -> None:
         v = tensors[norm.v]
         dim = dimension_in_model(model, norm)
         if dim is not None and torch.isfinite(weight).all():
-            new_u, new_v = leading_vectors(weight, dim, u)
+            new_u, new_v = leading_singular_vectors(weight, dim, u)
             with torch.no_grad():
                 u.copy_(new_u.to(u.dtype))
                 v.copy_(new_v.to(v.dtype))
@@ -207,7 +211,7 @@ def merge_buffers(
 
     `replicas` are the models in this process: one in a real worker, all in a simulation.
     `mean(vectors, weights)` takes their vectors to the mean over all workers, all of which call it
-    in the same order. Returns a `policy_report`.
+    in the same order. Returns a `buffer_merge_report`.
     """
     averaged = [averaged_tensors(each.model, table, each.base) for each in replicas]
     first = replicas[0]
@@ -232,7 +236,7 @@ def merge_buffers(
             _average_differing_tensors(replicas, averaged, mean, workers)
     for replica in replicas:
         update_spectral_norms(replica.model)
-    return policy_report(first.model, table, measured, same_shapes)
+    return buffer_merge_report(first.model, table, measured, same_shapes)
 
 
 def _digests_of_shapes(model: nn.Module, tensors: Tensors) -> list[bytes]:
@@ -288,7 +292,7 @@ def _non_finite_norm_statistic(tensors: Tensors) -> str:
     return ""
 
 
-def policy_report(
+def buffer_merge_report(
     model: nn.Module, table: MergeTable, measured: bool, same_shapes: bool = True
 ) -> dict[str, dict[str, Any]]:
     """Report how each kind of buffer of `model` was merged, and how many tensors it has.
@@ -338,7 +342,7 @@ def _equal_across_workers(
 def _describe_shapes(model: nn.Module, tensors: Tensors) -> dict[str, str]:
     """Describe each tensor's dtype and shape, by its name without wrapper prefixes."""
     return {
-        plain_name(model, name): f"{str(each.dtype)[6:]} of shape {[*each.shape]}"
+        without_wrapper_prefix(model, name): f"{str(each.dtype)[6:]} of shape {[*each.shape]}"
         for name, each in tensors.items()
     }
 

@@ -57,7 +57,7 @@ def describe_accelerators() -> list[str]:
 
 
 @cache
-def most_precise(device: torch.device) -> torch.dtype:
+def most_precise_dtype(device: torch.device) -> torch.dtype:
     """Return the most precise float dtype of `device`: float64, or float32 (as on mps)."""
     try:
         torch.zeros(1, dtype=torch.float64, device=device).add_(1)

@@ -11,8 +11,8 @@ from collections.abc import Collection
 import torch
 from torch import Tensor, nn
 
-from decent.model.memory import has_storage, local_part
-from decent.model.modules import plain_name
+from decent.model.memory import has_storage, local_shard
+from decent.model.modules import without_wrapper_prefix
 
 SMALL = 1 << 16
 """frozen parameters of up to this many bytes in total are stored in every model file"""
@@ -31,9 +31,9 @@ class FrozenParameters:
 
     def __init__(self, model: nn.Module) -> None:
         frozen = {
-            plain_name(model, name): parameter
+            without_wrapper_prefix(model, name): parameter
             for name, parameter in model.named_parameters(remove_duplicate=False)
-            if not parameter.requires_grad and local_part(parameter) is parameter
+            if not parameter.requires_grad and local_shard(parameter) is parameter
         }
         small = sum(parameter.nbytes for parameter in frozen.values()) <= SMALL
         self._parameters = {} if small else frozen
@@ -48,15 +48,15 @@ class FrozenParameters:
         }
 
 
-def packed_names(model: nn.Module) -> list[str]:
+def quantised_or_offloaded_names(model: nn.Module) -> list[str]:
     """Return the names of the frozen parameters that are quantised or offloaded.
 
     Each worker may store them in its own way, so they cannot be compared.
     """
     return [
-        plain_name(model, name)
+        without_wrapper_prefix(model, name)
         for name, each in model.named_parameters(remove_duplicate=False)
-        if not each.requires_grad and (each.itemsize == 1 or not has_storage(local_part(each)))
+        if not each.requires_grad and (each.itemsize == 1 or not has_storage(local_shard(each)))
     ]
 
 

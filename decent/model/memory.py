@@ -14,7 +14,7 @@ from torch import Tensor
 from decent.files import digests
 
 
-def local_part(tensor: Tensor) -> Tensor:
+def local_shard(tensor: Tensor) -> Tensor:
     """Return the shard that this process holds of a DTensor (as torch's `fully_shard` makes them),
     in the same memory; return any other tensor unchanged."""
     distributed: Any = tensor.detach() if hasattr(tensor, "to_local") else None
@@ -24,7 +24,7 @@ def local_part(tensor: Tensor) -> Tensor:
 
 def is_sharded(tensor: Tensor) -> bool:
     """Return whether this process holds only a part of `tensor`."""
-    return local_part(tensor) is not tensor
+    return local_shard(tensor) is not tensor
 
 
 def has_storage(tensor: Tensor) -> bool:
@@ -51,7 +51,7 @@ class SampledValues:
         self._values = [*map(self._sample_values, tensors)]
 
     def _sample_values(self, tensor: Tensor) -> Tensor:
-        flat = local_part(tensor).detach().reshape(-1)
+        flat = local_shard(tensor).detach().reshape(-1)
         return flat[:: max(1, len(flat) // self.COUNT)].to("cpu", copy=True)
 
     def have_changed(self) -> bool:

@@ -31,12 +31,12 @@ from decent.files.writing import replacing_atomically
 from decent.model.frozen import is_name_under
 from decent.model.memory import (
     has_storage,
-    local_part,
+    local_shard,
     memory_view,
     overlapping_pairs,
     overlaps_itself,
 )
-from decent.model.modules import plain_name
+from decent.model.modules import without_wrapper_prefix
 from decent.model.vector import learnable_parameters
 
 ALIASES = "decent.aliases"
@@ -127,7 +127,9 @@ def save_run_model(
 
 def parameter_order(model: nn.Module, parameters: Iterable[nn.Parameter]) -> dict[str, str]:
     """Return metadata with the names of `parameters`, which are in the order of the flat vector."""
-    names = {id(each): plain_name(model, name) for name, each in model.named_parameters()}
+    names = {
+        id(each): without_wrapper_prefix(model, name) for name, each in model.named_parameters()
+    }
     return {ORDER: json.dumps([names[id(each)] for each in parameters if id(each) in names])}
 
 
@@ -140,16 +142,16 @@ def check_savable(model: nn.Module) -> dict[str, Tensor]:
     """
     state: dict[str, Tensor] = {}
     elsewhere = {
-        plain_name(model, name)
+        without_wrapper_prefix(model, name)
         for name, each in model.named_parameters(remove_duplicate=False)
-        if not each.requires_grad and not is_lazy(each) and not has_storage(local_part(each))
+        if not each.requires_grad and not is_lazy(each) and not has_storage(local_shard(each))
     }
     for name, value in model.state_dict().items():
-        if is_name_under(plain_name(model, name), elsewhere):
+        if is_name_under(without_wrapper_prefix(model, name), elsewhere):
             continue
-        own = local_part(value) if isinstance(value, Tensor) else value
+        own = local_shard(value) if isinstance(value, Tensor) else value
         _check_storable(name, own)
-        state[plain_name(model, name)] = own
+        state[without_wrapper_prefix(model, name)] = own
     for a, b in overlapping_pairs(state):
         if memory_view(state[a]) != memory_view(state[b]):
             raise ModelError(
@@ -158,7 +160,7 @@ def check_savable(model: nn.Module) -> dict[str, Tensor]:
             )
     views = {memory_view(tensor) for tensor in state.values()}
     for name, parameter in model.named_parameters():  # a model's own state_dict() may omit some
-        plain = plain_name(model, name)
+        plain = without_wrapper_prefix(model, name)
         if plain not in state and plain not in elsewhere and memory_view(parameter) not in views:
             raise ModelError(
                 f"the model's state_dict() leaves out parameter {name}",

@@ -22,7 +22,7 @@ PARALLEL = "module"
 """the attribute in which DataParallel and DistributedDataParallel hold a model"""
 
 
-def plain_name(model: nn.Module, name: str) -> str:
+def without_wrapper_prefix(model: nn.Module, name: str) -> str:
     """Return a tensor's `name` without the prefixes of wrappers such as DDP and torch.compile."""
     module: nn.Module | None = model
     kept = []

@@ -167,7 +167,7 @@ def dimension_in_model(model: nn.Module, norm: SpectralTensors) -> int | None:
     return None
 
 
-def leading_vectors(weight: Tensor, dim: int, u: Tensor) -> tuple[Tensor, Tensor]:
+def leading_singular_vectors(weight: Tensor, dim: int, u: Tensor) -> tuple[Tensor, Tensor]:
     """Return the leading singular vectors of `weight`, on the CPU in float64.
 
     Dimension `dim` of the weight is that of the rows. Power iteration starts from `u`.

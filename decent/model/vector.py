@@ -27,8 +27,8 @@ from torch.nn.parameter import is_lazy
 
 from decent.errors import ModelError
 from decent.model.low_rank import parameters_of_other_adapters
-from decent.model.memory import local_part, overlapping_pairs, overlaps_itself
-from decent.model.modules import plain_name
+from decent.model.memory import local_shard, overlapping_pairs, overlaps_itself
+from decent.model.modules import without_wrapper_prefix
 
 Vector = NDArray[np.floating]
 DTYPES = ("float32", "float64", "bfloat16", "float16")
@@ -65,10 +65,12 @@ class Layout:
                     f"parameter {name} has no shape yet",
                     remedy="run one batch through the model first",
                 )
-        names = tuple(plain_name(model, name) for name in parameters)
+        names = tuple(without_wrapper_prefix(model, name) for name in parameters)
         shapes = tuple(tuple(parameter.shape) for parameter in parameters.values())
         others = {id(each) for each in parameters_of_other_adapters(model)}
-        no_product = {plain_name(model, k) for k, each in parameters.items() if id(each) in others}
+        no_product = {
+            without_wrapper_prefix(model, k) for k, each in parameters.items() if id(each) in others
+        }
         return cls(names, shapes, _vector_dtype(parameters), frozenset(no_product))
 
     @property
@@ -209,7 +211,7 @@ def check_no_shared_memory(model: nn.Module) -> None:
     parameters = learnable_parameters(model)
     buffers = dict(model.named_buffers())
     tensors = {
-        name: local_part(tensor)
+        name: local_shard(tensor)
         for name, tensor in (*model.named_parameters(), *buffers.items())
         if not is_lazy(tensor) and tensor.layout is torch.strided and not tensor.is_nested
     }

@@ -57,7 +57,7 @@ def left_out_of_merge(results: Sequence[WorkerResult]) -> list[int]:
     return _workers_in_counter(results, "weightless")
 
 
-def sent_nothing(result: WorkerResult) -> str:
+def describe_missing_updates(result: WorkerResult) -> str:
     """Return an error message if a worker only ever sent its initial parameters; else ""."""
     if result.get("stale_since") != 0:
         return ""

@@ -74,7 +74,7 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
         parts.append(Padding(sites_table(summary), (1, 0, 0, 0)))
     ideal = summary.get("ideal")
     if ideal:
-        parts.append(Padding(describe_last_point(ideal), (1, 0, 0, 0)))
+        parts.append(Padding(describe_final_metrics(ideal), (1, 0, 0, 0)))
     for line in (describe_work(summary), describe_adapters(summary), describe_relayed(summary)):
         if line:
             parts.append(Text(f"\n{line}", "dim"))
@@ -162,7 +162,7 @@ def describe_relayed(summary: Summary) -> str:
     return f"connected through a relay: {shown}. --announce with a forwarded port avoids it"
 
 
-def describe_last_point(ideal: IdealSummary) -> Text:
+def describe_final_metrics(ideal: IdealSummary) -> Text:
     """Describe the final counts and metrics of an ideal simulation (instant exchanges).
 
     For example: "at time 400: 400 gradients per worker, 1,600 exchanges, consensus 1.2e-09".

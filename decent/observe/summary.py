@@ -258,7 +258,7 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
             what = _describe_bad_exit(result, apart) or _describe_missing_exchanges(
                 result, len(ended)
             )
-            what = what or changes.sent_nothing(result)
+            what = what or changes.describe_missing_updates(result)
             if what:
                 found.append(_make_fault(result["id"], what))
     found += _model_file_faults(outcome)

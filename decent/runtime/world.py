@@ -150,7 +150,7 @@ class World:
         """Whether this worker trains alone, only to be compared with a run (`--compare`)."""
         return self.folder is not None and RunFolder(self.folder).baseline.exists()
 
-    def keeps_apart(self, merge: Merge, schedule: Schedule) -> bool:
+    def trains_in_isolation(self, merge: Merge, schedule: Schedule) -> bool:
         """Return whether this worker trains without peers.
 
         Raises ConfigError if the launcher was told otherwise.

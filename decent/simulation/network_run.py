@@ -22,7 +22,7 @@ from decent.learning.held_out import compares_models, held_out_table
 from decent.learning.optimizer import check_step_size
 from decent.learning.result import ResultWriter
 from decent.learning.scaled_rates import ScaledRates, joint_lr_scaling_power
-from decent.merge import average, check_live, sets
+from decent.merge import average, check_works_over_network, sets
 from decent.model.buffers import WeightedModel
 from decent.model.frozen import FrozenParameters
 from decent.model.run_adapters import merge_adapters
@@ -84,7 +84,7 @@ class NetworkRun:
             for me, trainer in enumerate(self.trainers)
         ]
         merge = config.make_merge()
-        check_live(merge)
+        check_works_over_network(merge)
         self.weights = [merge.weight(trainer.samples) for trainer in self.trainers]
         self.cluster = Cluster(
             [self._make_worker(me) for me in range(n)],

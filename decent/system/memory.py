@@ -67,7 +67,7 @@ def open_by_name(name: str) -> int:
     return descriptor
 
 
-def map_own(descriptor: int, size: int) -> mmap.mmap:
+def map_descriptor(descriptor: int, size: int) -> mmap.mmap:
     """Map the memory behind a descriptor of this process, for reading and writing."""
     if sys.platform == "win32":
         return mmap.mmap(-1, size, tagname=_files[descriptor].name)

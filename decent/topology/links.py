@@ -86,7 +86,7 @@ class OneWayLink:
     last_arrival_s: float = 0.0
 
     def send(self, size: int, now_s: float) -> float | None:
-        """Return when a packet of `size` bytes arrives that is sent now, or None if it is lost."""
+        """Return the arrival time of a packet of `size` bytes sent now; None if it is lost."""
         link = self.link
         leaves_s = max(now_s, self.free_s)
         if leaves_s - now_s > MAX_QUEUE_S or (link.loss and self.rng.random() < link.loss):

@@ -190,7 +190,7 @@ def _make_budget(
         if not (math.isfinite(limit) and limit > 0):
             raise TopologyError(
                 f"{name} = {limit} is not a finite number greater than 0",
-                remedy="give exchanges per unit of time; if only the proportions matter, give 1",
+                remedy="give the limit in exchanges per unit of time, or 1 for relative rates",
             )
     return _Budget(rows, np.array(limits, dtype=float))
 

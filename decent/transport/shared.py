@@ -24,7 +24,7 @@ from typing import Annotated, Any
 import msgspec
 import numpy as np
 
-from decent.system.memory import create_shared_memory, machine_id, map_memory, map_own
+from decent.system.memory import create_shared_memory, machine_id, map_descriptor, map_memory
 from decent.worker import LocalPeers
 
 DOUBTS = 8.0
@@ -86,7 +86,9 @@ class Arena:
             return
         length = slots * (HEADER + size)
         self._fd = create_shared_memory(length)
-        self._generations, self._payloads = _slot_views(map_own(self._fd, length), slots, size)
+        self._generations, self._payloads = _slot_views(
+            map_descriptor(self._fd, length), slots, size
+        )
         self.location = ArenaLocation(machine_id(), os.getpid(), self._fd, slots, size, values)
 
     def open(self, slot: int, size: int) -> Bytes:

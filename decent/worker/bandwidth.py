@@ -50,7 +50,7 @@ class TokenBucket:
         self.queue.setdefault(key, item)
 
     def next_s(self) -> float:
-        """Return when the first item of the queue may go, or inf if there is none."""
+        """Return the time when the first item of the queue may go, or inf if there is none."""
         if not self.queue:
             return math.inf
         return self._filled_s + max(0.0, -self._level / self.rate)

@@ -215,7 +215,7 @@ class Context:
         self.stats.shared_steps = self.clock.steps
         self.stats.exchanged_s[str(peer)] = round(self.now_s, 3)
 
-    def count_far_change(self, worker: int, left_out: bool) -> None:
+    def count_outlier_update(self, worker: int, left_out: bool) -> None:
         """Count an outlier update of `worker`, and log the first few in the trace."""
         counts = self.stats.left_out if left_out else self.stats.suspect
         count = counts[str(worker)] = counts.get(str(worker), 0) + 1

@@ -69,7 +69,7 @@ class DeferredWork:
         self._retry_at_s = math.inf
 
     def next_s(self) -> float:
-        """Return when `poll` has to be called next, or inf."""
+        """Return the time when `poll` has to be called next, or inf."""
         return self._retry_at_s if self._queue else math.inf
 
     def _run_unless_busy(self, action: Action) -> bool:

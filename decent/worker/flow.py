@@ -231,5 +231,5 @@ class ChunkStream:
         return flight
 
     def retry_at_s(self) -> float:
-        """Return when the next chunk has to be sent again, or inf."""
+        """Return the time when the next chunk has to be sent again, or inf."""
         return min((due_s for _, due_s in self._chunks_to_resend()), default=math.inf)

@@ -57,7 +57,7 @@ class StepClock(Checkpointed):
         self.steps = steps
         self._since_s = now_s
 
-    def leave_out_step(self) -> None:
+    def skip_step_timing(self) -> None:
         """Exclude the current step from the timing, because it includes more than training."""
         self._since_s = None
 
@@ -68,7 +68,7 @@ class StepClock(Checkpointed):
         return self.steps + min(1.0, max(0.0, (now_s - self._since_s) / self.step_s))
 
     def when(self, time: float) -> float:
-        """Return when local `time` comes, in seconds, or inf if it comes after the running step."""
+        """Convert `time` from local steps to seconds; inf if it is after the running step."""
         if not self.step_s or self._since_s is None or time > self.steps + 1:
             return math.inf
         return self._since_s + (time - self.steps) * self.step_s

@@ -56,24 +56,24 @@ class ProgressTracker:
         self._timed: tuple[int, float] | None = None  # steps and time at which a group began
         self._step_s = 0.0
 
-    def time_from(self, now_s: float) -> None:
+    def start_step_timing(self, now_s: float) -> None:
         """Start to measure the duration of training steps at `now_s`."""
         self._timed = self._clock.steps, now_s
 
-    def leave_out_step(self) -> None:
+    def skip_step_timing(self) -> None:
         """Exclude the current step from the timing, because it includes more than training."""
         self._timed = None
 
     def on_steps(self, now_s: float) -> None:
         """Update the measured time per step, after further steps have finished."""
         if self._timed is None:
-            self.time_from(now_s)
+            self.start_step_timing(now_s)
             return
         steps, since_s = self._timed
         if now_s >= since_s + SAMPLE_S and self._clock.steps > steps:
             self._durations_s.append((now_s - since_s) / (self._clock.steps - steps))
             self._step_s = min(m.LONGEST_S, median_low(self._durations_s))
-            self.time_from(now_s)
+            self.start_step_timing(now_s)
 
     @property
     def is_speed_known(self) -> bool:
@@ -131,7 +131,7 @@ class ProgressTracker:
         ]
         return min(1.0, max(shares, default=0.0))
 
-    def lead_to_follow(self) -> float:
+    def catch_up_target(self) -> float:
         """Return the fraction of training to which a slow worker may skip ahead.
 
         It is 0 until the script has said how it reads its data, because skipping could lose its

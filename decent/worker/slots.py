@@ -123,7 +123,7 @@ class Slots:
         """Stop all momentum updates, because a merge reads the parameters as they are now."""
         self._frozen = True
 
-    def freeze_at_rest(self) -> None:
+    def settle_momentum(self) -> None:
         """Apply all remaining momentum to the parameters, then stop momentum updates.
 
         Raises DynamicsError if the dynamics never come to rest.
@@ -209,7 +209,7 @@ class Slots:
         self._resting[chunk] &= not coefficients[1:].any()
         return squared
 
-    def step_outwards(self, chunk: int, time: float, sent: Array, mean: Array) -> float | None:
+    def apply_outer_step(self, chunk: int, time: float, sent: Array, mean: Array) -> float | None:
         """Make an outer optimizer step on `chunk`, from the `mean` of what all workers have `sent`.
 
         The local steps that were made since it was sent stay. Returns None like `add`, if the

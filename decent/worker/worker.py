@@ -131,7 +131,7 @@ class Worker:
             context,
             topology,
             self.peers,
-            slots.freeze_at_rest if settings.merges_at_rest else slots.freeze,
+            slots.settle_momentum if settings.merges_at_rest else slots.freeze,
             means=self.means,
             tree_neighbours=tree_neighbours,
         )
@@ -223,7 +223,7 @@ class Worker:
         for peer in self.peers.values():
             peer.begin(now_s)
         self.context.clock.advance(self.context.clock.steps, now_s)
-        self.run_progress.time_from(now_s)
+        self.run_progress.start_step_timing(now_s)
         if isinstance(self.means, ContinuousMeans):
             self.means.start()
         self.poll(now_s)
@@ -233,9 +233,9 @@ class Worker:
         long wait for other machines."""
         if not self.context.limits.waits_before_training:
             return
-        self.run_progress.leave_out_step()
+        self.run_progress.skip_step_timing()
         if isinstance(self.means, ContinuousMeans):
-            self.context.clock.leave_out_step()
+            self.context.clock.skip_step_timing()
 
     def measured_step(self) -> AbstractContextManager[object]:
         """Return a context for a local step in this process, so that the ledger measures it."""
@@ -268,7 +268,7 @@ class Worker:
         self.reductions.poll(bool(self.exchanges.open))
 
     def wake_s(self) -> float:
-        """Return when `poll` has to be called next, if no other event comes before."""
+        """Return the time when `poll` has to be called next, if no other event comes before."""
         clock = self.context.clock
         idle = self.finished or self.download is not None
         return min(
@@ -358,7 +358,7 @@ class Worker:
             if isinstance(message, m.ContinuousMessage):
                 self.means.receive(message, packet.payload)
         elif isinstance(message, m.Show) and self.download is None:
-            send_parameters(self.context, self.slots, message, self.means.values_to_show)
+            send_parameters(self.context, self.slots, message, self.means.values_for_joining_peer)
         elif isinstance(message, m.Shown) and self.download is not None:
             assert packet.payload is not None
             self.download.receive(message, packet.payload)
@@ -426,7 +426,7 @@ class Worker:
             self.start_download()
         else:
             self.checkpoints.restore(tree, new_epoch=True)
-            self.means.return_late(up_to_date=False)
+            self.means.rejoin_after_restart(up_to_date=False)
             self._report_restart()
         self.run_progress.since = self.context.epoch + 1
 
@@ -447,7 +447,7 @@ class Worker:
         """Jump to the step count of the peer whose model was downloaded. `vector` has its
         parameters, unless they are loaded already."""
         self.context.clock.advance(steps, self.context.now_s)
-        self.run_progress.time_from(self.context.now_s)
+        self.run_progress.start_step_timing(self.context.now_s)
         self.checkpoints.step = steps
         self.context.stats.shared_steps = steps  # it has nothing that the others lack
         time = self.context.time
@@ -456,7 +456,7 @@ class Worker:
         self.momentum.meter.start(time)
         for _ in self.agenda.due(time, self.progress):
             pass  # contacts that were due before this worker came
-        self.means.return_late(up_to_date=True)
+        self.means.rejoin_after_restart(up_to_date=True)
         self._report_restart()
 
     def _report_restart(self) -> None:

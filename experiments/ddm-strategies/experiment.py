@@ -13,7 +13,7 @@ import flows
 import torch
 
 from decent.dev.reproduce import Progress, style
-from decent.experts.training.evaluation import share_distance
+from decent.experts.training.evaluation import distance_to_cluster_prior
 
 Figures = dict[str, Any]
 
@@ -45,7 +45,8 @@ def _measure_seed(
         clusters = torch.from_numpy(pipeline.manifest.assign(drawn.x.numpy()))
         rows[name] = {
             "experts per evaluation": drawn.experts, "loss": loss, "above full": difference,
-            "Fréchet distance": drawn.frechet, "apart": share_distance(clusters, pipeline.pi),
+            "Fréchet distance": drawn.frechet,
+            "apart": distance_to_cluster_prior(clusters, pipeline.pi),
         }  # fmt: skip
     return rows
 

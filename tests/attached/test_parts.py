@@ -64,10 +64,10 @@ def test_a_worker_that_is_far_behind_has_no_part_until_it_has_caught_up() -> Non
     lead, late = views_of([1.0, 1.0], 0, 0.0)
     lead.step, lead.step_s = 100, 0.1
     late.peers[0] = PeerProgress(100, 0.1, Part(1.0, lead.claims))
-    late.withdraw_or_return(speed=0.0)
+    late.drop_or_regain_share(speed=0.0)
     assert (lead.own_slice(100).share, late.own_slice(0).share) == (1, 0)
     late.step = 100
-    late.withdraw_or_return(speed=0.0)
+    late.drop_or_regain_share(speed=0.0)
     lead.peers[1] = PeerProgress(100, 0.1, Part(0.0, late.claims))
     for step in range(100, 120):
         assert lead.own_slice(step).share + late.own_slice(step).share == 1
@@ -79,7 +79,7 @@ def test_a_pause_of_the_foremost_worker_does_not_make_another_one_far_behind() -
     lead, late = views_of([1.0, 1.0], 16, 0.0)
     late.step_s = 0.01
     late.peers[0] = PeerProgress(25, 3.0, Part(1.0, lead.claims))
-    late.withdraw_or_return(speed=0.0)
+    late.drop_or_regain_share(speed=0.0)
     assert late.own_slice(16).share == 0.5
 
 
@@ -122,7 +122,7 @@ def test_the_graph_shows_how_a_loss_uses_its_samples(name: str) -> None:
     function, is_sum, compares = LOSSES[name]
     loss = function(torch.nn.Linear(3, 6)(torch.randn(6, 3)))
     assert losses.is_summed_loss(loss) == is_sum
-    assert (6 in losses.compared_counts(loss)) == compares
+    assert (6 in losses.pairwise_matrix_sizes(loss)) == compares
 
 
 def test_a_worker_that_trains_alone_claims_no_gain_or_loss() -> None:

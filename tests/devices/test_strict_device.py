@@ -53,14 +53,14 @@ def python(strict: Path, tmp_path: Path, request: pytest.FixtureRequest) -> Pyth
 
 PROPERTIES = """
 import os, pytest, torch
-from decent.model.devices import most_precise
+from decent.model.devices import most_precise_dtype
 from decent.runtime.training_process.storable import random_states, restore_random_states
 
 ones = torch.ones(2, device="strict")
 with pytest.raises(RuntimeError, match="(?i)cpu"):
     ones + torch.ones(2)
 lacks_float64 = "STRICT_WITHOUT_FLOAT64" in os.environ
-assert most_precise(ones.device) == (torch.float32 if lacks_float64 else torch.float64)
+assert most_precise_dtype(ones.device) == (torch.float32 if lacks_float64 else torch.float64)
 
 torch.manual_seed(1)
 before, states = torch.strict.get_rng_state(), random_states()

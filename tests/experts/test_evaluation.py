@@ -20,11 +20,11 @@ from decent.experts.model.sampling import bits_per_dimension, log_likelihood
 from decent.experts.output import picture_grid
 from decent.experts.training.evaluation import (
     PairedLoss,
+    distance_to_cluster_prior,
     estimate_mean,
     evaluate,
     frechet_distance,
     multiply_adds,
-    share_distance,
 )
 from decent.experts.training.quality import SampleQuality
 
@@ -133,8 +133,8 @@ def test_frechet_distance_of_known_gaussians() -> None:
 
 
 def test_occupancy() -> None:
-    assert share_distance(torch.tensor([0, 0, 1, 1]), [0.5, 0.5]) == 0
-    assert share_distance(torch.tensor([0, 0, 0, 0]), [0.25, 0.25, 0.5]) == 0.75
+    assert distance_to_cluster_prior(torch.tensor([0, 0, 1, 1]), [0.5, 0.5]) == 0
+    assert distance_to_cluster_prior(torch.tensor([0, 0, 0, 0]), [0.25, 0.25, 0.5]) == 0.75
 
 
 def test_multiply_adds_of_layers() -> None:

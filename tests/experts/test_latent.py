@@ -124,6 +124,6 @@ def test_the_kept_variance_is_that_of_the_leading_components() -> None:
     shares = np.cumsum(deviations**2) / np.sum(deviations**2)
     for size, share in enumerate(shares, start=1):
         space = latent.fit_latent_space(f"pca:{size}", x)
-        assert latent.kept_variance(space, sources.convert_to_data(x)) == pytest.approx(
+        assert latent.explained_variance(space, sources.convert_to_data(x)) == pytest.approx(
             share, abs=0.02
         )

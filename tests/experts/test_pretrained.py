@@ -203,7 +203,7 @@ def test_captions_of_another_size_need_other_layers(
         text = {"tokens": 3, "width": width, "pooled": 0}
         record = start.describe_network(table, (4, 8, 8), 0, None, {"text": text})
         network = record.build()
-        assert start.fresh_layers(network, table.start) == expected
+        assert start.layers_without_weights(network, table.start) == expected
         answer = network(torch.zeros(2, 4, 8, 8), torch.rand(2), torch.randn(2, 4, width))
         assert answer.shape == (2, 4, 8, 8)
 

@@ -136,6 +136,6 @@ def test_a_friend_continues_from_the_folder_that_got_furthest(commands: Commands
             Path(name), [MembershipRecord(name="b", id="b", workers=[1], here=True, step=step)]
         )
         RunFolder(Path(name)).invitation.write_text(str(code))
-    assert folders.folders_of_friend(ours.run) == [Path("far"), Path("runs/near")]
+    assert folders.joined_run_folders(ours.run) == [Path("far"), Path("runs/near")]
     shutil.rmtree("other")
     assert folders.latest_joined_run() == ours

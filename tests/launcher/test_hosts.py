@@ -15,7 +15,7 @@ import pytest
 
 from decent.errors import ConfigError
 from decent.files.run_folder import RunFolder
-from decent.launcher.hosts import Host, host_address, own_folder, parse_hosts
+from decent.launcher.hosts import Host, host_address, parse_hosts, reserve_run_folder
 from decent.launcher.hosts import launch as launch_on_hosts
 from decent.launcher.rendezvous import RendezvousAddress
 from launcher.averaging import Probe, check_one_model, until
@@ -50,7 +50,7 @@ def test_invalid_hosts(text: str) -> None:
 def test_hosts_with_a_common_folder_use_their_own(tmp_path: Path) -> None:
     with ExitStack() as stack:
         folders = [
-            stack.enter_context(own_folder(tmp_path / "out", worker, "29400"))
+            stack.enter_context(reserve_run_folder(tmp_path / "out", worker, "29400"))
             for worker in range(3)
         ]
         assert [path.name for path in folders] == ["out", "out-2", "out-3"]
@@ -59,7 +59,7 @@ def test_hosts_with_a_common_folder_use_their_own(tmp_path: Path) -> None:
             log.parent.mkdir(parents=True)
             log.touch()
     for worker in (2, 0, 1):  # when they continue, in any order
-        with own_folder(tmp_path / "out", worker, "29401") as found:
+        with reserve_run_folder(tmp_path / "out", worker, "29401") as found:
             assert found == folders[worker]
     assert sorted(tmp_path.iterdir()) == sorted(folders)
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from decent import config as configs
 from decent.errors import ConfigError, DamagedFile
 from decent.launcher.agreement import LaunchSettings
-from decent.launcher.friends.invitation import ALPHABET, InvitationCode, OfferedRun, received_tables
+from decent.launcher.friends.invitation import ALPHABET, InvitationCode, OfferedRun, received_config
 
 from .test_agreement import OWN, SHARED, choices
 from .test_agreement import config as config_of
@@ -44,20 +44,20 @@ def test_received_settings_fit_those_of_the_run(
 ) -> None:
     ours = config_of(shared | own)
     offer = OfferedRun.of(ours)
-    received = configs.from_dict(received_tables(LaunchSettings.of(ours, [0]).settings, offer))
+    received = configs.from_dict(received_config(LaunchSettings.of(ours, [0]).settings, offer))
     LaunchSettings.of(received, [1]).check(LaunchSettings.of(ours, [0]), "the first machine")
     assert received.runtime.min_workers == ours.runtime.min_workers
 
 
 def test_a_run_cannot_choose_what_a_machine_chooses_for_itself() -> None:
     settings = {"runtime.keys": "/home/me/.ssh", "simulation.device": "x", "seed": 3}
-    assert received_tables(settings, OfferedRun()) == {
+    assert received_config(settings, OfferedRun()) == {
         "seed": 3,
         "runtime": {"min_workers": None},
         "simulation": {},
     }
     with pytest.raises(DamagedFile):
-        received_tables({"task": 1, "task.name": "digits"}, OfferedRun())
+        received_config({"task": 1, "task.name": "digits"}, OfferedRun())
 
 
 def test_all_codes_of_a_run_have_the_same_id() -> None:

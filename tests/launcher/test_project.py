@@ -17,7 +17,7 @@ from decent import topology
 from decent.config import Config
 from decent.errors import ConfigError, DamagedFile
 from decent.launcher.agreement import LaunchSettings
-from decent.launcher.friends.invitation import OfferedRun, received_tables
+from decent.launcher.friends.invitation import OfferedRun, received_config
 from decent.launcher.friends.project import MAX_BYTES
 from decent.transport.curve import new_keys
 
@@ -178,7 +178,7 @@ def test_packages_on_the_import_path_are_sent(
     assert len(offer.files) == 5
     offer.write_files(tmp_path / "friend")
     monkeypatch.setenv("PYTHONPATH", "")
-    offer.allow_code(tmp_path / "friend")
+    offer.trust_received_code(tmp_path / "friend")
     assert output_of(tmp_path / "friend/scripts/train.py") == "width: 9\n"
 
 
@@ -233,8 +233,8 @@ def test_files_that_the_configuration_names_are_sent(
     monkeypatch.setenv("PYTHONPATH", "")
     monkeypatch.setenv("DECENT_TRUST", "")
     monkeypatch.setattr(sys, "path", [*sys.path])
-    offer.allow_code(friend)
-    received = configs.from_dict(received_tables(terms.settings, offer, friend))
+    offer.trust_received_code(friend)
+    received = configs.from_dict(received_config(terms.settings, offer, friend))
     LaunchSettings.of(received, [1]).check(terms, "the first machine")
     assert received.make_topology() == config.make_topology()
 

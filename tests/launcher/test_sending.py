@@ -179,7 +179,7 @@ def test_a_stranger_gets_nothing(homes: Homes, monkeypatch: pytest.MonkeyPatch) 
 def test_a_small_disk_is_refused_at_once(homes: Homes) -> None:
     huge = [data.SentPath("photos", 1, 2**59)]
     with pytest.raises(ConfigError, match=r"need [\d.]+ TB"):
-        DataDownload(huge, "", homes.received, homes.friend).check_room()
+        DataDownload(huge, "", homes.received, homes.friend).check_disk_space()
 
 
 def test_links_and_hidden_files_stay_at_home(homes: Homes) -> None:

@@ -8,7 +8,7 @@ from torch import nn
 
 from decent.errors import ModelError
 from decent.merge_files.alignment import (
-    expand_order,
+    expand_permutation,
     find_permutations,
     hidden_layers,
     reorder_tensor,
@@ -45,7 +45,7 @@ def test_a_shuffled_copy_is_restored(make: type, shape: tuple[int, ...], noise: 
     for places in hidden_layers({name: tuple(each.shape) for name, each in state.items()}):
         order = torch.randperm(state[places[0].name].shape[0]).numpy()
         for place in places:
-            index = torch.from_numpy(expand_order(order, place))
+            index = torch.from_numpy(expand_permutation(order, place))
             shuffled[place.name] = shuffled[place.name].index_select(place.dim, index)
     other.load_state_dict(shuffled)
     x = torch.randn(shape)

@@ -84,14 +84,14 @@ def test_an_isolated_worker_is_not_merged(tmp_path: Path) -> None:
 
 def test_a_worker_missing_in_the_result_has_slept(tmp_path: Path) -> None:
     one = outcome(tmp_path)
-    one.check_included()
+    one.check_included_in_merge()
     save_merged_model(tmp_path, model(), [0, 2, 3])
     with pytest.raises(DeclaredDead, match=r"without worker 1, .* 0, 2, 3"):
-        one.check_included()
-    outcome(tmp_path, me=2).check_included()  # it is in it
-    outcome(None).check_included()
+        one.check_included_in_merge()
+    outcome(tmp_path, me=2).check_included_in_merge()  # it is in it
+    outcome(None).check_included_in_merge()
     one.set_merged([1, 4])  # another result, which the summary will tell of
-    one.check_included()
+    one.check_included_in_merge()
 
 
 @pytest.mark.parametrize("room", [0, 1, 2, 3])

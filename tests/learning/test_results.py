@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from decent.files.run_folder import MERGED
-from decent.learning.result import read_merged_among, save_merged_model
+from decent.learning.result import read_merged_workers, save_merged_model
 from decent.merge import sets
 from decent.model.model_file import load_metadata, load_state
 
@@ -44,7 +44,7 @@ def test_every_result_is_kept_and_the_largest_is_the_runs(
     for name, among in expected.items():
         assert holds(folder / name, among)
     first = sets.main_result(arrivals)
-    assert read_merged_among(folder) == first
+    assert read_merged_workers(folder) == first
     assert all(len(each) <= len(first) for each in arrivals)
     assert load_metadata(folder / MERGED)["steps"] == "7"
 
@@ -73,9 +73,9 @@ def test_no_result() -> None:
 
 def test_files_of_unknown_origin_are_kept(tmp_path: Path) -> None:
     (tmp_path / MERGED).write_bytes(b"not a model")
-    assert read_merged_among(tmp_path) == []
+    assert read_merged_workers(tmp_path) == []
     save_merged_model(tmp_path, model_of([0, 1]), [0, 1])
-    assert read_merged_among(tmp_path) == [0, 1]
+    assert read_merged_workers(tmp_path) == [0, 1]
     assert (tmp_path / "merged-unknown.safetensors").read_bytes() == b"not a model"
 
 

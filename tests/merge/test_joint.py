@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent.errors import ConfigError, ModelError
-from decent.merge import BUILT_IN, JOINT, check_live, get
+from decent.merge import BUILT_IN, JOINT, check_works_over_network, get
 from decent.merge.joint import Joint, Relations, merge_vectors
 
 ROBUST = ["median", "trimmed", "geometric_median", "krum", "clipped"]
@@ -151,6 +151,6 @@ def test_impossible_merges_are_refused(name: str, options: dict[str, Any], words
 
 
 def test_real_workers_only_add_up() -> None:
-    check_live(get("weighted"))
+    check_works_over_network(get("weighted"))
     with pytest.raises(ConfigError, match="merge 'median'"):
-        check_live(get("median"))
+        check_works_over_network(get("median"))

@@ -93,7 +93,7 @@ class Peer:
     def send(self, **said: Any) -> None:
         self._said |= said
 
-    def send_if_room(self, **said: Any) -> bool:
+    def try_send(self, **said: Any) -> bool:
         return True
 
     def wait_for(self, word: str, patience_s: float = 0.0) -> dict[str, Any]:

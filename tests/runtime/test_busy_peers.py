@@ -32,7 +32,7 @@ def pid() -> Iterator[int]:
 
 
 def silent_after_s(folder: Path, pid: int, here: tuple[int, ...] = ()) -> float:
-    """Return when worker 0 takes worker 1 for silent, of which it hears nothing."""
+    """Return the time when worker 0 takes worker 1 for silent, of which it hears nothing."""
     worker, _ = acquainted(limits=LIMITS)
     endpoints = Endpoints(folder)
     endpoints.publish(1, Endpoint(pid=pid))
@@ -66,5 +66,5 @@ def test_the_process_number_of_another_machine_means_nothing(tmp_path: Path, pid
 
 
 def test_a_link_through_a_proxy_may_be_cut(tmp_path: Path, pid: int) -> None:
-    Endpoints(tmp_path).publish_via("tcp://127.0.0.1:5556")
+    Endpoints(tmp_path).publish_proxy("tcp://127.0.0.1:5556")
     assert silent_after_s(tmp_path, pid) == AT_ONCE

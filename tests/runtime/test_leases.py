@@ -13,7 +13,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decent.runtime.data.leases import LANE, LeaseOwner, Neighbour, SampleLeases, share_out
+from decent.runtime.data.leases import LANE, LeaseOwner, Neighbour, SampleLeases, rebalance_leases
 from decent.worker.wire import messages as m
 
 BEAT_S = 0.5
@@ -120,7 +120,7 @@ class World:
                 self.users.setdefault(leases.locate(place), []).append(process)
             leases.mark_used(len(places))
             process.steps += 1
-        share_out(leases, process.report(), process.neighbours, self.last)
+        rebalance_leases(leases, process.report(), process.neighbours, self.last)
         first = leases.first_epoch(leases.me)
         process.epoch = min(self.last, max(process.epoch, first or 0))
         while len(process.queue) < 2 and (places := leases.reserve(process.epoch, BATCH)):
@@ -219,7 +219,7 @@ def test_a_worker_that_resumes_is_heard_before_its_samples_are_taken() -> None:
     resumed.merge(before.table)
     own = Process(heir, 1.0, {}).report()
     starting = m.Progress(m.Training(), since=9)
-    share_out(heir, own, {1: Neighbour(False, 9, starting)}, 0)
+    rebalance_leases(heir, own, {1: Neighbour(False, 9, starting)}, 0)
     assert heir.count_unused(0, heir.me) == 6
-    share_out(heir, own, {1: Neighbour(False, 9, Process(resumed, 1.0, {}).report())}, 0)
+    rebalance_leases(heir, own, {1: Neighbour(False, 9, Process(resumed, 1.0, {}).report())}, 0)
     assert heir.count_unused(0) == 12 - BATCH

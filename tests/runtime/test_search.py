@@ -133,5 +133,5 @@ def test_a_link_without_payloads_is_not_tried_again() -> None:
     search = RouteSearch()
     routes = [Route("own"), Route("relay", relayed=True)]
     search.next_route(0.0, routes, connected=True)
-    assert search.next_relayed(1.0, routes) == routes[1]
+    assert search.next_relayed_route(1.0, routes) == routes[1]
     assert not search.start_again(1e9)

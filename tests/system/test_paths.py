@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decent.inputs.trust import is_import_path
-from decent.launcher.agreement import must_agree
+from decent.launcher.agreement import must_match_on_all_machines
 from decent.system import shell
 
 
@@ -25,7 +25,7 @@ def test_a_drive_is_not_a_module(name: str, names_code: bool) -> None:
 
 @pytest.mark.parametrize("folder", [r"D:\images", "/data/images"])
 def test_each_machine_has_its_own_folders(folder: str) -> None:
-    assert not must_agree("task.options.path", folder)
+    assert not must_match_on_all_machines("task.options.path", folder)
 
 
 def test_windows_knows_no_single_quotes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -71,9 +71,9 @@ def test_a_long_first_step_makes_no_script_skip_its_epochs(epochs: int, follows:
     """The script says only after that step how it reads its data."""
     slow = unequal([1, 0.001]).run(50.0).workers[1]
     assert slow.run_progress.leader_progress() > 0.2
-    assert slow.run_progress.lead_to_follow() == 0
+    assert slow.run_progress.catch_up_target() == 0
     tell(slow, reading=m.Reading(epochs=epochs))
-    assert (slow.run_progress.lead_to_follow() > 0.2) == follows
+    assert (slow.run_progress.catch_up_target() > 0.2) == follows
 
 
 def test_a_small_plan_does_not_end_a_large_one() -> None:

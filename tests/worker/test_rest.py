@@ -40,11 +40,11 @@ def test_a_drift_without_a_limit_is_refused(dynamics: Dynamics, rests: bool) -> 
     system = dynamics.system(2.0, 1.0)
     slots = Slots(dynamics.initial(np.arange(3.0)), system, 2)
     if rests:
-        slots.freeze_at_rest()
+        slots.settle_momentum()
         np.testing.assert_allclose(slots.array[0], np.arange(3.0))
     else:
         with pytest.raises(DynamicsError, match="come to rest"):
-            slots.freeze_at_rest()
+            slots.settle_momentum()
 
 
 def test_flows_without_a_limit_have_no_rest() -> None:
@@ -69,7 +69,7 @@ def test_the_merge_of_workers_with_different_speeds(at_rest: bool) -> None:
     )  # fmt: skip
     start = sum(worker.slots.in_original_basis().sum(0) for worker in c.workers.values()) / 2
     for worker in c.workers.values():
-        worker.reductions.freeze = worker.slots.freeze_at_rest if at_rest else worker.slots.freeze
+        worker.reductions.freeze = worker.slots.settle_momentum if at_rest else worker.slots.freeze
     c.run(500.0)
     assert c.finished()
     off = np.abs(5 * c.merges[0].result - (start + moved)).max()

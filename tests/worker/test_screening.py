@@ -325,13 +325,13 @@ def test_a_resumed_run_remembers_what_it_leaves_out(at_s: float) -> None:
 def test_how_far_is_too_far(changes: Any, degree: m.Degree, dropped: tuple[int, ...]) -> None:
     reports = [m.Report(me, 100, change) for me, change in enumerate(changes[:-1])]
     reports.append(m.Report(2, 100, changes[-1], degree=degree))
-    assert screening.judge_merge(reports).dropped == dropped
+    assert screening.find_excluded_from_merge(reports).dropped == dropped
 
 
 def test_the_only_worker_that_has_trained_waits_in_a_mean_but_counts_in_the_merge() -> None:
     reports = [m.Report(0, 0, 0.0), m.Report(1, 10, 5.0, degree=m.Degree.ABRUPT)]
-    assert screening.judge_mean(reports).held == (1,)
-    assert not screening.judge_merge(reports).leaves_out(1)
+    assert screening.find_excluded_from_mean(reports).held == (1,)
+    assert not screening.find_excluded_from_merge(reports).leaves_out(1)
 
 
 def test_the_reports_of_any_number_of_workers_fit_into_a_message() -> None:
@@ -340,7 +340,7 @@ def test_the_reports_of_any_number_of_workers_fit_into_a_message() -> None:
         m.Report(me, most, float(me), 1.0, m.Degree.ABRUPT, True, True, most, most, most)
         for me in range(10_000)
     ]
-    sent = screening.most_important(reports)
+    sent = screening.largest_change_reports(reports)
     ready = m.Ready(src=1, dst=0, epoch=0, round=0, dead=(), reports=sent)
     packet = frames.decode(frames.encode(Packet(ready), "run"), "run", np.dtype("f4"), 1)
     assert packet.message.reports[0] == reports[-1]
@@ -354,6 +354,9 @@ def test_a_late_change_is_compared_with_the_present_ones() -> None:
 
     others = [report(worker, 0.01, m.Degree.ORDINARY) for worker in range(3)]
     for degree in (m.Degree.ABRUPT, m.Degree.SUSPENDED):
-        assert screening.judge_mean([*others, report(3, 1.0, degree)]).held == (3,)
-        assert screening.judge_mean([*others, report(3, 0.02, degree)]).held == ()
-        assert screening.judge_mean([*others, report(3, 1.0, degree, step=500)]).held == ()
+        assert screening.find_excluded_from_mean([*others, report(3, 1.0, degree)]).held == (3,)
+        assert screening.find_excluded_from_mean([*others, report(3, 0.02, degree)]).held == ()
+        assert (
+            screening.find_excluded_from_mean([*others, report(3, 1.0, degree, step=500)]).held
+            == ()
+        )

@@ -35,7 +35,7 @@ def test_an_outer_step_keeps_the_local_steps(
         for shape in ((size, values), values, values)
     )
     slots = Slots(state.copy(), system, values)
-    slots.step_outwards(0, 0.0, sent, mean)
+    slots.apply_outer_step(0, 0.0, sent, mean)
     expected = slots.system.basis @ state  # the local steps change row 0 of this basis only
     steps = expected[0] - sent
     expected[0] = mean

@@ -96,7 +96,7 @@ def _report_kept_variance(folder: Path, settings: Settings, tell: Callable[..., 
     if space.size is None:
         return
     data = read_data(settings, folder)
-    kept = latent.kept_variance(space, data)
+    kept = latent.explained_variance(space, data)
     text = f"{name} keeps {kept:.0%} of the data's variance"
     if kept < ENOUGH_VARIANCE and name.startswith("pca:"):
         larger = min(4 * space.size, len(data), math.prod(data.shape))

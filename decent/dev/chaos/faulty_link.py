@@ -66,7 +66,7 @@ class FaultyLink:
             yield direction, frames
 
     def next_s(self) -> float:
-        """Return when the next message is due."""
+        """Return the time when the next message is due."""
         return self._waiting[0][0] if self._waiting else math.inf
 
     def _faults_for_message(self, kind: Kind) -> Iterator[tuple[PlannedFault, float, Generator]]:
@@ -96,7 +96,7 @@ class FaultyLink:
         heapq.heappush(self._waiting, (due_s + held_s, self._count, direction, frames))
 
     def _arrival_s(self, direction: Direction, frames: Frames, now_s: float) -> float:
-        """Return when a message arrives, given the faults that delay it or limit the bandwidth."""
+        """Return the arrival time of a message, given the injected delays and bandwidth limits."""
         due_s = now_s
         for fault, until_s, _ in self._faults_for_message("slow"):
             sent_s = max(now_s, self._sent_s.get(direction, now_s))

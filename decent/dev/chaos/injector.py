@@ -82,7 +82,7 @@ class FaultInjector:
         chunk_kib = configured.choose_chunk_kib(config, remote=False, nbytes=2**62)
         frame_bytes = max(1024 * chunk_kib, HEADER_BYTES)
         self._proxy = Proxy(lambda worker: endpoints.find(worker).address or None, frame_bytes)
-        endpoints.publish_via(self._proxy.address)
+        endpoints.publish_proxy(self._proxy.address)
         self._listener = StepListener(run)
         self._next_refresh_s = 0.0
         self._error: BaseException | None = None
@@ -161,7 +161,7 @@ class FaultInjector:
         self._proxy.close_stale_connections()
         epochs = [self._endpoints.find(worker).epoch for worker in range(len(self._epochs))]
         if any(0 < before < now for before, now in zip(self._epochs, epochs, strict=True)):
-            self._endpoints.publish_via(self._proxy.add_address())
+            self._endpoints.publish_proxy(self._proxy.add_address())
         self._epochs = list(map(max, self._epochs, epochs))
 
     # the thread for steps

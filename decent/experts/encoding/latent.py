@@ -147,7 +147,7 @@ def fit_latent_space(text: str, x: Data | Tensor) -> Latent:
     return made
 
 
-def kept_variance(latent: Latent, data: Data) -> float:
+def explained_variance(latent: Latent, data: Data) -> float:
     """Return the share of the variance of `data` that its latents keep, 0 to 1.
 
     It is measured on at most `MEASURED` samples. The rest is missing in all samples that are drawn.

@@ -58,7 +58,7 @@ def as_text(text: Any) -> str:
     return (text.decode() if isinstance(text, bytes) else str(text)).strip()
 
 
-def longest_text(model: Any, tokenizer: Any) -> int:
+def max_sequence_length(model: Any, tokenizer: Any) -> int:
     """Return the maximum sequence length of a transformers model, in tokens."""
     places = getattr(model.config, "max_position_embeddings", None) or LONGEST
     return min(places, tokenizer.model_max_length)
@@ -67,7 +67,7 @@ def longest_text(model: Any, tokenizer: Any) -> int:
 @torch.no_grad()
 def encode_with_model(model: Any, tokenizer: Any, texts: Sequence[str]) -> EncodedCaptions:
     """Encode `texts` with a transformers model, and drop the padding tokens."""
-    longest = longest_text(model, tokenizer)
+    longest = max_sequence_length(model, tokenizer)
     asked = tokenizer(
         list(texts), padding=True, truncation=True, max_length=longest, return_tensors="pt"
     ).to(model.device)

@@ -29,8 +29,8 @@ from decent.experts.encoding.prompts import (
     encode_vectors,
     encode_with_model,
     encode_with_pipeline,
-    longest_text,
     make_text_pipeline,
+    max_sequence_length,
 )
 from decent.experts.extras import check_model_path
 from decent.experts.model.captions import EmbeddingSizes, EncodedCaptions, join_captions
@@ -99,7 +99,7 @@ class TextEncoder(Encoder):
             if found["missing_keys"]:  # they would get random values
                 raise ValueError(f"its weights lack {min(found['missing_keys'])}")
             self.model.eval().to(place)
-            self.longest = longest_text(self.model, self.tokenizer)
+            self.longest = max_sequence_length(self.model, self.tokenizer)
             self.sizes = self.encode(["a text"]).sizes()
 
     def encode(self, texts: Sequence[str]) -> EncodedCaptions:

@@ -24,7 +24,7 @@ from decent.experts.model.pretrained import find_model, is_pretrained, read_sche
 from decent.experts.model.settings import Settings
 from decent.experts.model.strategy import strategy
 from decent.experts.output.picture_grid import are_images
-from decent.learning.recipe import count_parts
+from decent.learning.recipe import count_micro_batches
 
 SMALLEST = 8
 """height and width from which samples are taken for images"""
@@ -46,7 +46,7 @@ def check_names(settings: Settings) -> None:
     strategy(settings.sampling.strategy)
     for table in (settings.expert, settings.router):
         parse_times(table.times)
-        count_parts(table.batch_size, table.micro_batch)
+        count_micro_batches(table.batch_size, table.micro_batch)
         if is_pretrained(table.start):
             find_model(table.start)
         elif table.start:
@@ -79,7 +79,7 @@ def check_networks(settings: Settings, classes: int, shape: tuple[int, ...], tex
     path = settings.expert.start
     if not is_pretrained(path):
         return
-    if fresh := start.fresh_layers(expert, path):
+    if fresh := start.layers_without_weights(expert, path):
         warnings.warn(
             f"these layers of {path} do not fit the data and start fresh: {', '.join(fresh)}",
             InputWarning,
@@ -185,7 +185,7 @@ def check_brightness(data: Data) -> None:
     )
 
 
-def check_division(arrays: Arrays, experts: int, share: float, tell: Tell) -> None:
+def check_cluster_sizes(arrays: Arrays, experts: int, share: float, tell: Tell) -> None:
     """Check that every expert has training samples. Warn if a requested validation set is empty."""
     held = arrays["held_out"]
     if share > 0 and not held.any():

@@ -47,7 +47,7 @@ def open_latent_space(name: str, shape: tuple[int, ...], device: str | None = No
     return found
 
 
-def check_start(start: str, digest: str) -> None:
+def warn_of_other_latent_space(start: str, digest: str) -> None:
     """Warn if the initial weights in `start` were trained in a different latent space.
 
     `digest` is the hash of the current latent encoder.

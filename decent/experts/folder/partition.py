@@ -44,7 +44,11 @@ from decent.experts.encoding.caption_file import (
 from decent.experts.encoding.latent import Features, Latent
 from decent.experts.encoding.latent_files import LATENTS, TESTS, VARIED, write_latents
 from decent.experts.folder import checks, manifest, store
-from decent.experts.folder.latent_spaces import check_start, needs_fitting, open_latent_space
+from decent.experts.folder.latent_spaces import (
+    needs_fitting,
+    open_latent_space,
+    warn_of_other_latent_space,
+)
 from decent.experts.folder.manifest import Indices, Manifest
 from decent.experts.model import pretrained
 from decent.experts.model import settings as reading
@@ -282,7 +286,7 @@ def partition(
     saved = store.save_latent(folder / store.LATENT, encoder)
     for table in (settings.expert, settings.router):
         if table.start and not pretrained.is_pretrained(table.start):
-            check_start(table.start, saved.digest)
+            warn_of_other_latent_space(table.start, saved.digest)
     text_digest = ""
     if text_encoder and data.texts is not None:
         text_digest = text_encoder.save(folder / store.TEXT)
@@ -321,7 +325,7 @@ def _with_shift_of_model(settings: Settings, tell: Tell) -> Settings:
     """Return the settings with the timestep shift of a pretrained model, unless they have one."""
     if settings.sampling.shift != 1 or not pretrained.is_pretrained(settings.expert.start):
         return settings
-    shift = pretrained.read_shift(pretrained.find_model(settings.expert.start))
+    shift = pretrained.read_timestep_shift(pretrained.find_model(settings.expert.start))
     if shift != 1:
         tell(f"sampling.shift = {shift:g}, as in the model's scheduler", lasting=True)
     sampling = msgspec.structs.replace(settings.sampling, shift=shift)
@@ -440,7 +444,7 @@ def _divide_samples(
         if table.method == "features":
             arrays |= _divide_by_features(settings, rows, arrays["held_out"])
         cache.remove_rows(folder / ROWS)
-    checks.check_division(arrays, table.experts, share, tell)
+    checks.check_cluster_sizes(arrays, table.experts, share, tell)
     return arrays
 
 

@@ -86,7 +86,7 @@ def _pretrained_options(
             f"{table.start!r} is a {found.model}",
             remedy="leave out expert.options.model",
         )
-    config = fit_options(found, shape, classes) | given.pop("config", {})
+    config = config_for_data(found, shape, classes) | given.pop("config", {})
     options = {
         "model": found.model,
         "config": config,
@@ -100,7 +100,7 @@ def _pretrained_options(
     return options | given
 
 
-def fit_options(found: PretrainedModel, shape: tuple[int, ...], classes: int) -> dict[str, Any]:
+def config_for_data(found: PretrainedModel, shape: tuple[int, ...], classes: int) -> dict[str, Any]:
     """Return a pretrained model's config, adapted to the data's `shape` and `classes`."""
     options = found.options
     if len(shape) != 3:
@@ -152,7 +152,7 @@ def _build_pretrained(record: NetworkRecord, start: str) -> nn.Module:
         torch.manual_seed(0)  # so that fresh layers are equal, too
         module = record.build()
     tensors = load_state(path / WEIGHTS)
-    kept = pretrained.fitting_tensors(tensors, module)
+    kept = pretrained.tensors_of_matching_shape(tensors, module)
     module.load_state_dict(kept | _new_class_embeddings(tensors, module, kept), strict=False)
     if record.options.get("empty_caption"):
         module.load_state_dict(load_file(path / pretrained.EMPTY_CAPTION), strict=False)
@@ -183,13 +183,13 @@ def _new_class_embeddings(
     return tables
 
 
-def fresh_layers(module: nn.Module, start: str) -> list[str]:
+def layers_without_weights(module: nn.Module, start: str) -> list[str]:
     """Return the names of layers of the network `module` for which the pretrained model has no
     weights. A * stands for the number of a block."""
     found = pretrained.find_model(start)
     with torch.device("meta"):  # shapes without values
         tensors = model_class(found.model)(**found.options).state_dict()
-    kept = pretrained.fitting_tensors(tensors, module)
+    kept = pretrained.tensors_of_matching_shape(tensors, module)
     names = module.state_dict().keys() - kept.keys()
     layers = {
         re.sub(r"\.\d+\.", ".*.", name.removeprefix("model.").rpartition(".")[0])

@@ -34,7 +34,7 @@ from decent.experts.folder.manifest import Manifest
 from decent.experts.model import settings
 from decent.experts.model.ensemble import Ensemble
 from decent.experts.model.flow import AsVelocity, Model, inputs_on_device
-from decent.experts.model.pretrained import fitting_tensors
+from decent.experts.model.pretrained import tensors_of_matching_shape
 from decent.experts.model.records import (
     CONFIG,
     DENSE,
@@ -152,7 +152,7 @@ def _load_base_model_tensors(folder: Path, digest: str, module: nn.Module) -> di
             f"{folder} has only adapters, and {path} {problem if path.is_file() else 'is missing'}",
             remedy=f"copy the folder {PRETRAINED} of the ensemble in which they were trained",
         )
-    return fitting_tensors(load_state(path), module)
+    return tensors_of_matching_shape(load_state(path), module)
 
 
 def save_latent(folder: Path, latent: Latent) -> NetworkRecord:

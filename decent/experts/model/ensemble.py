@@ -31,7 +31,7 @@ from decent.errors import ConfigError, ExpertLost, ModelError, RuntimeFault
 from decent.experts.model import strategy as strategies
 from decent.experts.model.flow import Model, broadcast_times
 from decent.experts.model.strategy import START, Strategy, Trajectories, probabilities
-from decent.model.devices import most_precise
+from decent.model.devices import most_precise_dtype
 
 Answer = tuple[Tensor, Tensor]
 """the rows [M] that an expert was asked for, and their velocities [M, *S]"""
@@ -193,7 +193,7 @@ class Ensemble(nn.Module):
         prior = self.strategy.prior(first, trajectories, condition is not None)
         if self.router is None or (prior and self.log_pi is not None):
             assert self.log_pi is not None
-            return self.log_pi.to(x.device, most_precise(x.device)).expand(len(x), -1), True
+            return self.log_pi.to(x.device, most_precise_dtype(x.device)).expand(len(x), -1), True
         logits = self.router(x, t, condition)
         if logits.shape != (len(x), len(self.experts)):
             raise ModelError(

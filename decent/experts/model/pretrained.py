@@ -180,7 +180,7 @@ def read_schedule(found: PretrainedModel) -> dict[str, Any]:
     return {**different, "clip_sample": bool(made.get("clip_sample"))}
 
 
-def read_shift(found: PretrainedModel) -> float:
+def read_timestep_shift(found: PretrainedModel) -> float:
     """Return the timestep shift of a flow's scheduler; 1 if there is none."""
     scheduler = found.scheduler or {}
     if "FlowMatch" in scheduler.get(CLASS, ""):
@@ -235,7 +235,7 @@ def copy_model(start: str, folder: Path) -> None:
     write_json(target / CONFIG, {CLASS: found.model, SOURCE: start, **found.options})
 
 
-def fitting_tensors(tensors: dict[str, Tensor], module: nn.Module) -> dict[str, Tensor]:
+def tensors_of_matching_shape(tensors: dict[str, Tensor], module: nn.Module) -> dict[str, Tensor]:
     """Return the pretrained `tensors` whose shapes match `module`, under its state-dict keys."""
     kept = {}
     for name, own in module.state_dict().items():

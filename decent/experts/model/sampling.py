@@ -42,7 +42,7 @@ from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.experts.model.ensemble import Ensemble, EulerSteps, Guided, find_ensemble
 from decent.experts.model.flow import Model, broadcast_times, device_of
 from decent.experts.model.strategy import Trajectories
-from decent.model.devices import most_precise
+from decent.model.devices import most_precise_dtype
 from decent.schedule import stream
 
 Field = Callable[[Tensor, Tensor], Tensor]
@@ -301,7 +301,7 @@ def _integrate_adaptively(
     A step is accepted if its error, the root mean square relative to tolerance·(1 + |x|), is at
     most 1. `steps` determines the first step size and the scale of the progress.
     """
-    t = torch.ones(len(x), dtype=most_precise(x.device), device=x.device)
+    t = torch.ones(len(x), dtype=most_precise_dtype(x.device), device=x.device)
     h = torch.full_like(t, 1 / steps)
     slope = field(x, t.to(x.dtype))
     for _ in range(MOST):

@@ -146,7 +146,7 @@ class BasePipeline:
         x = schedule.add_noise(latents, noise, steps)
         return NoisedLatents(x, timesteps, targets[schedule.config.prediction_type])
 
-    def share_of_noise(self, timesteps: Tensor) -> Tensor:
+    def noise_level(self, timesteps: Tensor) -> Tensor:
         """Scale timesteps to the range from 0 (clean data) to 1 (pure noise)."""
         return timesteps / (1000 if self._schedule is None else len(self._schedule))
 

@@ -60,7 +60,7 @@ class Mixture:
         prior = self.shares.log().expand(len(x), -1)
         if self.router is None:
             return prior
-        t = self.base.share_of_noise(timesteps).cpu()
+        t = self.base.noise_level(timesteps).cpu()
         own: Tensor = self.router(x.float().cpu(), t, caption_vectors(inputs, len(x)))
         return own + prior
 
@@ -85,7 +85,7 @@ class Mixture:
         def denoise(x: Tensor, timesteps: Tensor, inputs: Inputs) -> Tensor:
             # With guidance, the rows with the caption come last, and choose for both halves.
             logits = self.logits(x, timesteps, inputs)[-count:] + lots
-            t = self.base.share_of_noise(timesteps[-count:]).cpu()
+            t = self.base.noise_level(timesteps[-count:]).cpu()
             weights = choose(logits, t, trajectories)
             on_step(weights)
             weights = weights.repeat(len(x) // count, 1).to(x.device)

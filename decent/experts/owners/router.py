@@ -97,7 +97,7 @@ def train_router(
             timesteps = 1000 * torch.rand(BATCH) if base.is_flow else base.random_timesteps(BATCH)
             x = base.add_noise(latents, timesteps, torch.randn_like(latents)).x
             optimizer.zero_grad()
-            logits = router(x, base.share_of_noise(timesteps), captions)
+            logits = router(x, base.noise_level(timesteps), captions)
             cross_entropy(logits, experts).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             schedule.step()

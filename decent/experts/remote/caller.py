@@ -314,7 +314,7 @@ class RemoteExpert:
         request = Velocity(seq, **options)
         captions: dict[str, Tensor] = {}
         if condition is not None and condition.is_floating_point():
-            captions, condition = number_captions(condition.cpu())
+            captions, condition = deduplicate_captions(condition.cpu())
             request = Captioned(seq, captions=tuple(captions), **options)
         if condition is not None:
             tensors["condition"] = condition
@@ -353,7 +353,7 @@ class RemoteExpert:
         raise ExpertLost("; ".join(reasons))
 
 
-def number_captions(condition: Tensor) -> tuple[dict[str, Tensor], Tensor]:
+def deduplicate_captions(condition: Tensor) -> tuple[dict[str, Tensor], Tensor]:
     """Deduplicate a batch's caption embeddings. Return them by hash, and each row's index [N].
 
     The index is −1 for a row without a caption.

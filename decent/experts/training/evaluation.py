@@ -362,7 +362,7 @@ def entropy_in_nats(pi: Sequence[float]) -> float:
 # shares of clusters, and costs
 
 
-def share_distance(clusters: Tensor, pi: Sequence[float]) -> float:
+def distance_to_cluster_prior(clusters: Tensor, pi: Sequence[float]) -> float:
     """Return the total variation, 0 to 1, between the shares of `clusters` [N] and `pi` [K]."""
     return _total_variation(clusters.bincount(minlength=len(pi)).double() / len(clusters), pi)
 

@@ -11,7 +11,7 @@ from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.state import PartialState
 
 from decent.runtime.attached.choice import SplitMode
-from decent.runtime.attached.hooks import replace_for_others, wrap_attribute
+from decent.runtime.attached.hooks import override_unless_main, wrap_attribute
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.attached.training import FrameworkInfo
 
@@ -26,9 +26,9 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
     for kind in (DataLoaderShard, DataLoaderDispatcher):
         wrap_attribute(kind, "__iter__", hooks.iterate)
     for name in ("is_main_process", "is_local_main_process"):
-        replace_for_others(script, PartialState, name, False)
+        override_unless_main(script, PartialState, name, False)
     for name in ("on_main_process", "on_local_main_process"):
-        replace_for_others(script, PartialState, name, lambda *_, **__: None)
+        override_unless_main(script, PartialState, name, lambda *_, **__: None)
 
 
 class _Hooks:

@@ -51,7 +51,7 @@ def _observe_models(script: ScriptObserver) -> None:
     """Tell `script` when a model is tested or saved. Keras has been imported completely by now."""
 
     def look(saves: bool, original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        script.on_look(None, saves)
+        script.before_eval_or_save(None, saves)
         return original(*arguments, **options)
 
     for name in ("evaluate", "save", "save_weights"):

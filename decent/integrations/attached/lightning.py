@@ -11,7 +11,7 @@ from typing import Any
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from decent.integrations import lightning_callbacks as callbacks
-from decent.runtime.attached.hooks import patched_method, replace_for_others, wrap_attribute
+from decent.runtime.attached.hooks import override_unless_main, patched_method, wrap_attribute
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.attached.training import FrameworkInfo
@@ -31,7 +31,7 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
     kind = module.Fabric if is_fabric else module.Trainer
     wrap_attribute(kind, "__init__", partial(_init_single_process, script))
     for name, value in NOT_MAIN.items():
-        replace_for_others(script, kind, name, value)
+        override_unless_main(script, kind, name, value)
     if not is_main():
         rank_zero_only.rank = 1  # type: ignore[attr-defined]
     if is_fabric:

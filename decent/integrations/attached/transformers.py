@@ -13,7 +13,7 @@ import torch
 from transformers.trainer_utils import get_last_checkpoint
 
 from decent.integrations import transformers as callbacks
-from decent.runtime.attached.hooks import patched_method, replace_for_others, wrap_attribute
+from decent.runtime.attached.hooks import override_unless_main, patched_method, wrap_attribute
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver
 from decent.runtime.attached.training import FrameworkInfo
@@ -25,8 +25,8 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
     wrap_attribute(module.Trainer, "train", partial(_train, script))
     wrap_attribute(module.Trainer, "save_model", partial(_save_model, script))
     for name in ("is_world_process_zero", "is_local_process_zero"):
-        replace_for_others(script, module.Trainer, name, False)
-    replace_for_others(script, module.TrainingArguments, "should_save", False)
+        override_unless_main(script, module.Trainer, name, False)
+    override_unless_main(script, module.TrainingArguments, "should_save", False)
 
 
 def _train(

@@ -78,7 +78,7 @@ class DataDownload:
         self._began_s = 0.0
         self._told_s = 0.0
 
-    def check_room(self) -> None:
+    def check_disk_space(self) -> None:
         """Raise ConfigError if the disk is too small."""
         there = [*self._folder.rglob("*"), *self._incomplete.glob("*")]
         blocks = BLOCK_BYTES * max(0, sum(each.files for each in self._shipments) - len(there))

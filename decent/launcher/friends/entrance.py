@@ -213,7 +213,7 @@ class ReachableRendezvous:
             text += " If decent is killed, remove that in the router's settings."
         return text
 
-    def describe_reach(self) -> str:
+    def describe_who_can_join(self) -> str:
         """Return a message about the networks from which others can join; it may be empty."""
         sentences = [self.describe_mapping()]
         if self.may_map_later:
@@ -244,7 +244,7 @@ class ReachableRendezvous:
         if not why:
             return ""
         own = self.own[0].host if self.own else "this machine"
-        advice = how_to_be_reached(self.server.port, own, not is_behind_provider)
+        advice = nat_advice(self.server.port, own, not is_behind_provider)
         return f"only machines {self._who_can_join} can join: {why}.\n{advice}"
 
     @property
@@ -264,7 +264,7 @@ def _open_server(token: str, port: int | None) -> RendezvousServer:
     return RendezvousServer("", 0, token, private=True)
 
 
-def how_to_be_reached(port: int, own: str, router_can_help: bool = True) -> str:
+def nat_advice(port: int, own: str, router_can_help: bool = True) -> str:
     """Return advice on making the inviting machine, at the address `own`, reachable through NAT."""
     at_router = ""
     if router_can_help:

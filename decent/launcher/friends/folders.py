@@ -58,7 +58,7 @@ def is_inviter(folder: Path) -> bool:
     return RunFolder(folder).worker(0).log.exists() if own is None else 0 in own.workers
 
 
-def folders_of_friend(run: str, also: Path | None = None) -> list[Path]:
+def joined_run_folders(run: str, also: Path | None = None) -> list[Path]:
     """Return the folders in which this machine joined the `run`, the furthest trained first."""
     steps = {}
     for folder in invited_folders(also):
@@ -102,7 +102,7 @@ def latest_run_of_invitation(code: InvitationCode, also: Path | None = None) -> 
     An invitation stays valid when a new run replaces the old one (see `successors`).
     """
     for known in filter(None, map(read_invitation_code, invited_folders(also))):
-        if (known.first_name, known.token) == (code.first_name, code.token):
+        if (known.original_run_name, known.token) == (code.original_run_name, code.token):
             return replace(code, name=known.name)
     return code
 
@@ -113,7 +113,7 @@ def read_offer(folder: Path) -> OfferedRun:
     return offer
 
 
-def read_terms(folder: Path, own: MembershipRecord) -> LaunchSettings:
+def read_launch_settings(folder: Path, own: MembershipRecord) -> LaunchSettings:
     """Read the settings that this machine ran with. Raises OSError and DamagedFile."""
     terms: LaunchSettings = read_json(
         RunFolder(folder).worker(min(own.workers, default=0)).terms, LaunchSettings
@@ -121,7 +121,7 @@ def read_terms(folder: Path, own: MembershipRecord) -> LaunchSettings:
     return terms
 
 
-def copy_state(earlier: Path, out: Path) -> None:
+def copy_checkpoints(earlier: Path, out: Path) -> None:
     """Copy the workers' checkpoints and the run's metadata from an `earlier` folder to `out`."""
     source = RunFolder(earlier)
     if source.workers.is_dir():

@@ -32,7 +32,7 @@ from decent.inputs.script import (
     option_values,
     replace_argument_values,
 )
-from decent.launcher.agreement import INHERITED, LaunchSettings, must_agree
+from decent.launcher.agreement import INHERITED, LaunchSettings, must_match_on_all_machines
 from decent.launcher.friends.data import (
     OutgoingFiles,
     SentPath,
@@ -73,7 +73,7 @@ class InvitationCode(msgspec.Struct, frozen=True, array_like=True):
         return hashlib.sha256(f"run {self.name} {self.token}".encode()).hexdigest()[:16]
 
     @property
-    def first_name(self) -> str:
+    def original_run_name(self) -> str:
         """The name of the run that this invitation was first made for."""
         return self.name.partition(SUCCESSOR)[0]
 
@@ -274,7 +274,7 @@ class OfferedRun(msgspec.Struct, frozen=True):
         paths = {word: str(folder / name) for word, name in self.arguments.items()}
         return replace_argument_values(arguments, paths)
 
-    def allow_code(self, folder: Path) -> None:
+    def trust_received_code(self, folder: Path) -> None:
         """Let this process, and those that it starts, import and run the code that was stored in
         `folder`."""
         imported = [
@@ -353,7 +353,7 @@ def _check_module_in_project(module: str, modules: Container[str]) -> None:
 # what another machine makes of it
 
 
-def received_tables(
+def received_config(
     settings: Mapping[str, Any], offer: OfferedRun, folder: Path = Path()
 ) -> dict[str, Any]:
     """Convert received `settings` with dotted keys into a nested configuration dict.
@@ -369,7 +369,7 @@ def received_tables(
             table = tables
             for each in path:
                 table = table.setdefault(each, {})
-            if must_agree(key, value) or key in INHERITED:
+            if must_match_on_all_machines(key, value) or key in INHERITED:
                 table[name] = value
         tables.pop("script", None)
         for key, value in offer.settings_for_folder(folder).items():

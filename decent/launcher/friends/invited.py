@@ -94,13 +94,13 @@ class Participant:
         out.mkdir(parents=True, exist_ok=True)
         with folder_lock(out), ExitStack() as stack:
             if self.earlier is not None:
-                folders.copy_state(self.earlier, out)
+                folders.copy_checkpoints(self.earlier, out)
             own = driver.own_machine(config, out, f"{_machine_tag(self.code)}-")
             if self.invites:
                 own.member.workers = [*range(self.offer.workers)]
             stored = driver.read_models(config, out, own.member.workers)
             own.mark_waiting(stored, may_start_over=self.invites)
-            driver.remove_published(out, own.member.workers)
+            driver.remove_published_files(out, own.member.workers)
 
             title = config.script.name or config.task.name.rpartition(":")[2]
             reception = stack.enter_context(closing(JoinRequestHandler(self.network, title, out)))
@@ -174,7 +174,7 @@ class _Connection:
         others = [] if is_own_code else parse_valid_addresses(participant.code.addresses)
         servers.exchange(servers.link_to(own))
         for place in (own, *participant.servers, *others):
-            servers.keep_in_touch(place)
+            servers.start_sync_thread(place)
 
     def _publish_source_files(self, offer: OfferedRun) -> None:
         write_stored(self._files.offer, msgspec.to_builtins(offer))
@@ -183,7 +183,7 @@ class _Connection:
     def _publish_sources_when_ready(self, offering: OfferedRunBuilder) -> None:
         code = self._participant.code
         servers = [link.place for link in self.mirror.servers.active_links]
-        for place in {*servers} - self._told if code.name != code.first_name else ():
+        for place in {*servers} - self._told if code.name != code.original_run_name else ():
             if successors.redirect_invitation(code, place):
                 self._told.add(place)
         offer = offering.poll(self._own.state in ("ready", "training", "merging"), servers)
@@ -198,14 +198,14 @@ class _Connection:
             self._line = str(participant.invitation_code)
             write_secret(self._files.invitation, f"{self._line}\n".encode())
         for place in announced_servers(participant.network, participant.code):
-            self.mirror.servers.keep_in_touch(place)
+            self.mirror.servers.start_sync_thread(place)
         if participant.offering is not None:
             self._publish_sources_when_ready(participant.offering)
         self._reception.poll(participant.invitation_code)
         with self.mirror.lock:
             self._removals.poll()
 
-    def on_place(self) -> SettingsMatchCheck:
+    def on_workers_reserved(self) -> SettingsMatchCheck:
         participant = self._participant
         script = replace(self._config.script, arguments=tuple(participant.arguments))
         config = replace(self._config, script=script)

@@ -16,7 +16,7 @@ from decent.files.machines import MembershipRecord
 from decent.files.text_files import make_printable
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import successors
-from decent.launcher.friends.entrance import FIREWALL, NEARBY_S, how_to_be_reached
+from decent.launcher.friends.entrance import FIREWALL, NEARBY_S, nat_advice
 from decent.launcher.friends.invitation import InvitationCode, OfferedRun
 from decent.launcher.friends.nearby import announced_servers
 from decent.launcher.machine import succession
@@ -132,7 +132,7 @@ class _RunSearch:
                 *parse_valid_addresses(addresses),
                 *announced_servers(self._network, self._code),
             ):
-                self.servers.keep_in_touch(place)
+                self.servers.start_sync_thread(place)
             if self.servers.active_links and not has_server:
                 has_server = True
                 end_s = time.perf_counter() + SEARCH_S
@@ -191,7 +191,7 @@ class _RunSearch:
                 self._other_terms[id].check_version(name)
 
     def _check_not_ended(self) -> None:
-        reason = succession.reason_of_end(self._roster.others, self._roster.present)
+        reason = succession.why_too_late_to_join(self._roster.others, self._roster.present)
         if reason:
             raise RuntimeFault(f"{reason}. It is too late to join: ask for a copy of the model")
 
@@ -213,7 +213,7 @@ class _RunSearch:
             host, port = places[0]
             error.advice = (
                 "This invitation only works in the network of the person who has invited you.\n"
-                + how_to_be_reached(port, make_printable(host))
+                + nat_advice(port, make_printable(host))
             )
         return error
 

@@ -33,7 +33,7 @@ def announced_servers(network: LocalNetwork, code: InvitationCode) -> list[Place
 
 
 def _sign_announcement(code: InvitationCode, hosts: Sequence[str], port: int) -> str:
-    signed = f"announces {code.first_name} {sorted(hosts)} {port}".encode()
+    signed = f"announces {code.original_run_name} {sorted(hosts)} {port}".encode()
     return hmac.new(code.token.encode(), signed, hashlib.sha256).hexdigest()[:32]
 
 

@@ -44,12 +44,12 @@ class GuestFolders:
         digest = hashlib.sha256(repr(sorted(offer.files.items())).encode()).hexdigest()
         self.sources = (SCRIPTS / digest[:12]).resolve()
         offer.write_files(self.sources)
-        self._theirs, self.secret_words = credentials.leave_out_hidden(found.terms.arguments)
+        self._theirs, self.secret_words = credentials.drop_redacted_arguments(found.terms.arguments)
         replaced = {option for option, _ in option_values(own)} - {""}
         self.shipments = [each for each in offer.data if each.option not in replaced]
         lacks_settings = not all(map(os.path.isfile, offer.opened_settings))
         self._is_apart = bool(self.shipments) or lacks_settings
-        self._home = (RECEIVED / replace(code, name=code.first_name).run).resolve()
+        self._home = (RECEIVED / replace(code, name=code.original_run_name).run).resolve()
         self.folder = self._home / "project" if self._is_apart else self.sources
         self.download = DataDownload(
             self.shipments, offer.data_digest, self.folder, self._home, offer.files

@@ -34,7 +34,7 @@ class StartDecision(NamedTuple):
     lines: tuple[str, ...] = ()
 
 
-def check_not_too_late(now: DecisionInputs) -> None:
+def check_can_still_join(now: DecisionInputs) -> None:
     """Raise ConfigError if the run has progressed too far for this machine to join."""
     if now.setup.apart:
         return
@@ -44,7 +44,7 @@ def check_not_too_late(now: DecisionInputs) -> None:
             "past its first training",
             remedy="wait for the end of the run, or start a new one",
         )
-    reason = succession.reason_of_end(now.roster.others, now.roster.present)
+    reason = succession.why_too_late_to_join(now.roster.others, now.roster.present)
     if reason:
         raise ConfigError(reason, remedy="it is too late to join: ask for a copy of the model")
 

@@ -152,7 +152,7 @@ class MachineLifecycle:
         are_all_there = not now.missing_workers and bool(now.own.workers)
         is_running = bool(succession.machines_serving_a_model(self.roster.present))
         if has_waited or are_all_there or is_running or choice.is_new_run(now):
-            choice.check_not_too_late(now)
+            choice.check_can_still_join(now)
             self._search = places.FreeSlotSearch(now, self._now_s)
             self._enter_stage(MachineStage.CHOOSING if self._has_place else MachineStage.CLAIMING)
 
@@ -182,7 +182,7 @@ class MachineLifecycle:
 
     def _choose_start(self) -> None:
         self._check_not_removed()
-        choice.check_not_too_late(self._now)
+        choice.check_can_still_join(self._now)
         chosen = choice.decide_how_to_start(self._now, self._now_s - self._stage_s)
         if isinstance(chosen, WaitDecision):
             self._report_wait(chosen)

@@ -119,7 +119,9 @@ def superseded_by(
     return None
 
 
-def reason_of_end(others: Sequence[MembershipRecord], present: Sequence[MembershipRecord]) -> str:
+def why_too_late_to_join(
+    others: Sequence[MembershipRecord], present: Sequence[MembershipRecord]
+) -> str:
     """Return why it is too late to join the run; an empty string if it is not."""
     merging = [each for each in present if each.state == "merging"]
     done = [each for each in others if each.state == "done"]

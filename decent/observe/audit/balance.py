@@ -297,11 +297,16 @@ def _check_sum_of_states(ledgers: Ledgers, space: Sums, report: AuditReport) -> 
             for key, recorded in ledger.chunks.items()
             if key.chunk in ledger.kept and (key in excused or not closed.keys() >= {*key.ends})
         ]
-        moved = ledger.last.held - ledger.opened.held - ledger.steps - ledger.moved_by(outside)
+        moved = (
+            ledger.last.held
+            - ledger.opened.held
+            - ledger.steps
+            - ledger.checksum_change_of_chunks(outside)
+        )
         lost = [
             each for each in ledger.means.values() if not _round_preserves_model_sum(each, closed)
         ]
-        moved -= ledger.moved_by_means(lost)
+        moved -= ledger.checksum_change_of_means(lost)
         total += combinations @ moved
         report.bound += ledger.bound
     slots = next(iter(ledgers.values())).opened.slots

@@ -141,16 +141,16 @@ class WorkerLedger:
             case schema.Gap():
                 self.gaps += 1
 
-    def moved_by(self, chunks: Iterable[RecordedChunk]) -> Sums:
+    def checksum_change_of_chunks(self, chunks: Iterable[RecordedChunk]) -> Sums:
         """Return how these chunks changed the checksums of the S state buffers, as [S, PROBES]."""
         return sum(
             (np.outer(recorded.mix, recorded.moved) for recorded in chunks),
             np.zeros_like(self.steps),
         )
 
-    def moved_by_means(self, means: Iterable[schema.Mean]) -> Sums:
+    def checksum_change_of_means(self, means: Iterable[schema.Mean]) -> Sums:
         """Return how these averaging rounds changed the checksums of the state buffers."""
-        return self.moved_by(
+        return self.checksum_change_of_chunks(
             RecordedChunk(each.s, each.mix, each.size, each.moved) for each in means
         )
 
@@ -199,8 +199,13 @@ class WorkerLedger:
         if not off <= bound:
             what = f"{where}, chunk {worst.chunk}: {self._probable_cause(entry, bound)}"
             yield Finding(what, [self.worker], entry.s, off, bound)
-        moved = entry.expected - last.held - entry.steps - self.moved_by(self._since.values())
-        moved -= self.moved_by_means([*self.means.values()][self._means :])
+        moved = (
+            entry.expected
+            - last.held
+            - entry.steps
+            - self.checksum_change_of_chunks(self._since.values())
+        )
+        moved -= self.checksum_change_of_means([*self.means.values()][self._means :])
         off, bound = largest_magnitude(entry.conserved @ moved), self._rounding_bound(entry)
         if not off <= bound and self.gaps == self._gaps:
             what = f"{where}: its state has changed more than the exchanges in its ledger explain"
@@ -212,7 +217,7 @@ class WorkerLedger:
             return "its state is not finite"
         off = entry.conserved @ entry.worst.off
         for key, recorded in self._since.items():
-            moved = entry.conserved @ self.moved_by([recorded])
+            moved = entry.conserved @ self.checksum_change_of_chunks([recorded])
             near = bound + 1e-3 * largest_magnitude(moved)
             if key.chunk != entry.worst.chunk or largest_magnitude(moved) <= 2 * bound:
                 continue

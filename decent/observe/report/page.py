@@ -19,7 +19,7 @@ from decent.observe.report.runs import ReportedRun
 from decent.observe.result_tables import (
     describe_duration,
     describe_faults,
-    describe_last_point,
+    describe_final_metrics,
     format_metric,
     full_table,
     has_metrics,
@@ -148,7 +148,7 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
         yield markup.html_table(sites_table(summary))
     ideal = summary.get("ideal")
     if ideal:
-        yield markup.html_paragraph(describe_last_point(ideal).plain)
+        yield markup.html_paragraph(describe_final_metrics(ideal).plain)
         return
     members = known_workers(summary)
     title = "Each worker"

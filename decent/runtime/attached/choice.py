@@ -65,7 +65,7 @@ def choose_step_split(
 
     A framework can leave out some of the step's `accumulated` batches; with `prefers_batch`, only
     those of a single loader, and only if batches are too small. `compared` is the result of
-    `losses.compared_counts`.
+    `losses.pairwise_matrix_sizes`.
     """
     by_batch = _choose_batch_split(sources, compared, has_batch_norm)
     has_groups = any(each.has_groups for each in sources)

@@ -64,7 +64,7 @@ class AttachedGossip(Gossip):
     @property
     def knows_all(self) -> bool:
         """True if all workers share one step counter, and all are this worker's neighbours."""
-        return self.peer_session is not None and self._state.progress.is_shared_with_all
+        return self.peer_session is not None and self._state.progress.shares_steps_with_all
 
     @property
     def scales_rates(self) -> bool:
@@ -110,7 +110,7 @@ class AttachedGossip(Gossip):
 
     def poll_while_waiting(self) -> None:
         """Report the status, and handle checkpoints and stop requests, while this worker waits."""
-        self._state.progress.look_for_end()
+        self._state.progress.poll_end_of_run()
         self._while_waiting()
 
     @property
@@ -142,7 +142,7 @@ class AttachedGossip(Gossip):
 
     def peers(self, wait_s: float | None) -> Mapping[int, PeerProgress]:
         """Return the living peers that have the same data, waiting at most `wait_s` for updates."""
-        own = self._state.progress.data_told
+        own = self._state.progress.announced_data_fingerprint
         found = {}
         for worker, (is_dead, _, report) in self._state.progress.ask_for_peers(wait_s).items():
             if report is None or is_dead or report.training.part is None:
@@ -160,9 +160,9 @@ class AttachedGossip(Gossip):
         is_dead, _, report = self._state.progress.neighbours[worker]
         return is_dead or (report is not None and (report.ended or report.step > step))
 
-    def others_with_other_data(self) -> list[int]:
+    def peers_with_other_data(self) -> list[int]:
         """Return the peers that are known to have other data."""
-        own = self._state.progress.data_told
+        own = self._state.progress.announced_data_fingerprint
         reports = {k: each.progress for k, each in self._state.progress.neighbours.items()}
         return [
             k for k, each in reports.items() if own and each and each.training.data not in (0, own)

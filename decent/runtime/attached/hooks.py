@@ -41,7 +41,7 @@ def patched_method(owner: Any, name: str, replacement: Callable[..., Any]) -> It
             setattr(owner, name, own)
 
 
-def replace_for_others(script: ScriptObserver, kind: type, name: str, value: Any) -> None:
+def override_unless_main(script: ScriptObserver, kind: type, name: str, value: Any) -> None:
     """Let a method or property return `value`, unless this worker is the main process."""
     if is_main():
         return
@@ -61,7 +61,7 @@ def install_hooks(script: ScriptObserver) -> None:
     _observe_optimizers(script)
     _observe_losses(script)
     _observe_models(script)
-    wrap_attribute(DataLoader, "__iter__", lambda _, loader: script.on_pass(loader))
+    wrap_attribute(DataLoader, "__iter__", lambda _, loader: script.on_loader_pass(loader))
     if distributed.is_available():
         wrap_attribute(
             distributed, "init_process_group", partial(_init_single_process_group, script)
@@ -88,7 +88,7 @@ def _observe_optimizers(script: ScriptObserver) -> None:
         return script.on_step(optimizer, call, closure)
 
     def evaluate(original: Any, optimizer: Any) -> Any:
-        script.on_look(None, saves=True)
+        script.before_eval_or_save(None, saves=True)
         return original(optimizer)
 
     def scaled_step(original: Any, scaler: Any, optimizer: Any, *more: Any, **options: Any) -> Any:
@@ -112,7 +112,7 @@ def _observe_losses(script: ScriptObserver) -> None:
         return original(loss, gradient, *more, **options)
 
     def scale(original: Any, scaler: Any, outputs: Any) -> Any:
-        script.on_scale(outputs)
+        script.on_loss_scaling(outputs)
         return original(scaler, outputs)
 
     wrap_attribute(Tensor, "backward", backward)
@@ -122,12 +122,12 @@ def _observe_losses(script: ScriptObserver) -> None:
 def _observe_models(script: ScriptObserver) -> None:
     def train(original: Any, module: nn.Module, mode: bool = True) -> Any:
         if not mode:
-            script.on_look(module, saves=False)
+            script.before_eval_or_save(module, saves=False)
         return original(module, mode)
 
     def save(original: Any, obj: Any, *arguments: Any, **options: Any) -> Any:
         if isinstance(obj, nn.Module):
-            script.on_look(obj, saves=True)
+            script.before_eval_or_save(obj, saves=True)
         return original(obj, *arguments, **options)
 
     wrap_attribute(nn.Module, "train", train)

@@ -231,7 +231,7 @@ class LoaderPass:
     def _common_random_state(self) -> AbstractContextManager[None]:
         if self._numbers is None and self._loaders.numbers is not None:
             self._numbers = self._loaders.numbers(self.began_at, self._number)
-        return nullcontext() if self._numbers is None else self._numbers.drawn_from()
+        return nullcontext() if self._numbers is None else self._numbers.as_global_generators()
 
     def mark_as_training(self) -> None:
         """Mark this iteration as feeding training, because an optimizer step has used its batch."""

@@ -31,7 +31,7 @@ def is_summed_loss(loss: Tensor) -> bool:
     return False
 
 
-def compared_counts(loss: Tensor) -> set[int]:
+def pairwise_matrix_sizes(loss: Tensor) -> set[int]:
     """Return the sizes n of the pairwise similarity or distance matrices in the graph of `loss`.
 
     A contrastive loss has one over the samples of a batch.

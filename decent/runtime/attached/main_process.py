@@ -54,11 +54,11 @@ class LocalBarriers:
             self._said.add(moment)
             preparing.announce_milestone(moment)
 
-    def say_prepared(self) -> None:
+    def announce_data_prepared(self) -> None:
         """Tell the other workers of this machine that the script's data are prepared."""
         self._announce_once(PREPARED)
 
-    def say_ended(self) -> None:
+    def announce_script_ended(self) -> None:
         """Tell the others that the script has ended."""
         self._announce_once(preparing.END)
 
@@ -72,7 +72,7 @@ class LocalBarriers:
         """Wait until all workers of this machine have reached their first step."""
         world = here()
         if ARRIVED not in self._said:
-            self.say_prepared()
+            self.announce_data_prepared()
             self._announce_once(ARRIVED)
             for worker in (
                 () if world.rejoins or world.config.apart else world.here or range(world.n)

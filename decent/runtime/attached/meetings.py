@@ -84,7 +84,7 @@ class ModelSyncPoints:
     def before_step(self) -> None:
         """Restore the local changes that were set aside when the common model was loaded."""
         if self._rest is not None:
-            self._session.give_back(self._rest)
+            self._session.restore_own_changes(self._rest)
         for state, anchor in self._anchors:
             state["z"] = anchor
         self._rest = None
@@ -125,7 +125,7 @@ class ModelSyncPoints:
         for_peers_s = self._wait_for_peer_updates()
         with unfrozen(self._learnable):
             self._rest = self._session.take_common_model()
-        self._anchors = pin_anchors(self._optimizers)
+        self._anchors = pin_schedule_free_weights(self._optimizers)
         self._spent_s += time.perf_counter() - start_s - for_peers_s
 
     def _wait_for_peer_updates(self) -> float:
@@ -150,7 +150,9 @@ class ModelSyncPoints:
         self._session.end_without_model(drops_rest=self._is_flushed)
 
 
-def pin_anchors(optimizers: Sequence[Optimizer]) -> list[tuple[dict[str, Any], Tensor]]:
+def pin_schedule_free_weights(
+    optimizers: Sequence[Optimizer],
+) -> list[tuple[dict[str, Any], Tensor]]:
     """Stop `eval()` of schedule-free optimizers from moving the weights. Return their old `z`.
 
     They move each parameter away from a second sequence `z`, which differs between workers.

@@ -56,7 +56,7 @@ class ScriptModel:
     def _learnable_ids_in(self, module: nn.Module) -> set[int]:
         return self._ids & {id(each) for each in module.parameters()}
 
-    def is_main_part(self, module: nn.Module) -> bool:
+    def is_most_of_model(self, module: nn.Module) -> bool:
         """Return whether `module` is a trained model, or a submodule that makes up most of one."""
         return id(module) in self._main
 

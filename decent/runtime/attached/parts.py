@@ -127,7 +127,7 @@ class BatchSplitter:
         return max(self.peers.values(), key=lambda each: each.step, default=None)
 
     @property
-    def latest_start(self) -> int:
+    def latest_join_step(self) -> int:
         """The step at which the last peer to join first announced its share of the batch."""
         claims = [each.part.claims for each in self.peers.values()]
         return max((each[0].step for each in claims if each), default=0)
@@ -185,7 +185,7 @@ class BatchSplitter:
 
     # this worker's claims
 
-    def withdraw_or_return(self, speed: float) -> None:
+    def drop_or_regain_share(self, speed: float) -> None:
         """Give up this worker's batch share if it is far behind; take one once it has caught up."""
         lead = self.leading_peer
         is_needed = not any(each.trains for each in self.peers.values())

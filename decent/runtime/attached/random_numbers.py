@@ -29,7 +29,7 @@ class RandomStream:
         )
 
     @contextmanager
-    def drawn_from(self) -> Iterator[None]:
+    def as_global_generators(self) -> Iterator[None]:
         """Let the global generators continue this stream, during the block."""
         outside = cpu_states()
         set_cpu_states(self._states)
@@ -58,14 +58,14 @@ class RandomNumbers:
         """
         return RandomStream(self._seed_for("sampler", step, number))
 
-    def use_own(self, step: int) -> None:
+    def seed_per_worker(self, step: int) -> None:
         """Seed the global random generators differently at each worker, from `step` on."""
         if not self._are_own:
             self._are_own = True
             seed = self._seed_for("worker", self._me, step)
             set_seeds(seed, seed, seed)
 
-    def use_common(self, step: int) -> None:
+    def seed_alike_everywhere(self, step: int) -> None:
         """Seed the global random generators alike at all workers, from `step` on."""
         if self._are_own:
             self._are_own = False

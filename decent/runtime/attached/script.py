@@ -134,7 +134,7 @@ class ScriptObserver:
         is_in_pass = self.current_training is not None and not self.loaders.has_begun_pass
         goes_on = stepping in self._past or (is_in_pass and self.loaders.is_in_pass)
         if self.training is not None:
-            self.training.leave_behind(self._kinds)
+            self.training.merge_without_loading(self._kinds)
         self.training = None
         self.loaders.steps = None
         self.loaders.forget_training_loaders()
@@ -193,7 +193,7 @@ class ScriptObserver:
         with self._in_decent_code():
             if self._stepped and optimizer not in self._stepped:
                 self._stepped.append(optimizer)
-                training.on_other_step()
+                training.on_other_optimizer_step()
                 return
             self._stepped = [optimizer]
             loss = None if self.has_privacy else self.loss
@@ -203,7 +203,7 @@ class ScriptObserver:
 
     # losses
 
-    def on_scale(self, loss: Any) -> None:
+    def on_loss_scaling(self, loss: Any) -> None:
         """Note a loss before a GradScaler multiplies it."""
         if isinstance(loss, Tensor):
             self._note_loss(loss)
@@ -220,7 +220,7 @@ class ScriptObserver:
         self._is_scaled = False
         if training is None or training.choice is None:
             compared = self._compared if training is None else training.compared
-            compared |= losses.compared_counts(loss)
+            compared |= losses.pairwise_matrix_sizes(loss)
             return 1.0
         return training.gradient_factor * self._factor_of_sum
 
@@ -237,11 +237,11 @@ class ScriptObserver:
 
     # loaders and models
 
-    def on_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
+    def on_loader_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Return the iterator for a pass over `loader`."""
         is_own = self._observes_process
         if is_own:
-            self.turns.say_prepared()
+            self.turns.announce_data_prepared()
             if here().asked_for_rank and self.loaders.numbers is None:
                 self.loaders.numbers = RandomNumbers(0, self._common_seed()).for_sampler
         if is_own and self.loaders.is_watched(loader):
@@ -255,12 +255,12 @@ class ScriptObserver:
             with self._in_decent_code(), nullcontext() if may_wait else suppress(DecentError):
                 self.training.on_pass_end(may_wait)
 
-    def on_look(self, module: nn.Module | None, saves: bool) -> None:
+    def before_eval_or_save(self, module: nn.Module | None, saves: bool) -> None:
         """Synchronise the model before the script evaluates or `saves` a `module` (None: all)."""
         training = self.training
         if training is None or not self._is_call_from_script:
             return
-        if module is None or training.model.is_main_part(module):
+        if module is None or training.model.is_most_of_model(module):
             with self._in_decent_code():
                 training.load_averaged_model(saves)
 
@@ -334,11 +334,11 @@ class ScriptObserver:
             self.merge()
             self.is_observed = False
             self.loaders.steps = None
-            self.turns.say_prepared()
+            self.turns.announce_data_prepared()
             self.files.end(here().me)
 
     @property
-    def may_fail_for_parts(self) -> bool:
+    def may_fail_from_split_batches(self) -> bool:
         """True in the first steps with split batches, when a crash may be due to the batch size."""
         training = self.training
         if training is None or training.is_merged or len(here().phases) > 1:
@@ -351,9 +351,9 @@ class ScriptObserver:
         has_failed = bool(error.code) if isinstance(error, SystemExit) else error is not None
         if self.training is None or has_failed or here().stop.asked or os.getpid() != self._pid:
             return
-        self.turns.say_ended()
+        self.turns.announce_script_ended()
         with self._in_decent_code():
-            self.training.leave_behind(self._kinds)
+            self.training.merge_without_loading(self._kinds)
         self.files.end(here().me if here().asked_for_rank else None)
 
 

@@ -74,7 +74,7 @@ class StepTimer:
 
     # against one worker alone
 
-    def wants_trial(self, now_s: float) -> bool:
+    def should_time_whole_batch(self, now_s: float) -> bool:
         """Return whether to time a step on a whole batch now, to estimate the speed alone."""
         if self._steps < self._trial_at or self.elapsed_s(now_s) < TRIAL_AFTER_S:
             return False

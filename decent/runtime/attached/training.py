@@ -23,7 +23,7 @@ from decent.runtime.attached import choice
 from decent.runtime.attached.choice import SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
 from decent.runtime.attached.loaders import LoaderTracker
-from decent.runtime.attached.meetings import ModelSyncPoints, pin_anchors
+from decent.runtime.attached.meetings import ModelSyncPoints, pin_schedule_free_weights
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.attached.parts import NOTHING, WHOLE, BatchSlice, BatchSplitter, PeerProgress
 from decent.runtime.attached.random_numbers import RandomNumbers
@@ -111,7 +111,7 @@ class ScriptTraining:
         """see `ScriptObserver.has_privacy`"""
         self.divided_steps = 0
         self.compared: set[int] = set()
-        """see `losses.compared_counts`"""
+        """see `losses.pairwise_matrix_sizes`"""
         self.gradient_factor = 1.0
         """makes up for accumulated batches that were left out"""
         self._world = world
@@ -156,17 +156,17 @@ class ScriptTraining:
         elif gossip.knows_all:
             self._parts.peers = dict(gossip.peers(wait_s=None))
             if not is_late:  # the script of a peer may have loaded a later checkpoint
-                self._skips_to = max(self._skips_to, self._parts.latest_start)
+                self._skips_to = max(self._skips_to, self._parts.latest_join_step)
         self._step_size = StepSize(self.optimizers) if gossip.scales_rates else None
         self._meetings = None
         session = gossip.peer_session
-        if session is not None and session.can_meet:
+        if session is not None and session.can_sync_mid_training:
             self._meetings = ModelSyncPoints(
                 session, self.model, self.optimizers, self._poll_lagging_peers
             )
         self._stepped_s = time.perf_counter() - first_s
         self._timing = StepTimer(first_s, self._stepped_s)
-        self._numbers.use_own(self.step)
+        self._numbers.seed_per_worker(self.step)
 
     # this worker's part
 
@@ -230,11 +230,11 @@ class ScriptTraining:
         return self._batch_slice(step) if self.split_mode is SplitMode.BATCH else WHOLE
 
     def on_batch(self) -> None:
-        self._numbers.use_own(self.step)
+        self._numbers.seed_per_worker(self.step)
 
     def on_pass_end(self, may_wait: bool) -> None:
         if not self._loaders.is_in_pass:
-            self._numbers.use_common(self.step)
+            self._numbers.seed_alike_everywhere(self.step)
             self.flush()
             if may_wait:
                 self.load_averaged_model(saves=False, is_likely=False)
@@ -279,7 +279,7 @@ class ScriptTraining:
         elif has_pass_ended:
             self.on_pass_end(may_wait=True)
 
-    def on_other_step(self) -> None:
+    def on_other_optimizer_step(self) -> None:
         """Note a step of a further optimizer, which belongs to the step that was counted last."""
         if self._meetings is not None and not self.is_merged:
             self._meetings.after_step(self.step)
@@ -302,7 +302,7 @@ class ScriptTraining:
                 )
         self._parts.step_s = self._timing.step_s
         is_first_here = self._world.me == min(self._world.here, default=0)
-        if is_divided and is_first_here and share < 1 and timing.wants_trial(now_s):
+        if is_divided and is_first_here and share < 1 and timing.should_time_whole_batch(now_s):
             self._trial = self.step + self._parts.ahead + 2
         if self.step + 1 == self._trial:
             self._without_core_s = time_without_core_s()
@@ -333,7 +333,7 @@ class ScriptTraining:
         elif self.split_mode in (SplitMode.BATCH, SplitMode.ACCUMULATION):
             if any(each.part.is_whole for each in self._parts.peers.values()):
                 self._set_step_split(choice.whole_batches("another worker cannot divide them"))
-            elif not self._parts.peers and self.gossip.others_with_other_data():
+            elif not self._parts.peers and self.gossip.peers_with_other_data():
                 self._set_step_split(
                     choice.whole_batches("the workers have different data", choice.SMALLER)
                 )
@@ -426,7 +426,7 @@ class ScriptTraining:
     def _update_batch_share(self) -> None:
         parts = self._parts
         if self.split_mode is not SplitMode.NOTHING:
-            parts.withdraw_or_return(self._timing.speed)
+            parts.drop_or_regain_share(self._timing.speed)
         elif not parts.claims[-1].weight:  # with whole batches, hurrying is no faster
             parts.announce_share(1.0, self.step)
             if self.framework.can_skip:
@@ -535,10 +535,10 @@ class ScriptTraining:
             if self._meetings is not None and self._meetings.has_common_model:
                 self._meetings.end()  # so the script keeps what it has tested and saved
             self._merge()
-            pin_anchors(self.optimizers)
+            pin_schedule_free_weights(self.optimizers)
             print(f"worker {self._world.me}: the script has the merged model from here on")
 
-    def leave_behind(self, kinds: Sequence[tuple[torch.dtype, torch.device]]) -> None:
+    def merge_without_loading(self, kinds: Sequence[tuple[torch.dtype, torch.device]]) -> None:
         """Take part in the merge, but leave the script's model unchanged.
 
         `kinds` are the dtypes and devices that its parameters had during training.
@@ -562,7 +562,7 @@ class ScriptTraining:
 
     def _merge(self) -> None:
         self.is_merged = True
-        self._numbers.use_common(self.step)
+        self._numbers.seed_alike_everywhere(self.step)
         if self.split_mode in (SplitMode.BATCH, SplitMode.ACCUMULATION) and self._world.n > 1:
             self.gossip.show_speedup(self._timing.speedup_estimate(self._stepped_s))
         self.gossip.merge()

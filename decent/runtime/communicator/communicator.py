@@ -240,7 +240,7 @@ class Communicator:
                 self._note_new_steps()
                 self._continuous_averaging.sender.flush(message["within_s"])
             elif message["do"] == "drop":
-                self._continuous_averaging.drop_rest()
+                self._continuous_averaging.drop_unsent_changes()
             elif message["do"] == "leave":
                 self._note_new_steps()
                 self._leaving = True

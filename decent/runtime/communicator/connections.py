@@ -163,7 +163,7 @@ class Connections:
         Return whether a new connection was made.
         """
         peer.round_trip.repeats = REPEATS - MORE_REPEATS
-        route = self._searches[peer.id].next_relayed(now_s, self._routes_to(peer.id))
+        route = self._searches[peer.id].next_relayed_route(now_s, self._routes_to(peer.id))
         if route is None:
             return False
         what = f"payloads do not get through between worker {self._spec.me} and worker {peer.id}"
@@ -278,7 +278,7 @@ class Connections:
             return False
         return time.perf_counter() < max(gone_s) + RELAY_S
 
-    def note_path(self, worker: Worker, peer: int, arrival: ReceivedMessage) -> None:
+    def log_route_change(self, worker: Worker, peer: int, arrival: ReceivedMessage) -> None:
         """Log when a peer's messages, such as `arrival`, switch between direct and relayed."""
         relayed = self._is_relayed(arrival)
         if relayed == (peer in self._relayed) or peer in self._spec.here or not self._tunnels:

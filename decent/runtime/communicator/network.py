@@ -144,7 +144,7 @@ class Network:
         if arrival.dialled is None and packet.message.src < self._spec.topology.n:
             self._sockets.remember_route(packet.message.src, arrival.route)
         if isinstance(packet.message, m.Hello):
-            self._connections.note_path(self.worker, packet.message.src, arrival)
+            self._connections.log_route_change(self.worker, packet.message.src, arrival)
         return packet
 
     def _decode(self, arrival: ReceivedMessage) -> Packet:

@@ -49,7 +49,7 @@ class RouteSearch:
         self._since_s = now_s
         self._rounds = 0
 
-    def next_relayed(self, now_s: float, routes: Sequence[Route]) -> Route | None:
+    def next_relayed_route(self, now_s: float, routes: Sequence[Route]) -> Route | None:
         """Switch to the next route through a relay server and return it; None if there is none."""
         position = routes.index(self.route) + 1 if self.route in routes else 0
         for route in (*routes[position:], *routes[:position]):

@@ -26,7 +26,14 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Protocol
 
-from decent.runtime.data.leases import LANE, USED, LeaseOwner, Neighbour, SampleLeases, share_out
+from decent.runtime.data.leases import (
+    LANE,
+    USED,
+    LeaseOwner,
+    Neighbour,
+    SampleLeases,
+    rebalance_leases,
+)
 from decent.worker.wire import messages as m
 
 PATIENCE_S = 30.0
@@ -367,7 +374,7 @@ class EpochDivision:
     def update(self, own: m.Progress, neighbours: Mapping[int, Neighbour]) -> None:
         """Merge the peers' tables of sample ownership, and rebalance the unread samples."""
         if self.data.lanes > 1:
-            share_out(self.leases, own, neighbours, self._last_epoch)
+            rebalance_leases(self.leases, own, neighbours, self._last_epoch)
             self._is_uneven |= any(0 < each.version < USED for each in self.leases.table)
 
     # checkpoints

@@ -221,7 +221,7 @@ def _owner_of(lease: Lease) -> LeaseOwner:
     return LeaseOwner(lease.since, lease.worker)
 
 
-def share_out(
+def rebalance_leases(
     leases: SampleLeases, own: Progress, neighbours: Mapping[int, Neighbour], last_epoch: int
 ) -> None:
     """Merge the peers' ownership tables, take over dead workers' samples, and rebalance by speed.

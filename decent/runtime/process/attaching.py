@@ -41,7 +41,7 @@ FRAMEWORKS = {
 """a module of a framework → the module of `decent.integrations.attached` for it"""
 
 
-def names_of_decent(world: World) -> set[str]:
+def names_used_with_decent(world: World) -> set[str]:
     """Return all global names and attributes in the user's code; empty unless it imports decent."""
     files = {*find_modules(world.config).values()}
     if world.config.script.file is not None:
@@ -67,7 +67,7 @@ def attach(world: World) -> ScriptObserver | None:
     """Observe the script from now on, unless it has a Gossip of its own."""
     if world.is_baseline:
         _isolate_script_output(world)
-    names = names_of_decent(world)
+    names = names_used_with_decent(world)
     if "Gossip" in names:
         return None
     if world.ranks > 1:
@@ -111,7 +111,7 @@ def _refuse_several_processes(world: World, *_: Any) -> None:
 
 
 @contextmanager
-def trying_parts(world: World, script: ScriptObserver | None) -> Iterator[None]:
+def retrying_with_whole_batches(world: World, script: ScriptObserver | None) -> Iterator[None]:
     """Ask for a restart with full-size batches if the script crashes on its first split batches.
 
     Nothing is saved then, and the peers treat this worker as killed.
@@ -119,7 +119,11 @@ def trying_parts(world: World, script: ScriptObserver | None) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if script is None or isinstance(error, DecentError) or not script.may_fail_for_parts:
+        if (
+            script is None
+            or isinstance(error, DecentError)
+            or not script.may_fail_from_split_batches
+        ):
             raise
         because = f"the script fails on a smaller batch ({describe_exception(error)[:100]})"
         print(f"worker {world.me}: {because}, so it starts again with whole ones", flush=True)

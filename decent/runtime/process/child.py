@@ -37,12 +37,12 @@ from decent.learning.held_out import compares_models
 from decent.runtime import world
 from decent.runtime.process import attaching, communicator_main, opened_files, reports
 from decent.runtime.process.comparison import ModelComparison, own_held_out_loss
-from decent.runtime.process.descendants import share_world
+from decent.runtime.process.descendants import pass_world_to_children
 from decent.runtime.process.environment import set_environment
 from decent.runtime.process.input_warnings import collecting_warnings
 from decent.runtime.process.launchers import replace_launchers
-from decent.runtime.process.program import be_main_process, end_program, run_main, show_error
-from decent.runtime.process.ranks import other_ranks
+from decent.runtime.process.program import end_program, pose_as_main_process, run_main, show_error
+from decent.runtime.process.ranks import running_other_ranks
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
 from decent.runtime.training_process import preparing, seeding
@@ -159,7 +159,7 @@ def _present_result(trainer: Trainer, merged: list[int]) -> None:
 
 def _run_script(here: World) -> None:
     """Run the script in all processes that train this worker together."""
-    with other_ranks(here, _run_rank) if here.ranks > 1 else contextlib.nullcontext():
+    with running_other_ranks(here, _run_rank) if here.ranks > 1 else contextlib.nullcontext():
         _run_as_main(here)
 
 
@@ -178,7 +178,7 @@ def _run_rank(index: int, assignment: WorkerAssignment) -> None:
 def _run_as_main(here: World) -> None:
     """Run the script with the environment variables and random numbers of this worker."""
     seeding.seed_script(here.config, here.me)
-    be_main_process()
+    pose_as_main_process()
     _hide_secrets_in_output(here.config.script.arguments)
     if here.folder is not None and not here.rank:
         opened_files.log_opened_files(RunFolder(here.folder).worker(here.me).opened)
@@ -187,8 +187,8 @@ def _run_as_main(here: World) -> None:
     set_environment(here, is_attached=script is not None)
     if script is not None:
         replace_launchers()
-        atexit.register(script.turns.say_ended)
-    with _explaining_missing_group(here), attaching.trying_parts(here, script):
+        atexit.register(script.turns.announce_script_ended)
+    with _explaining_missing_group(here), attaching.retrying_with_whole_batches(here, script):
         run_main(here.config.script)
 
 
@@ -231,7 +231,7 @@ def main(assignment: WorkerAssignment, pipe: Connection) -> None:
     if here.n > 1 and not here.config.apart:
         helper.fork_early(communicator_main.main)
     if here.config.script.is_set and here.ranks == 1:
-        here = share_world(here, assignment, pipe)
+        here = pass_world_to_children(here, assignment, pipe)
     sys.exit(run(here))
 
 

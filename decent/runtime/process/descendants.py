@@ -28,7 +28,7 @@ TRAININGS, TRAINER = 0, 1
 """places in the shared memory: how many Gossips were created, and the process of the latest"""
 
 
-def share_world(here: World, assignment: WorkerAssignment, pipe: Connection) -> World:
+def pass_world_to_children(here: World, assignment: WorkerAssignment, pipe: Connection) -> World:
     """Let the script's child processes train as this worker. Return the updated `World`."""
     shared = sharedctypes.RawArray("q", 2)
     connection = cache(lambda: socket.socket(fileno=socket.dup(pipe.fileno())))

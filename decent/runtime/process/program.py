@@ -50,7 +50,7 @@ def run_main(script: Script) -> None:
         exec(code, vars(main))
 
 
-def be_main_process() -> None:
+def pose_as_main_process() -> None:
     """Let this process look like one that was not started by another Python process.
 
     Scripts compare the name of the process, or ask for its parent, to tell whether they run in a

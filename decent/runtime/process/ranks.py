@@ -25,7 +25,7 @@ POLL_S = 1.0
 
 
 @contextmanager
-def other_ranks(world: World, main: Main) -> Iterator[None]:
+def running_other_ranks(world: World, main: Main) -> Iterator[None]:
     """Run this worker's other ranks in child processes during the block; the caller is rank 0.
 
     Each runs `main(rank - 1, assignment)`.

@@ -28,7 +28,7 @@ from decent.dynamics import system_on
 from decent.errors import ConfigError, DecentError, RuntimeFault
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored
-from decent.learning.result import read_merged_among
+from decent.learning.result import read_merged_workers
 from decent.learning.scaled_rates import joint_lr_scaling_power
 from decent.model.arithmetic import arithmetic_environment
 from decent.model.model_file import load_state
@@ -332,7 +332,7 @@ class ReplayedWorker(Communicator):
         """Compare this worker's final model, and the merged one, with the recorded run's files."""
         if "fixed" in message:
             self._compare_model(RunFolder(self._run).worker(self.spec.me).model)
-        elif message.get("merged") == 0 and message["among"] == read_merged_among(self._run):
+        elif message.get("merged") == 0 and message["among"] == read_merged_workers(self._run):
             self._compare_model(RunFolder(self._run).merged)
 
     def _compare_model(self, path: Path) -> None:

@@ -134,9 +134,9 @@ class CommunicatorProcess:
 
     def wake(self) -> None:
         """Wake the communicator after a step that it waits for. A full channel wakes it anyway."""
-        self.send_if_room(do="wake")
+        self.try_send(do="wake")
 
-    def send_if_room(self, **message: Any) -> bool:
+    def try_send(self, **message: Any) -> bool:
         """Send a short message, unless that would have to wait. Return whether it was sent."""
         if not self._channel.closed and not can_send_without_blocking(self._channel):
             return False

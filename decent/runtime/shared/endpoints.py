@@ -73,7 +73,7 @@ class Endpoints:
         """Write the endpoint of a worker."""
         write_stored(self._files.worker(worker).endpoint, msgspec.to_builtins(endpoint))
 
-    def publish_via(self, address: str) -> None:
+    def publish_proxy(self, address: str) -> None:
         """Let all workers connect to `address`, a proxy, instead of each other."""
         write_stored(self._files.proxy, {"address": address})
 

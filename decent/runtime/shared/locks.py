@@ -63,7 +63,7 @@ class TrainingLock:
         self._release()
 
     @contextmanager
-    def without_inside(self) -> Iterator[None]:
+    def holding_lock_only(self) -> Iterator[None]:
         """Hold the lock without entering its additional context manager, `inside`."""
         self._acquire()
         try:

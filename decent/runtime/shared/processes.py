@@ -88,7 +88,7 @@ class StopSignalHandler:
         if self.leave and not in_main:
             raise SystemExit
 
-    def expect_after(self, error: BaseException | None) -> None:
+    def wait_after_loader_error(self, error: BaseException | None) -> None:
         """Wait briefly for a stop signal, if `error` says that a DataLoader process has died.
 
         A scheduler signals the processes of a job one after another, and that one may be the first.

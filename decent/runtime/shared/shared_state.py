@@ -95,7 +95,7 @@ class SharedState:
         base_start = self.start + slots * values * np.dtype(dtype).itemsize
         size = base_start + values * np.dtype(dtype).itemsize
         self.fd = shared_memory.create_shared_memory(size) if fd is None else fd
-        memory = shared_memory.map_own(self.fd, size)
+        memory = shared_memory.map_descriptor(self.fd, size)
         self.integers = np.frombuffer(memory, np.int64, 10)
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=80)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
@@ -184,7 +184,7 @@ class SharedState:
 
     def publish_progress(self, progress: ProgressTracker) -> None:
         """Write what the communicator knows about the progress of the run."""
-        self._lead[0] = progress.lead_to_follow()
+        self._lead[0] = progress.catch_up_target()
         self.finishing = progress.finish
         left_s = progress.unfinished_s()
         self._unfinished_s[:] = [left_s.get(int(peer), 0.0) for peer in self._neighbours]

@@ -33,7 +33,7 @@ from decent.files.writing import replacing_durably
 from decent.model.frozen import is_name_under
 from decent.model.inventory import ParameterInventory
 from decent.model.memory import digest_tensors, has_storage
-from decent.model.modules import plain_name
+from decent.model.modules import without_wrapper_prefix
 from decent.runtime.shared.checkpoint_files import (
     ALL_BYTES,
     UNREADABLE,
@@ -231,7 +231,7 @@ class Checkpointer:
         if self._session and steps >= self._session.checkpoint_step(self.steps, self._every):
             self._take_checkpoint(steps)
 
-    def check_time(self, steps: int, leaves: bool = False) -> None:
+    def checkpoint_if_due(self, steps: int, leaves: bool = False) -> None:
         """Take a time-based checkpoint, if enabled, when it is due or this worker `leaves`."""
         if self._session is None or self._files is None or self._every_s == math.inf:
             return
@@ -287,7 +287,7 @@ class Checkpointer:
             name: value
             for name, value in self._model.state_dict(keep_vars=True).items()
             if not (joined and isinstance(value, Tensor) and value.requires_grad)
-            and not is_name_under(plain_name(self._model, name), frozen)
+            and not is_name_under(without_wrapper_prefix(self._model, name), frozen)
         }
         optimizers = [each.state_dict() for each in self._optimizers]
         return {

@@ -30,10 +30,10 @@ from decent.files.run_folder import RunFolder
 from decent.files.writing import read_json, write_stored
 from decent.learning.disagreement import TrainingSetup, compare_setups
 from decent.model import buffers
-from decent.model.frozen import packed_names
+from decent.model.frozen import quantised_or_offloaded_names
 from decent.model.inventory import ParameterInventory
-from decent.model.memory import digest_tensors, local_part
-from decent.model.modules import plain_name
+from decent.model.memory import digest_tensors, local_shard
+from decent.model.modules import without_wrapper_prefix
 from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.world import World
@@ -70,7 +70,7 @@ class FirstModel(TypedDict):
     step: NotRequired[int]
     """see `World.first_step`"""
     packed: NotRequired[list[str]]
-    """see `frozen.packed_names`"""
+    """see `frozen.quantised_or_offloaded_names`"""
 
 
 class InitialModelComparison(NamedTuple):
@@ -104,7 +104,7 @@ def compare_with_first_worker(
     if world.me == 0 and not world.rejoins:
         fixed = _describe_fixed_tensors(model, world)
         own = FirstModel(run=world.run, model=own_model, parameters=own_parameters, fixed=fixed)
-        own["packed"] = packed_names(model)
+        own["packed"] = quantised_or_offloaded_names(model)
         write_stored(path, {**own, "setup": setup, "step": world.first_step})
         return InitialModelComparison()
     if world.rejoins:
@@ -113,7 +113,7 @@ def compare_with_first_worker(
         first = _wait_for_initial_model(world.folder, world, meanwhile)
     if first is None:
         return InitialModelComparison()
-    packed = {*packed_names(model), *first.get("packed", ())}
+    packed = {*quantised_or_offloaded_names(model), *first.get("packed", ())}
     own_model = _without_packed(own_model, packed)
     _check_same_model(own_model, _without_packed(first["model"], packed), world.me)
     rounded = {name for name, kind in own_model.items() if kind != first["model"][name]}
@@ -141,9 +141,9 @@ def _fixed_tensors(model: nn.Module, world: World) -> dict[str, Tensor]:
     """
     tensors = buffers.averaged_tensors(model, world.config.merge)
     return {
-        plain_name(model, name): tensor
+        without_wrapper_prefix(model, name): tensor
         for name, tensor in tensors.items()
-        if local_part(tensor) is tensor
+        if local_shard(tensor) is tensor
     }
 
 

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import dataloader
 
-from decent.model.memory import local_part
+from decent.model.memory import local_shard
 
 BATCH_VALUES = 1 << 16
 """values of each tensor that the digest of a batch depends on"""
@@ -88,7 +88,7 @@ def batch_digest(values: Any, at_most: int = BATCH_VALUES) -> str:
 def _gradient_digest(optimizer: Optimizer) -> str:
     """Return a digest of the gradients; empty if all are 0 or missing."""
     parameters: Iterable[Tensor] = (p for group in optimizer.param_groups for p in group["params"])
-    found = [local_part(each.grad) for each in parameters if each.grad is not None]
+    found = [local_shard(each.grad) for each in parameters if each.grad is not None]
     gradients = [*_nested_tensors(found)]
     if not any(each.any() for each in gradients):
         return ""

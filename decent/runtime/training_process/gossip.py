@@ -102,7 +102,7 @@ class Gossip:
             topology=self.topology,
             method=method,
             merge=chosen_merge,
-            apart=world.keeps_apart(chosen_merge, method.schedule),
+            apart=world.trains_in_isolation(chosen_merge, method.schedule),
             samples=samples,
             planned=steps or world.steps,
             batch_size=int(batch_size or 0),
@@ -151,7 +151,7 @@ class Gossip:
         self._control.stop_if_asked()
         progress.find_target()
         state.synchronise_group()
-        if progress.is_over and (was_over or not progress.ends_by_itself):
+        if progress.is_over and (was_over or not progress.loop_stops_with_run):
             self._end_script()
 
     def range(self) -> Iterator[int]:
@@ -179,7 +179,7 @@ class Gossip:
             if self._state.progress.is_done:
                 return
             yield step
-            self._state.progress.skip_number(step)
+            self._state.progress.advance_past_step(step)
 
     def catch_up(self) -> int:
         """Skip the steps by which this worker lags behind the run, and return the new step.

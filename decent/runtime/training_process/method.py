@@ -98,7 +98,7 @@ def choose_merge(config: Config, merge: str | Merge | None) -> Merge:
     """Return the `merge` that the script has given to `Gossip`, or else that of `config`."""
     own_merge = merge_package.get(merge) if isinstance(merge, str) else merge
     chosen = own_merge or config.make_merge()
-    merge_package.check_live(chosen)
+    merge_package.check_works_over_network(chosen)
     return chosen
 
 

@@ -50,7 +50,7 @@ def begin(world: World, number: int, workers: int) -> World:
     return world
 
 
-def show_alive(world: World) -> None:
+def start_heartbeats(world: World) -> None:
     """Show the other machines, from now until the next phase begins, that this worker is alive.
 
     Its communicator has ended, and its script may do other work for hours.

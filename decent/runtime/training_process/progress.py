@@ -88,7 +88,7 @@ class RunProgress:
         return self.is_over or self.step >= (self.planned or self.step + 1)
 
     @property
-    def ends_by_itself(self) -> bool:
+    def loop_stops_with_run(self) -> bool:
         """True if the script's loop notices when the run is over."""
         return self.follows or self._is_paced_by_loader
 
@@ -107,12 +107,12 @@ class RunProgress:
         return self.batch if self._told is None else self._told.batch
 
     @property
-    def is_shared_with_all(self) -> bool:
+    def shares_steps_with_all(self) -> bool:
         """True if all workers share one step counter, and all are this worker's neighbours."""
         return self._is_shared and self._knows_all
 
     @property
-    def data_told(self) -> int:
+    def announced_data_fingerprint(self) -> int:
         """The fingerprint by which the peers tell whether they have the same data."""
         return self._fingerprint(self.data)
 
@@ -176,14 +176,14 @@ class RunProgress:
             if left_s <= min(step_s, mean_s):
                 self.target = max(self.target, planned)
                 self.is_over = True
-        self.look_for_end()
+        self.poll_end_of_run()
 
     def _time_to_deadline_s(self) -> float | None:
         """Return the time until the deadline, if there is one."""
         until = self._world.config.work.until
         return None if until is None else max(0.0, until.timestamp() - time.time())
 
-    def look_for_end(self) -> None:
+    def poll_end_of_run(self) -> None:
         """Set `is_over` if the deadline has come, or a user has asked to finish."""
         self.is_over |= self._session.is_finishing or self._time_to_deadline_s() == 0
 
@@ -201,7 +201,7 @@ class RunProgress:
             self._world.readers.steps = step
             self._move_schedulers(skipped)
 
-    def skip_number(self, step: int) -> None:
+    def advance_past_step(self, step: int) -> None:
         """Advance past `step`, even if the script's loop did not call `step()` in that iteration.
 
         Its schedulers then count other steps than the run does.
@@ -364,7 +364,7 @@ class RunProgress:
         self._meanwhile()
         time.sleep(PAUSE_S)
         self._ask_communicator(wait_s=None)
-        self.look_for_end()
+        self.poll_end_of_run()
         return self.neighbours
 
     def ask_for_peers(self, wait_s: float | None) -> Mapping[int, Neighbour]:

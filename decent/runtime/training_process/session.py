@@ -174,7 +174,7 @@ class Session:
 
         def mean(vectors: Sequence[Vector]) -> Vector:
             [vector] = vectors
-            return self.rough_mean(vector, weight)
+            return self.low_precision_mean(vector, weight)
 
         merged, self.factors_off = merge_adapters(layout, merged, [own], mean)
         return merged
@@ -219,7 +219,7 @@ class Session:
         """Load the workers' averaged parameters during the block (see `Gossip.averaged`)."""
         yield
 
-    def rough_mean(self, vector: Vector, weight: float) -> Vector:
+    def low_precision_mean(self, vector: Vector, weight: float) -> Vector:
         """Average `vector` over the workers in model precision, at half the traffic of `mean`."""
         return self.mean(vector, weight)
 
@@ -344,12 +344,12 @@ class PeerSession(Session):
             with self._lock:
                 yield
         else:
-            with self._lock.without_inside(), self._strides.restrict_to(span):
+            with self._lock.holding_lock_only(), self._strides.restrict_to(span):
                 yield
 
     def _copy_to_model(self) -> None:
         """Copy the vector, which the communicator has changed, to the model."""
-        with self._lock.without_inside():
+        with self._lock.holding_lock_only():
             self._model_sync.copy_to_model()
 
     def start(self) -> int:
@@ -392,7 +392,7 @@ class PeerSession(Session):
         self._communicator.send(do="finish")
 
     def tell_progress(self, training: m.Training, at_once: bool) -> bool:
-        return self._communicator.send_if_room(do="progress", training=training, at_once=at_once)
+        return self._communicator.try_send(do="progress", training=training, at_once=at_once)
 
     def neighbours(self, wait_s: float | None) -> tuple[m.Progress, dict[int, Neighbour]] | None:
         communicator = self._communicator
@@ -404,7 +404,7 @@ class PeerSession(Session):
             communicator.send(do="peers")
             answer = communicator.wait_for("peers")
         else:
-            self._has_asked = self._has_asked or communicator.send_if_room(do="peers")
+            self._has_asked = self._has_asked or communicator.try_send(do="peers")
             answer = communicator.receive_message("peers", wait_s)
         if answer is None:
             return None
@@ -486,7 +486,7 @@ class PeerSession(Session):
                 load_vector(self._model, own)
 
     @property
-    def can_meet(self) -> bool:
+    def can_sync_mid_training(self) -> bool:
         """Whether workers can agree on one model in mid-training (see `attached.meetings`)."""
         return self._is_continuous and not self._spec.record
 
@@ -501,7 +501,7 @@ class PeerSession(Session):
         return self._shared.met_step
 
     def take_common_model(self) -> Vector:
-        """Load the workers' common parameters. Return the local difference, for `give_back`."""
+        """Load the common parameters. Return the local difference, for `restore_own_changes`."""
         common = self._common_model()
         rest = to_vector(self._model)
         rest -= common
@@ -509,7 +509,7 @@ class PeerSession(Session):
             load_vector(self._model, common)
         return rest
 
-    def give_back(self, rest: Vector) -> None:
+    def restore_own_changes(self, rest: Vector) -> None:
         """Add this worker's own changes to the model again."""
         views = self._model_sync.layout.views(torch.from_numpy(rest))
         with self._model_sync.changing_model():
@@ -538,7 +538,7 @@ class PeerSession(Session):
                 "averaged model",
                 remedy='use the dynamics "diloco"',
             )
-        with self._lock.without_inside():
+        with self._lock.holding_lock_only():
             anchor: Vector = self._shared.state[slots.index(ANCHOR)].copy()
         return anchor
 
@@ -565,11 +565,11 @@ class PeerSession(Session):
         Messages have the precision of the model. The second round averages what was rounded off, so
         the error is relative to the differences between workers, not to the values themselves.
         """
-        rough = self.rough_mean(vector, weight)
+        rough = self.low_precision_mean(vector, weight)
         rest = np.subtract(vector, rough, where=np.isfinite(rough), out=np.zeros_like(rough))
-        return rough + self.rough_mean(rest, weight)
+        return rough + self.low_precision_mean(rest, weight)
 
-    def rough_mean(self, vector: Vector, weight: float) -> Vector:
+    def low_precision_mean(self, vector: Vector, weight: float) -> Vector:
         dtype = self._shared.state.dtype
         self._request_mean(np.ascontiguousarray(vector, dtype).tobytes(), weight)
         answer = self._communicator.wait_for("merged")

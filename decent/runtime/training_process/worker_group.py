@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from decent.errors import ConfigError
 from decent.model.inventory import ParameterInventory
-from decent.model.memory import is_sharded, local_part
+from decent.model.memory import is_sharded, local_shard
 from decent.runtime.training_process.model_sync import READ, SET, ParameterAccess, access_tensors
 from decent.runtime.world import World
 
@@ -212,7 +212,7 @@ class WorkerGroup(SingleProcess):
         if not self._sharded:
             return access_tensors(parameters, action, values)
 
-        shards = [local_part(each) for each in parameters]
+        shards = [local_shard(each) for each in parameters]
         own_values = None
         if values is not None:
             parts = map(_shard_of, parameters, torch.split(values, sizes))

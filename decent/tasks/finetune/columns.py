@@ -118,7 +118,7 @@ class _UnparsedFields:
         chosen = next((name for name in present if self.left[name] != ""), None)
         return self.left.pop(chosen or present[0]) if present else None
 
-    def count_left(self, kind: str, ignored: Problems) -> None:
+    def count_unparsed(self, kind: str, ignored: Problems) -> None:
         """Count the non-empty fields that the parser has not consumed, in `ignored`."""
         ignored.update(
             f"{kind} {name!r}" for name, each in self.left.items() if each not in ("", [])
@@ -147,7 +147,7 @@ def samples_in_row(row: Row, source: str = "", ignored: Problems | None = None) 
         pieces = cut_text(text)
         for number, piece in enumerate(pieces, 1):
             yield Sample(source, piece, is_end=number == len(pieces) and not continues)
-    cells.count_left("the column", ignored)
+    cells.count_unparsed("the column", ignored)
 
 
 def _take_messages(cells: _UnparsedFields) -> list[Any] | None:
@@ -263,7 +263,7 @@ def _parse_message(written: Any, ignored: Problems) -> ChatMessage:
     if not _role_of(written) or not isinstance(content, str):
         raise UnusableRow("conversations with a message that has no role or no text")
     marks = [cells.take(name) for name in MARKS if cells.left.get(name) in (0, 1)]
-    cells.count_left("the messages' field", ignored)
+    cells.count_unparsed("the messages' field", ignored)
     is_wanted = all(marks) or _role_of(written) != "assistant"
     return ChatMessage(_role_of(written), content, fields or None, is_wanted)
 

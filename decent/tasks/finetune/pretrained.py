@@ -89,7 +89,7 @@ def load_tokenizer(model: str) -> Any:
     return tokenizer
 
 
-def keeps_texts_apart(model: Any) -> bool:
+def isolates_packed_texts(model: Any) -> bool:
     """Test whether resetting position ids isolates the packed texts of one sequence.
 
     It does not for recurrent layers, and for some kinds of attention.

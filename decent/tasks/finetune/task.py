@@ -41,7 +41,7 @@ from decent.tasks.finetune.answers import answer_all, question_of
 from decent.tasks.finetune.columns import Sample
 from decent.tasks.finetune.packing import PackedSequences, pack, pack_on_disk
 from decent.tasks.finetune.pretrained import (
-    keeps_texts_apart,
+    isolates_packed_texts,
     load_base,
     load_tokenizer,
     show_progress,
@@ -257,7 +257,7 @@ class Finetune:
     @cached_property
     def _can_pack_texts(self) -> bool:
         """Whether several texts may be packed into one sequence for this model."""
-        packs = keeps_texts_apart(self._base_model)
+        packs = isolates_packed_texts(self._base_model)
         if not packs:
             show_progress("this model does not support packing, so each sequence holds one text")
         return packs

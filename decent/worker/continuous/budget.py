@@ -82,13 +82,13 @@ class SendBudget:
             measured = self._replica.breaks.bytes_per_second(self._replica.history)
         return min(allowed, more_than_enough, max(least, measured))
 
-    def share_for_all(self, rate: float, round_s: float, size: int) -> float:
+    def broadcast_density(self, rate: float, round_s: float, size: int) -> float:
         """Return the fraction of a piece's `size` values that one round can send to all peers."""
         bits = self._target_link_utilisation * 8 * rate * round_s / self._replica.slots.values
         bits = min(bits, FILL * 8 * self._limit / size)
         return self._affordable_share(bits, round_s, 1 + len(self._replica.live_peers))
 
-    def share_of_blocks(self, rate: float, round_s: float, values: float) -> float:
+    def block_density(self, rate: float, round_s: float, values: float) -> float:
         """Return the fraction of `values` parameters that fits one link for half of `round_s`."""
         return self._affordable_share(
             self._target_link_utilisation * 8 * rate * round_s / 2 / values, round_s, 3

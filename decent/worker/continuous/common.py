@@ -77,7 +77,7 @@ class CommonModel:
         sums = self.pieces[piece][update.positions] + update.integers
         self._writable_piece(piece, sums)[update.positions] = sums
 
-    def add_run(self, piece: int, start: int, integers: Array) -> None:
+    def add_at_offset(self, piece: int, start: int, integers: Array) -> None:
         """Add fixed-point `integers` to the model piece `piece`, starting at offset `start`."""
         run = slice(start, start + len(integers))
         sums = self.pieces[piece][run] + integers.astype(np.int64)

@@ -107,7 +107,7 @@ class ContinuousMeans:
         self._begins = False
         self.recovery.has_parameters = False
 
-    def return_late(self, up_to_date: bool) -> None:
+    def rejoin_after_restart(self, up_to_date: bool) -> None:
         """Rejoin a run in progress after this worker has restarted.
 
         Parameters from a peer are `up_to_date`; those from a checkpoint are used only until the
@@ -121,7 +121,7 @@ class ContinuousMeans:
         if not self.recovery.has_parameters:
             self._on_joined(source.steps)
         if kept and not self._merges_whole_models:
-            self.sender.send_rest_again()
+            self.sender.resume_final_flush()
         self._has_news = True
 
     # time passes
@@ -141,7 +141,7 @@ class ContinuousMeans:
             self._send_status()
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         if self._fixed:
             return self._next_status_s()
         return min(self._next_status_s(), self.sender.next_s(), self.recovery.next_s())
@@ -207,7 +207,7 @@ class ContinuousMeans:
             "counts": history.counts,
             "forgotten": history.evicted_counts,
             "stage": self._current_stage,
-            "weight": self.sender.counted_weight if self.recovery.has_parameters else 0.0,
+            "weight": self.sender.effective_weight if self.recovery.has_parameters else 0.0,
             "steps": context.clock.steps,
             "report": replica.screen.report,
             "recent": replica.screen.recent,
@@ -235,7 +235,7 @@ class ContinuousMeans:
         if status.receipt is not None:
             other.link.on_receipt(status.receipt, other.round_trip_s)
         if status.dropped > (before.dropped if before else 0):
-            self.context.count_far_change(status.src, left_out=True)
+            self.context.count_outlier_update(status.src, left_out=True)
         history = self.replica.history
         lacks_too_much = not all(map(int.__le__, status.forgotten, history.counts))
         has_both = status.complete and self.replica.complete
@@ -340,7 +340,7 @@ class ContinuousMeans:
             content = entry.content
             if content.previous != replica.history.origins[content.origin].check:
                 # Its origin has restarted, and has used a number again of which it did not know.
-                replica.lose_common()
+                replica.discard_common_model()
                 self.recovery.reading = None
                 break
             decoded, vector = self._decoded.pop(content.origin, (None, None))
@@ -377,12 +377,12 @@ class ContinuousMeans:
                 return 0
         return step
 
-    def drop_rest(self) -> None:
+    def drop_unsent_changes(self) -> None:
         """Give up the changes that this worker has not sent."""
 
         def drop() -> None:
             if self.replica.complete:
-                self.replica.take_common()
+                self.replica.load_common_model()
                 self.sender.passes_sums_on = False
 
         self.context.deferred.run("drop", drop, self.context.now_s)
@@ -447,7 +447,7 @@ class ContinuousMeans:
         if self._merges_whole_models:
             self._report = self._report_unsent_changes()
         else:
-            self.replica.take_common()
+            self.replica.load_common_model()
         self._fixed = True
 
     def _report_unsent_changes(self) -> m.Report:
@@ -506,4 +506,4 @@ class ContinuousMeans:
             replica.history = UpdateHistory.restored(state["history"], replica.history.room)
             replica.common.pieces = list(state["common"])
             replica.complete = True
-            replica.keep_difference()
+            replica.reset_outlier_baseline()

@@ -86,7 +86,7 @@ class Outbox:
         piece = next(iter(proposals)).piece
         replica.proposed[piece] = positions[order], values[order].astype(replica.slots.array.dtype)
         if piece in replica.aside:  # then the parameters have no own changes at all
-            replica.remove_proposed(piece)
+            replica.subtract_sent_changes(piece)
 
     def _next_entry(self, piece: int, encoded: EncodedVector) -> StoredUpdate:
         me = self._context.me

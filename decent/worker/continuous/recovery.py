@@ -56,7 +56,7 @@ class Recovery:
         self._choose_at_s = -math.inf  # when to look again for a peer with a better model
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         reading_s = math.inf if self.reading is None else self.reading.next_s()
         ask_at_s = min([origin.ask_at_s for origin in self._replica.history.origins])
         return min(reading_s, self._give_up_s, ask_at_s)
@@ -149,9 +149,9 @@ class Recovery:
         if not replica.complete:
             return
         snapshot = self._snapshots.get(read.src)
-        if snapshot is None or (read.begins and not snapshot.is_continued_by(replica.history)):
+        if snapshot is None or (read.begins and not snapshot.can_catch_up_from(replica.history)):
             usable = (
-                each for each in self._snapshots.values() if each.is_continued_by(replica.history)
+                each for each in self._snapshots.values() if each.can_catch_up_from(replica.history)
             )
             snapshot = next(usable, None) or ModelSnapshot(
                 replica.common, replica.history, self._runs
@@ -191,9 +191,9 @@ class Recovery:
         self._keeps = False
         replica.complete = True
         if kept:
-            replica.keep_difference()
+            replica.reset_outlier_baseline()
         else:
-            replica.take_common()
+            replica.load_common_model()
         self._on_complete(source, kept)
         self.has_parameters = True
 
@@ -205,7 +205,7 @@ class Recovery:
         for status in sources:
             keeps = self._keeps_own_parameters(status) if replica.complete else self._keeps
             if keeps is not None:
-                replica.lose_common()
+                replica.discard_common_model()
                 self._cut_off_from.clear()
                 self._keeps = keeps
                 source = replica.others[status.src].peer
@@ -250,7 +250,7 @@ class Recovery:
 
     def _abort_download(self) -> None:
         self.reading = None
-        self._replica.lose_common()
+        self._replica.discard_common_model()
 
     def _is_model_lost(self) -> bool:
         """Return whether no worker that may be alive has a common model."""

@@ -109,7 +109,7 @@ class Replica:
             difference[positions] -= values
         return difference, norm
 
-    def remove_proposed(self, piece: int) -> None:
+    def subtract_sent_changes(self, piece: int) -> None:
         """Subtract from the parameters the changes that were last sent to aggregating workers.
 
         They stay there for a round, about until the collectors' updates come. Otherwise this worker
@@ -167,7 +167,7 @@ class Replica:
         self.complete = True
         self.start_again()
 
-    def lose_common(self) -> None:
+    def discard_common_model(self) -> None:
         """Discard this worker's copy of the common model, but keep its own parameters."""
         before = self.history
         self.history = UpdateHistory.beginning_at(0, before.generation, self.workers, before.room)
@@ -176,7 +176,7 @@ class Replica:
         self.complete = False
         self.version += 1
 
-    def take_common(self) -> None:
+    def load_common_model(self) -> None:
         """Replace this worker's parameters by the common model."""
         self.aside.clear()
         self.proposed.clear()
@@ -185,7 +185,7 @@ class Replica:
             self.slots.assign(chunks, self.common.values(piece))
         self.start_again()
 
-    def keep_difference(self) -> None:
+    def reset_outlier_baseline(self) -> None:
         """Make the current difference to the common model the baseline for outlier detection."""
         self.start_again()
         for piece in range(len(self.common.spans)):

@@ -23,7 +23,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from decent.worker.means.changes import FEW_STEPS, SLIGHT
-from decent.worker.means.screening import FAR, LAG, has_replaced_values, judge_mean
+from decent.worker.means.screening import FAR, LAG, find_excluded_from_mean, has_replaced_values
 from decent.worker.slots import Array
 from decent.worker.wire.messages import Degree, Report, Stage, Status
 
@@ -129,7 +129,7 @@ class OutlierScreen:
         reports = [replace(own, usual=self.recent), *others]
         if self._allows_for_delays:
             reports = [*map(_backdate_held_report, reports)]
-        verdict = judge_mean(reports)
+        verdict = find_excluded_from_mean(reports)
         self.suspect = verdict.suspect
         self.holds = own.worker in verdict.held
         if self.holds or own.worker in verdict.dropped:

@@ -116,7 +116,7 @@ class Sender:
         self._difference: tuple[Array, int] | None = None  # of the next piece; replica's version
 
     @property
-    def counted_weight(self) -> float:
+    def effective_weight(self) -> float:
         """This worker's weight in the average; 0 while its updates are dropped as outliers."""
         return 0.0 if self._replica.screen.dropped else self.weight
 
@@ -150,13 +150,13 @@ class Sender:
         is_due = self._context.clock.steps >= self.next_step
         return bool(self._round or self.ending or self._is_flushing or is_due)
 
-    def send_rest_again(self) -> None:
+    def resume_final_flush(self) -> None:
         """Resume sending after the end of training, because there are new unsent changes."""
         self.done = False
         self._end_s = None
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         replica = self._replica
         if self._difference is not None and not self._waits:
             return -math.inf
@@ -283,10 +283,10 @@ class Sender:
         statuses = [other.status for other in replica.peers_not_dead if other.status is not None]
         decision = replica.screen.decide(steps, [each for each in statuses if each.root])
         for worker in replica.screen.suspect:
-            context.count_far_change(worker, left_out=False)
+            context.count_outlier_update(worker, left_out=False)
         if decision is OutlierDecision.DROP:
-            context.count_far_change(context.me, left_out=True)
-            replica.take_common()
+            context.count_outlier_update(context.me, left_out=True)
+            replica.load_common_model()
         elif decision is OutlierDecision.REPLACE:
             replica.begin_history(replica.history.generation + 1)
         if decision is not OutlierDecision.SEND:
@@ -328,7 +328,7 @@ class Sender:
             self._waits = False
             if self._round is not round or version != self._replica.version:
                 return
-            self._replica.remove_proposed(round.piece)
+            self._replica.subtract_sent_changes(round.piece)
             self._replica.set_aside(round.piece, aside, cut)
             if send_selected is not None:
                 send_selected()
@@ -354,7 +354,7 @@ class Sender:
     def _broadcast_fraction(self, rate: float, round_s: float, size: int) -> float:
         if self._sum_due_s < math.inf:  # the sums need the other half
             rate /= 2
-        return self._budget.share_for_all(rate, round_s, size)
+        return self._budget.broadcast_density(rate, round_s, size)
 
     # collectors (see `blocks`)
 
@@ -386,7 +386,7 @@ class Sender:
         blocks = self._replica.blocks
         rate = self._budget.bytes_per_second(round.seconds)
         for_each = self._replica.slots.values / len(round.collectors)
-        round.share = self._budget.share_of_blocks(rate, round.seconds, for_each)
+        round.share = self._budget.block_density(rate, round.seconds, for_each)
         proposals = {}
         for block in blocks.of_piece(round.piece):
             values = difference[block.offset :: blocks.per_piece]
@@ -415,7 +415,7 @@ class Sender:
         rounds_s = [self.round_s, *(each.round_s for each in replica.statuses())]
         round_s = max(median(rounds_s), shortest_round_s(replica.slots.values, replica.workers))
         rate = self._budget.bytes_per_second(round_s)
-        share = self._budget.share_of_blocks(rate, round_s, replica.sums.parameter_count)
+        share = self._budget.block_density(rate, round_s, replica.sums.parameter_count)
         np.clip(total.values, -LARGEST, LARGEST, out=total.values)
         encoded = sparse.encode_within(total.values, share, UNIT, self._outbox.limit)
         due_s = max(total.due_s + round_s, self._context.now_s + round_s / 2)

@@ -38,7 +38,7 @@ class ModelSnapshot:
         self._pieces = common.snapshot()
         self._runs = runs
 
-    def is_continued_by(self, history: UpdateHistory) -> bool:
+    def can_catch_up_from(self, history: UpdateHistory) -> bool:
         """Return whether `history` still has all updates since this snapshot."""
         pairs = zip(history.evicted_counts, self.mark.counts, strict=True)
         return history.root == self.mark.root and all(lost <= had for lost, had in pairs)
@@ -78,7 +78,7 @@ class ModelDownload:
             )
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         return self._stream.next_s()
 
     def receive(self, values: m.Values, payload: Array, common: CommonModel) -> None:
@@ -89,4 +89,4 @@ class ModelDownload:
         size = run.stop - run.start
         kind = {4 * size: np.int32, 8 * size: np.int64}.get(payload.nbytes)
         if kind is not None and self._stream.on_reply(values.chunk, values.asked_s) is not None:
-            common.add_run(piece, run.start, payload.view(kind))
+            common.add_at_offset(piece, run.start, payload.view(kind))

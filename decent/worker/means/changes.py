@@ -164,7 +164,7 @@ class ModelChangeMonitor:
             self._unseen = max(self._unseen, own.change)
             self._degree = max(self._degree, min(own.degree, Degree.ABRUPT))
 
-    def on_seen_by_all(self) -> None:
+    def on_full_participation(self) -> None:
         """Record that all live workers have taken part in an averaging round."""
         self._unseen = 0.0
         self._degree = Degree.SLIGHT

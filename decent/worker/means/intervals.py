@@ -9,7 +9,7 @@ each part arrives soon after it was sent, even if the links need the whole time 
 that it would send in an exchange. When m̄ = Σ_i w_i·m̂_i / Σ_i w_i is known, it applies m̄ − m̂_i like
 the difference of an exchange. So steps and exchanges that were made meanwhile remain, and the sum
 over all workers does not change. If the dynamics have an outer step, it is made then (see
-`Slots.step_outwards`).
+`Slots.apply_outer_step`).
 
 Not every contribution counts: see `screening`. A worker whose own values are not finite stops
 before it contributes them.
@@ -117,10 +117,10 @@ class PeriodicAveraging(AllReduceRounds):
         self._begin_next_all_reduce()
 
     def begin_download(self) -> None:
-        """Skip all averaging rounds until `return_late`, while the model is downloaded."""
+        """Skip all averaging rounds until `rejoin_after_restart`, while the model is downloaded."""
         self.downloading = True
 
-    def return_late(self, up_to_date: bool) -> None:
+    def rejoin_after_restart(self, up_to_date: bool) -> None:
         """Rejoin after a restart, skipping the all-reduces that are in progress.
 
         Parameters from a neighbour are `up_to_date`, those of a checkpoint are not.
@@ -130,7 +130,7 @@ class PeriodicAveraging(AllReduceRounds):
         if self.changes is not None:
             self.changes.start_again(up_to_date)
 
-    def values_to_show(self, chunk: int) -> Array:
+    def values_for_joining_peer(self, chunk: int) -> Array:
         """Return a copy of the parameters in `chunk`, for a worker that joins."""
         if self.changes is not None:
             return self.changes.trusted_values(chunk)
@@ -307,7 +307,7 @@ class PeriodicAveraging(AllReduceRounds):
             means, part = divmod(number, self.parts)
             self.changes.on_mean(part, means + 1, mean, reduction.report, reduction.verdict)
             if has_all_living:
-                self.changes.on_seen_by_all()
+                self.changes.on_full_participation()
         self._count_outliers(reduction)
         if self._sends_differences and not reduction.encoding.unchanged:
             self._latest[number % self.parts] = mean
@@ -344,7 +344,7 @@ class PeriodicAveraging(AllReduceRounds):
             if verdict.plain or me in verdict.outdated:  # the outer steps begin again at the mean
                 slots.overwrite(chunk, time, ANCHOR, mean)
                 slots.overwrite(chunk, time, MOMENTUM, np.zeros_like(mean))
-            moved = slots.step_outwards(chunk, time, ours, mean)
+            moved = slots.apply_outer_step(chunk, time, ours, mean)
         if kept is not None:
             slots.overwrite(chunk, time, slots.system.slots[0], kept)
         return moved

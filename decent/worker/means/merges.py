@@ -29,7 +29,7 @@ class RunningMeans(Protocol):
         """Send the averaging messages that are due."""
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
 
     def send_heartbeats(self) -> None:
         """Send heartbeats, if this way of averaging needs its own."""
@@ -79,7 +79,7 @@ class FinalAllReduces(AllReduceRounds):
         """Keep suspected-dead neighbours that answer again, and exclude those confirmed as lost."""
         missed = self._missed
         missed.undecided -= {peer.id for peer in self.peers.values() if peer.state != "dead"}
-        super().exclude(missed.to_leave_out())
+        super().exclude(missed.peers_to_exclude())
         missed.ask()
 
     def _on_excluded(self, reduction: TreeAllReduce, workers: set[int]) -> None:
@@ -112,7 +112,7 @@ class FinalAllReduces(AllReduceRounds):
         super().poll()
 
     def next_s(self, exchanging: bool = False) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         if self._missed.undecided:
             return min(self.means.next_s(), self._missed.next_s())
         waits = exchanging or self.means.open

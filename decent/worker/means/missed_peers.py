@@ -61,7 +61,7 @@ class MissedPeers:
             missed = sorted(peer.id for peer in self.peers.values() if peer.state != "alive")
             self.context.send(message.src, m.DeadWorkers, round=ANSWER, dead=tuple(missed))
 
-    def to_leave_out(self) -> set[int]:
+    def peers_to_exclude(self) -> set[int]:
         """Return the suspected-dead neighbours that no other peer can reach either.
 
         After the timeout, return all suspects.
@@ -88,5 +88,5 @@ class MissedPeers:
             self.context.send(peer, m.DeadWorkers, round=QUESTION, dead=())
 
     def next_s(self) -> float:
-        """Return when to query the peers again, or now if a worker can be excluded."""
-        return self.context.now_s if self.to_leave_out() else self._ask_at_s
+        """Return the time of the next query to the peers, or now if a worker can be excluded."""
+        return self.context.now_s if self.peers_to_exclude() else self._ask_at_s

@@ -263,7 +263,7 @@ class TreeAllReduce:
                 self._send_chunk(peer, chunk)
 
     def next_s(self) -> float:
-        """Return when `poll` has something to send."""
+        """Return the time at which `poll` has to be called next."""
         if self.closed:
             return np.inf
         return min([self._repeat_at_s, *(stream.next_s() for stream in self._streams.values())])
@@ -297,12 +297,12 @@ class TreeAllReduce:
         if self.report is not None and self.offered:
             reports.append(self.report)
         if self.parent is not None:
-            sent = screening.most_important(reports) or UNSET
+            sent = screening.largest_change_reports(reports) or UNSET
             self._send(self.parent, m.Ready, reference=reference, reports=sent)
         elif self.round == 0:
-            self._freeze_contribution(reference, screening.judge_merge(reports))
+            self._freeze_contribution(reference, screening.find_excluded_from_merge(reports))
         else:
-            self._freeze_contribution(reference, screening.judge_mean(reports))
+            self._freeze_contribution(reference, screening.find_excluded_from_mean(reports))
 
     def _send_chunk(self, peer: int, chunk: int) -> None:
         """Send `peer` a chunk's final average, or its partial average on the way up the tree."""

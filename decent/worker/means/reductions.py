@@ -109,7 +109,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
             self._check_result(reduction)
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         return min((reduction.next_s() for reduction in self.values()), default=math.inf)
 
     def send_heartbeats(self) -> None:
@@ -211,7 +211,7 @@ class AllReduceRounds(dict[int, TreeAllReduce]):
         verdict = reduction.verdict
         for worker in (*verdict.dropped, *verdict.suspect):
             if worker < self.topology.n:
-                self.context.count_far_change(worker, left_out=worker in verdict.dropped)
+                self.context.count_outlier_update(worker, left_out=worker in verdict.dropped)
 
     def _fail_if_merged_alone(self, among: tuple[int, ...]) -> None:
         """Stop this worker with an error if no other worker took part in its final merge.

@@ -36,12 +36,12 @@ BEHIND = 0.1
 """the fraction of another worker's steps that a model may lack in the final merge"""
 
 
-def most_important(reports: Iterable[Report]) -> tuple[Report, ...]:
+def largest_change_reports(reports: Iterable[Report]) -> tuple[Report, ...]:
     """Return as many reports as fit into a message: those with the largest changes."""
     return tuple(sorted(reports, key=lambda each: (-each.change, each.worker))[:MAX_REPORTS])
 
 
-def judge_mean(reports: Sequence[Report]) -> Verdict:
+def find_excluded_from_mean(reports: Sequence[Report]) -> Verdict:
     """Decide which workers a periodic mean excludes, as outliers or as outdated."""
     refused, suspect = _find_outliers(reports, strict_from=Degree.ABRUPT)
     witnesses = [each for each in reports if _reference_update_size(each) > 0]
@@ -64,7 +64,7 @@ def judge_mean(reports: Sequence[Report]) -> Verdict:
     )
 
 
-def judge_merge(reports: Sequence[Report]) -> Verdict:
+def find_excluded_from_merge(reports: Sequence[Report]) -> Verdict:
     """Decide which workers the final merge excludes, as outliers or as outdated.
 
     A slow worker reports changes from any time after the others' end, so their last ones are no

@@ -155,7 +155,7 @@ class Exchanges:
         self._send_request(peer, exchange, chunk)
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         retry_s = min((each.retry_at_s() for each in self.open.values()), default=math.inf)
         return min(retry_s, self.context.bucket.next_s())
 

@@ -81,7 +81,7 @@ class Departure:
             self._retry_s = self.context.now_s + RETRY_S
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         if not self._waiting:
             return math.inf
         return self._end_s if self.exchanges.open else self._retry_s

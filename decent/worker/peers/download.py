@@ -74,7 +74,7 @@ class ParameterDownload:
                 self.context.send(self._source.id, m.Show, chunk=chunk, asked_s=self.context.now_s)
 
     def next_s(self) -> float:
-        """Return when `poll` has something to do."""
+        """Return the time at which `poll` has to be called next."""
         retry_s = math.inf if self._stream is None else self._stream.next_s()
         return min(retry_s, self._mute_s, self._end_s)
 

@@ -25,17 +25,17 @@ class StopRequestPoller:
     def poll_after_step(self) -> None:
         """Report the status, act on user commands, and take a timed checkpoint if one is due."""
         state = self._state
-        state.result.check_included()
+        state.result.check_included_in_merge()
         self._finish_if_asked()
         self._reporter.send_status()
         if state.is_training:
-            state.checkpointer.check_time(state.progress.own_steps)
+            state.checkpointer.checkpoint_if_due(state.progress.own_steps)
         self.leave_if_asked()
 
     def poll_while_waiting(self) -> None:
         """Report the status, take a checkpoint if one is due, and finish or stop if asked to."""
         state = self._state
-        state.result.check_included()
+        state.result.check_included_in_merge()
         self._reporter.send_status()
         self._finish_if_asked()
         state.checkpointer.check(state.progress.own_steps)
@@ -57,7 +57,7 @@ class StopRequestPoller:
         if not (state.session.joined and state.world.asked_to_leave()):
             return
         self._reporter.send_status(state="leaving")
-        state.checkpointer.check_time(state.progress.own_steps, leaves=True)
+        state.checkpointer.checkpoint_if_due(state.progress.own_steps, leaves=True)
         state.result.add_fields(left_to=state.session.leave(LEAVE_S))
         state.result.ended = "left"
         state.save_own_model()

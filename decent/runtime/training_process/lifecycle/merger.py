@@ -65,7 +65,7 @@ class Merger:
         state.result.add_fields(weight=weight)
         state.progress.end()
         state.result.add_fields(**state.session.end_training())
-        state.result.check_included()
+        state.result.check_included_in_merge()
         with unfrozen(state.learnable):
             weight = self._merge_parameters(weight)
             state.result.add_fields(**state.progress.data_seen(), **state.progress.data_identity())
@@ -84,7 +84,7 @@ class Merger:
         state.group.release_other_ranks()
         state.group.broadcast(list(state.result.among))
         self._reporter.write_result()  # not only in close(): some scripts end with os._exit()
-        phases.show_alive(state.world)
+        phases.start_heartbeats(state.world)
 
     def _merge_parameters(self, weight: float) -> float:
         """Average the learnable parameters. Return the weight that this worker had in the mean."""

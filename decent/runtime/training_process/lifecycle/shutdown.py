@@ -18,7 +18,7 @@ def save_unfinished_work(
 ) -> None:
     """Save a checkpoint or this worker's own model, if it ends before the merge is complete."""
     if state.result.ended == "training":  # perhaps because this process has to stop
-        state.world.stop.expect_after(sys.exception())
+        state.world.stop.wait_after_loader_error(sys.exception())
         control.stop_if_asked()
         _save_unmerged_model(state, reporter)
     elif state.result.ended == "merging" and not state.session.saves_own_model:
