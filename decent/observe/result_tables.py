@@ -255,6 +255,7 @@ def metrics_table(summary: Summary) -> Table:
         counted = len(among) - len(summary["left_out"])
         took_part = {*among, *(each["id"] for each in known_workers(summary))}
         merged += f" ({counted} of {format_count(len(took_part), 'worker')})"
+    alone = compare.get("alone", {})
     isolated = compare.get("isolated", {})
     all_reduce = compare.get("all-reduce", {})
     synchronous = "synchronous all-reduce"
@@ -263,7 +264,7 @@ def metrics_table(summary: Summary) -> Table:
     rows = [
         ("workers' own models, mean", summary["local_mean"], ""),
         (merged, summary["merged"], "bold green"),
-        ("one machine alone, as many steps", compare.get("alone", {}).get("merged"), "dim"),
+        ("one machine alone, as many steps on all data", alone.get("merged"), "dim"),
         ("merged, without exchanges before", isolated.get("merged"), "dim"),
         (synchronous, all_reduce.get("merged"), "dim"),
     ]
