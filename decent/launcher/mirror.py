@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -74,9 +75,11 @@ class RunFolderMirror:
         """whether messages with our token have come, and whether others have"""
         self._token = token
         self._folder = RunFolder(folder)
+        self._folder_of = cache(self._folder.worker)
         self._only_present = only_present
         self._unpublished = unpublished
         self._messages: dict[str, MachineMessage] = {}  # the latest with files, by machine
+        self._status_versions: dict[str, int] = {}  # of the latest new status, by machine
         self._heard_in_run: set[str] = set()  # machines whose files are written
         self._relays: dict[Place, str] = {}  # ids of the servers that have answered
         self._written_relays = Relays()
@@ -184,7 +187,7 @@ class RunFolderMirror:
     def _published_files(self) -> dict[int, dict[str, str]]:
         found: dict[int, dict[str, str]] = {worker: {} for worker in self.servers.workers}
         for worker, files in found.items():
-            for path in self._folder.worker(worker).published:
+            for path in self._folder_of(worker).published:
                 if path.name not in self._unpublished:
                     with suppress(OSError):
                         files[path.name] = path.read_text("utf-8")
@@ -218,6 +221,10 @@ class RunFolderMirror:
                     self.own.raise_version_above(member.version)
             if sender.id == self.own.member.id:
                 return
+            if message.files is None and is_new:
+                if self._status_versions.get(sender.id) == sender.version:
+                    return  # another server has delivered it already
+                self._status_versions[sender.id] = sender.version
             before = self._messages.get(sender.id)
             if message.files is not None and (not before or sender.version > before.sender.version):
                 self._messages[sender.id] = message
@@ -255,7 +262,7 @@ class RunFolderMirror:
         is_own = worker in self.servers.workers
         if self._closing.is_set() or (is_own and (self._only_present or self._thread.is_alive())):
             return
-        for path in self._folder.worker(worker).published:
+        for path in self._folder_of(worker).published:
             data = files.get(path.name, "").encode()
             if data and not (path.exists() and (is_own or path.read_bytes() == data)):
                 write_atomic(path, data)

@@ -230,7 +230,9 @@ class ZeroMQ:
             yield ReceivedMessage(
                 None, frames[0].bytes, frame_contents(frames[1:]), owner, frames[-1]
             )
-        for (peer, _), dealer in sorted(self._dealers.items(), key=lambda each: not each[0][1]):
+        ready = dict(self.poller.poll(0))  # much cheaper than trying to read from each socket
+        dealers = [(link, dealer) for link, dealer in self._dealers.items() if dealer in ready]
+        for (peer, _), dealer in sorted(dealers, key=lambda each: not each[0][1]):
             for frames in receive_messages(dealer, at_most):
                 self._answering.discard(peer)
                 yield ReceivedMessage(peer, b"", frame_contents(frames))

@@ -8,6 +8,7 @@ fail. A worker that restarts writes its file again. If there is a proxy between 
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 from typing import Annotated
 
@@ -66,12 +67,13 @@ class Endpoints:
     def __init__(self, run: Path, topology: Topology | None = None, phase: int = 1) -> None:
         self._phase = phase
         self._files = RunFolder(run)
+        self._folder_of = cache(self._files.worker)
         self._topology = topology
         self._owners: dict[str | None, int] = {}  # workers by public key
 
     def publish(self, worker: int, endpoint: Endpoint) -> None:
         """Write the endpoint of a worker."""
-        write_stored(self._files.worker(worker).endpoint, msgspec.to_builtins(endpoint))
+        write_stored(self._folder_of(worker).endpoint, msgspec.to_builtins(endpoint))
 
     def publish_proxy(self, address: str) -> None:
         """Let all workers connect to `address`, a proxy, instead of each other."""
@@ -79,7 +81,7 @@ class Endpoints:
 
     def find(self, worker: int) -> Endpoint:
         """Return a worker's address, public key and status, as far as they are known."""
-        endpoint = _read_endpoint(self._files.worker(worker).endpoint)
+        endpoint = _read_endpoint(self._folder_of(worker).endpoint)
         if endpoint.phase != self._phase:
             return Endpoint(
                 epoch=endpoint.epoch,
