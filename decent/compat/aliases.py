@@ -414,6 +414,24 @@ NAMES: dict[str, str] = {
     "decent.worker.wire.frames:header": "decent.worker.wire.frames:decode_header",
     "decent.worker.wire.frames:seal": "decent.worker.wire.frames:encode_header",
     "decent.worker.wire.messages:kinds": "decent.worker.wire.messages:message_classes",
+    # renamed in one module, and imported by another that is documented
+    "decent.experts.output.picture_grid:replacing": "decent.files.writing:replacing_atomically",
+    "decent.experts.remote:Experts": "decent.experts.remote.caller:RemoteExperts",
+    "decent.experts.remote:Record": "decent.experts.model.records:NetworkRecord",
+    "decent.integrations.lightning:Evaluations": (
+        "decent.integrations.lightning_callbacks:EvaluationRecorder"
+    ),
+    "decent.merge_files.data_merge:learnable": "decent.model.vector:learnable_parameters",
+    "decent.model.vector:local_part": "decent.model.memory:local_shard",
+    "decent.model.vector:plain_name": "decent.model.modules:without_wrapper_prefix",
+    "decent.simulation.ideal.engine:Plan": "decent.simulation.ideal.batches:EventBatches",
+    "decent.simulation.ideal.engine:plan": "decent.simulation.ideal.batches:batch_events",
+    "decent.simulation.ideal.engine:split": "decent.simulation.ideal.batches:group_batches",
+    "decent.simulation.ideal.engine:Source": "decent.simulation.ideal.events:EventSource",
+    "decent.simulation.ideal.engine:Jumps": "decent.simulation.ideal.flow:StateJumps",
+    "decent.simulation.ideal.engine:Modes": "decent.simulation.ideal.flow:EigenbasisSolver",
+    "decent.simulation.ideal.engine:drift": "decent.simulation.ideal.flow:choose_ode_solver",
+    "decent.testing:Busy": "decent.worker.deferred:ParametersLocked",
 }
 NAMES |= {
     f"decent.{module}:{old}": f"decent.{module}:{new}"

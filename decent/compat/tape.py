@@ -66,8 +66,16 @@ _FIELDS_4 = _FIELDS_3 | {
     "update": ("src", "dst", "epoch", "content", "timing", "cut"),
     "values": ("src", "dst", "epoch", "chunk", "asked_s", "mark", "cut"),
 }
+_FIELDS_5 = _FIELDS_4 | {
+    "proposal": ("src", "dst", "epoch", "root", "seq", "block", "layers", "cut"),
+}
 
-_LIMITS_4 = {"allows_for_delays": False, "corrects_drift": False, "has_collectors": False}
+_LIMITS_5: dict[str, Any] = {}
+_LIMITS_4 = _LIMITS_5 | {
+    "allows_for_delays": False,
+    "corrects_drift": False,
+    "has_collectors": False,
+}
 _LIMITS_3: dict[str, Any] = {"screens": False, "skips_silent": False}
 _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": False}
 
@@ -75,6 +83,7 @@ PROTOCOLS = {
     2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_Format2Dynamics),
     3: Protocol(version=10, limits=_LIMITS_3, fields=_FIELDS_3),
     4: Protocol(version=11, limits=_LIMITS_4, fields=_FIELDS_4),
+    5: Protocol(version=14, limits=_LIMITS_5, fields=_FIELDS_5),
 }
 """the earlier protocols, by format version"""
 

@@ -36,7 +36,7 @@ from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.system.files import belongs_to_user
 from decent.topology import Topology
-from decent.worker import CheckpointSpan
+from decent.worker import CheckpointSpan, consistent_cut
 
 CHANGEABLE = ("runtime.", "simulation.", "work.until")
 """tables and keys of the configuration that may change before a run resumes"""
@@ -260,12 +260,15 @@ def _is_run_finished(out: Path) -> bool:
     return summary.get("interrupted") is False and summary.get("faults") == []
 
 
-def prepare_resume(out: Path, restarts: int = 0) -> RunRecord:
+def prepare_resume(out: Path, restarts: int = 0, told: bool = False) -> RunRecord:
     """Return the run in `out` with the checkpoints at which its workers resume.
 
     If `restarts` is not 0, workers without a checkpoint may rejoin the others with a neighbour's
     model. So do workers whose checkpoints are far older than the others'. Workers that train apart
     may always start from scratch. Writes nothing, and imports nothing that the folder names.
+
+    With `told`, workers on other machines count with the checkpoints that they have listed in
+    `out`. Their files cannot be compared, so the newest checkpoints that fit together are used.
 
     Raises InputError if `out` has no run, the configuration has changed, or checkpoints are
     missing; DamagedFile, UntrustedCode.
@@ -282,7 +285,10 @@ def prepare_resume(out: Path, restarts: int = 0) -> RunRecord:
             remedy="undo what was changed since the run began",
         )
     damaged: list[str] = []
-    spans = checkpoint_files.resume_points(out, run.workers, run.group_size, damaged)
+    if told:
+        spans = _points_of_all_machines(out, run, damaged)
+    else:
+        spans = checkpoint_files.resume_points(out, run.workers, run.group_size, damaged)
     if not spans:
         what = "all checkpoints are damaged" if damaged else "this run has no checkpoint"
         raise ConfigError(
@@ -295,7 +301,7 @@ def prepare_resume(out: Path, restarts: int = 0) -> RunRecord:
             "; ".join([*damaged, f"--resume {out}: {_describe_missing_checkpoints(missing)}"]),
             remedy="add --restarts 1 to let them rejoin with a neighbour's model",
         )
-    if run.group_size > 1:
+    if run.group_size > 1 and not told:
         spans = _prefer_recent_checkpoints(out, run, spans)
     run = msgspec.structs.replace(
         run,
@@ -305,6 +311,21 @@ def prepare_resume(out: Path, restarts: int = 0) -> RunRecord:
         location=folder_identity(out),
     )
     return run if run.config is not None else _with_missing_fields(run, out, config)
+
+
+def _points_of_all_machines(
+    out: Path, run: RunRecord, damaged: list[str]
+) -> dict[int, CheckpointSpan]:
+    """Return the checkpoints to resume from, also of workers that have only listed theirs."""
+    usable: dict[int, list[CheckpointSpan]] = {}
+    for me in range(run.workers):
+        files = run.checkpoints(out, me)
+        damage = {span: files.describe_damage(span) for span in files.spans(told=True)}
+        damaged += filter(None, damage.values())
+        usable[me] = [span for span in damage if not damage[span]]
+    if run.group_size > 1:
+        return consistent_cut(usable)
+    return {me: spans[-1] for me, spans in usable.items() if spans}
 
 
 def _prefer_recent_checkpoints(

@@ -1,6 +1,6 @@
 """Runs that earlier releases recorded are repeated, although the protocol has changed.
 
-All are digits. `3ad193f/recorded-run` and those of 04b5e068 have one chunk, the others three or
+All are digits. `3ad193f/recorded-run` and those since 04b5e068 have one chunk, the others three or
 five. The links of `2bbe3a4/recorded-slow-means` were so slow that its means were sent as
 differences in 8 bits.
 """
@@ -40,7 +40,7 @@ def rewrite(file: Path, text: str) -> None:
 
 
 def test_every_earlier_format_has_its_protocol() -> None:
-    versions = {2: 9, 3: 10, 4: 11}
+    versions = {2: 9, 3: 10, 4: 11, 5: 14}
     assert [*versions] == [*range(2, compat.FORMAT)]
     changed = {number: each for number, each in versions.items() if each != frames.VERSION}
     assert {number: each.version for number, each in tape.PROTOCOLS.items()} == changed

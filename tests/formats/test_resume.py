@@ -117,16 +117,29 @@ def test_a_killed_script_resumes_with_its_method(
     assert json.loads(audited.stdout)["unchecked"] == []
 
 
-def test_an_interrupted_trainer_resumes(stored: Stored) -> None:
+@pytest.mark.parametrize("release", ["04b5e068", "efc0e2ed"])
+def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
     """The script knows nothing of decent. It fails unless it ends with the right weights."""
-    run = stored("04b5e068", "broken-trainer")
-    script = stored("04b5e068", "trainer.py")
+    check_resumes(stored(release, "broken-trainer"), stored(release, "trainer.py"), 320)
+
+
+@pytest.mark.parametrize(
+    ("name", "script", "steps"),
+    [("broken-loop", "plain.py", 320), ("broken-continuous", "train.py", 192)],
+)
+def test_an_interrupted_loop_resumes(name: str, script: str, steps: int, stored: Stored) -> None:
+    """One is unchanged and has divided batches, the other has a Gossip."""
+    check_resumes(stored("efc0e2ed", name), stored("efc0e2ed", script), steps)
+
+
+def check_resumes(run: Path, script: Path, steps: int) -> None:
+    """Resume two workers, which have to end merged after `steps` each, and pass the audit."""
     relocate(run)
     done = decent("launch", "--resume", run, "--trust", script, "--json")
     assert done.exit_code == 0, done.output
     summary = json.loads(done.stdout)
     assert summary["merged_among"] == [0, 1]
-    assert [worker["steps"] for worker in summary["workers"]] == [320, 320]
+    assert [worker["steps"] for worker in summary["workers"]] == [steps, steps]
     audited = decent("report", "--audit", run, "--json")
     assert audited.exit_code == 0, audited.output
     assert json.loads(audited.stdout)["unchecked"] == []

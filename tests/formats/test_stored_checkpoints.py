@@ -22,6 +22,7 @@ from worker.test_checkpoints import busy, stride
 from decent import compat
 from decent.dynamics import Acid
 from decent.files import digests
+from decent.launcher import prepare_resume
 from decent.model.model_file import load_metadata
 from decent.observe.audit.balance import audit
 from decent.runtime.shared import checkpoint_files
@@ -47,6 +48,16 @@ def test_an_interrupted_simulation_resumes(release: str, stored: Stored, tmp_pat
     ends = [json.loads(curve[-1]) for curve in curves]
     assert ends[0]["exchanges"] == ends[1]["exchanges"] > 0
     assert len(curves[0]) == len(curves[1])
+
+
+def test_checkpoints_on_another_machine_count_if_it_has_listed_them(stored: Stored) -> None:
+    run = stored("3ad193f", "broken-run")
+    expected = prepare_resume(run).spans
+    other = checkpoint_files.Checkpoints(run, 1, 2)
+    other.publish_listing(other.spans())
+    shutil.rmtree(other.worker_folder)
+    assert prepare_resume(run, told=True).spans == expected
+    assert [*prepare_resume(run, restarts=1).spans] == [0]
 
 
 @pytest.mark.parametrize("codec", ["exact", "topk"])

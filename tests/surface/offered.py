@@ -1,6 +1,6 @@
 """Print what a release offers its users, as JSON: `python offered.py TREE`.
 
-TREE is the release's source, which Python must find first. Three tables:
+TREE is the release's source, which Python must find first. Four tables:
 
     commands   each command with its positional arguments and flags, as in a usage line: "" for a
                flag without a value, "VALUE" or "one|of|these" for one with, "..." if it is repeated
@@ -8,6 +8,8 @@ TREE is the release's source, which Python must find first. Three tables:
                takes; and the options of what is chosen by name, with their defaults
     names      each function, class, method and attribute that the documentation names, with its
                signature; "= name" if another name stands for the same thing
+    importable each further function and class that a program can import from the modules of these
+               names, in the same form. Releases before 04b5e068 are recorded without it
 """
 
 from __future__ import annotations
@@ -260,6 +262,26 @@ def _named(page: Page, classes: list[type]) -> Iterator[str]:
                 yield f"{module}.{word}"
 
 
+def importable(documented: Table) -> Table:
+    """Return the other functions and classes of the modules that have `documented` names.
+
+    These are the names in `__all__`. A module without it offers all public ones of decent, also
+    those that it imports: programs take the types of its arguments, results and errors from there.
+    """
+    found: Table = {}
+    for home in {*documented, *(name.rpartition(".")[0] for name in documented)}:
+        module = resolve(home)
+        if not isinstance(module, ModuleType):
+            continue
+        for word in list(getattr(module, "__all__", vars(module))):
+            name = f"{home}.{word}"
+            thing = None if word.startswith("_") or name in documented else resolve(name)
+            is_code = inspect.isclass(thing) or inspect.isfunction(thing)
+            if is_code and thing.__module__.startswith("decent"):
+                found[name] = _described(thing)
+    return dict(sorted(found.items()))
+
+
 def resolve(name: str) -> Any:
     """Return the module, function, class or constant called `name`, or None."""
     module, rest = name, []
@@ -357,7 +379,8 @@ def offered(tree: Path) -> Table:
     pages = [
         Page(path) for path in paths if not str(path.relative_to(tree)).startswith(FOR_DEVELOPERS)
     ]
-    return {"commands": commands(main), "keys": keys(), "names": names(pages)}
+    found = {"commands": commands(main), "keys": keys(), "names": names(pages)}
+    return found | {"importable": importable(found["names"])}
 
 
 def write(table: Any, depth: int = 0) -> str:

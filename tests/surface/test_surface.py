@@ -130,19 +130,26 @@ def test_options_of_what_is_chosen_by_name_are_there(release: str) -> None:
 
 INTEGRATIONS = "decent.integrations"
 """imports Lightning and transformers, which takes long"""
-ORDERS = {"decent.Config", "decent.experts.PairedLoss"}
-"""have optional arguments that the first two releases take in different orders: by name only"""
+ORDERS = {"decent.Config", "decent.experts.PairedLoss", "decent.config.WorkTable"}
+ORDERS |= {"decent.worker.Limits", "decent.worker.RunSettings"}
+ORDERS |= {"decent.testing.Limits", "decent.testing.RunSettings"}
+"""have optional arguments that two releases take in different orders: by name only"""
+
+
+def names_of(release: str) -> dict[str, str]:
+    """Return the documented names of a release, and the others in their modules."""
+    return {**RELEASES[release]["names"], **RELEASES[release].get("importable", {})}
 
 
 @releases
 def test_names_of_the_library_are_there(release: str) -> None:
-    names = RELEASES[release]["names"]
+    names = names_of(release)
     require_names({name: was for name, was in names.items() if not name.startswith(INTEGRATIONS)})
 
 
 def test_names_of_the_integrations_are_there() -> None:
-    for recorded in RELEASES.values():
-        names = recorded["names"]
+    for release in RELEASES:
+        names = names_of(release)
         require_names({name: was for name, was in names.items() if name.startswith(INTEGRATIONS)})
 
 
@@ -247,6 +254,14 @@ def test_recordings_have_what_programs_of_their_release_used() -> None:
     assert [each for each in flags if each[1] not in first["commands"][each[0]]] == []
     assert first["keys"]["run"]["simulation.fidelity"] == ["network", "ideal"]
     assert {"topology.file", "topology.rounds", "runtime.dead_s"} <= first["keys"]["run"].keys()
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["launcher.prepare_resume", "experts.remote.Experts", "experts.remote.Record", "testing.Busy"],
+)
+def test_recordings_have_names_that_no_page_spells_out(name: str) -> None:
+    assert f"decent.{name}" in names_of("04b5e068")
 
 
 @releases
