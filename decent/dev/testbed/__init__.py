@@ -62,15 +62,19 @@ class Testbed:
             bridge = f"decent-{self._number}-net"
             for name in (*self.names[1:], bridge):
                 hosts.run_tool(f"ip netns add {name}")
-            try:
-                self._network = Netem(self.names, bridge)
-            except RuntimeFault:
-                self._network = Switch(self.names)
-            self._update_links(*self.links)
+            self._connect(bridge)
         except BaseException:
             self.__exit__()
             raise
         return self
+
+    def _connect(self, bridge: str) -> None:
+        """Join the hosts by their links. `bridge` is a namespace for devices between them."""
+        try:
+            self._network = Netem(self.names, bridge)
+        except RuntimeFault:
+            self._network = Switch(self.names)
+        self._update_links(*self.links)
 
     def __exit__(self, *_: object) -> None:
         removing = threading.Thread(target=self._close)  # which Ctrl-C does not interrupt

@@ -61,6 +61,16 @@ def set_address(worker: int, host: str) -> None:
     run_tool(f"ip -n {host} -batch -", [address, "link set eth0 up", "link set lo up"])
 
 
+def join_by_bridge(hosts: Sequence[str], bridge: str) -> None:
+    """Connect the hosts to a new bridge in the namespace `bridge`, and give them addresses."""
+    run_tool(f"ip -n {bridge} link add bridge up type bridge")
+    for worker, host in enumerate(hosts):
+        port = f"host{worker}"
+        run_tool(f"ip link add eth0 netns {host} type veth peer name {port} netns {bridge}")
+        run_tool(f"ip -n {bridge} link set {port} master bridge up")
+        set_address(worker, host)
+
+
 def create_testbed() -> tuple[int, int]:
     """Create the first network namespace of a new testbed; return the testbed's id and lock.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 
-from decent.dev.testbed.hosts import FIRST_ADDRESS, run_tool, set_address
+from decent.dev.testbed.hosts import FIRST_ADDRESS, join_by_bridge, run_tool
 from decent.topology import Edge, Link
 from decent.topology.links import MAX_QUEUE_S
 
@@ -23,14 +23,10 @@ class Netem:
     def __init__(self, hosts: Sequence[str], bridge: str) -> None:
         probe = [*_create_queues("lo", 1), "qdisc add dev lo parent 1:1 netem"]
         run_tool(f"tc -n {bridge} -batch -", probe)
-        run_tool(f"ip -n {bridge} link add bridge up type bridge")
+        join_by_bridge(hosts, bridge)
         self._hosts = hosts
-        for worker, host in enumerate(hosts):
-            port = f"host{worker}"
-            run_tool(f"ip link add eth0 netns {host} type veth peer name {port} netns {bridge}")
-            run_tool(f"ip -n {bridge} link set {port} master bridge up")
+        for host in hosts:
             run_tool(f"ip -n {host} link set eth0 gso_max_segs 1")  # packets are lost one by one
-            set_address(worker, host)
             run_tool(f"tc -n {host} -batch -", _create_queues("eth0", len(hosts)))
 
     def set_links(self, links: Mapping[Edge, Link]) -> None:
