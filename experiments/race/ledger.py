@@ -1,0 +1,55 @@
+"""Store results run by run, so that a race can be interrupted and continued."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+Result = dict[str, Any]
+STORED = Path(__file__).resolve().parent / "results/runs.jsonl"
+
+
+class NotMeasured(LookupError):
+    """A result is not stored, and is not to be measured now."""
+
+
+class Ledger:
+    """A file with a line of JSON for each run: its kind, what it depends on, and its result.
+
+    Missing results are measured if their kind is in `measures`. Earlier results of the kind
+    `again` count as missing. Of several lines for one run, the last one counts.
+    """
+
+    def __init__(
+        self, path: Path, measures: tuple[str, ...] = (), again: str | None = None
+    ) -> None:
+        self._path = path
+        self._measures = measures
+        self._outdated = len(self.read())
+        self._again = again
+
+    def read(self) -> list[Result]:
+        """Return all lines, including those that another process has just added."""
+        if not self._path.exists():
+            return []
+        return msgspec.json.Decoder().decode_lines(self._path.read_bytes())
+
+    def get(self, kind: str, given: object, measure: Callable[[], Result]) -> Result:
+        """Return the stored result of a run, or measure and store it. Raises NotMeasured."""
+        given = msgspec.to_builtins(given)
+        first = self._outdated if kind == self._again else 0
+        for line in reversed(self.read()[first:]):
+            if line["kind"] == kind and line["given"] == given:
+                return line["result"]
+        if kind not in self._measures:
+            raise NotMeasured(f"there is no result of the kind {kind!r} for {given}")
+        result = measure()
+        text = json.dumps({"kind": kind, "given": given, "result": result}, allow_nan=False)
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        with self._path.open("a") as file:
+            file.write(text + "\n")
+        return result
