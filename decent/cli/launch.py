@@ -235,9 +235,9 @@ def launch(
     elif hosts:
         ctx.exit(remote.launch(machines, words, partial(click.echo, err=True)))
     elif engine == "slurm":
-        slurm.launch(plan.topology.n, runtime.threads, runtime.gpus_per_worker, words)
+        slurm.launch(plan.topology.n, runtime.fixed_threads, runtime.gpus_per_worker, words)
     elif engine == "ray":
-        size = plan.topology.n, runtime.threads, runtime.gpus_per_worker, runtime.restarts
+        size = plan.topology.n, runtime.fixed_threads, runtime.gpus_per_worker, runtime.restarts
         ctx.exit(actors.launch(*size, words, click.echo))
     else:
         ctx.exit(run.execute_plan(plan, start, own))
@@ -254,7 +254,7 @@ def _print_dry_run(
     commands = [*remote.values()]
     if engine == "slurm":
         runtime = plan.config.runtime
-        size = plan.topology.n, runtime.threads, runtime.gpus_per_worker
+        size = plan.topology.n, runtime.fixed_threads, runtime.gpus_per_worker
         commands = [slurm.srun_command(*size, words, in_job="SLURM_JOB_ID" in os.environ)]
     elif engine == "ray":
         commands = [["decent", "worker", *words]]

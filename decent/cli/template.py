@@ -57,7 +57,7 @@ def template(
     command = ["decent", "worker", "--min-workers", str(workers // 2 + 1), *words]
     values = {
         "workers": workers,
-        "processors": plan.config.runtime.threads + 1,
+        "processors": plan.config.runtime.fixed_threads + 1,
         "folder": str(Path.cwd()).replace("%", "%%"),  # only systemd's unit has these two
         "python": _quote_for_systemd([sys.executable]),
         "source": json.dumps(_source_checkout_path(), ensure_ascii=False),

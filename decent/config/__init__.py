@@ -186,8 +186,9 @@ class ExchangeTable(Strict, frozen=True):
 class RuntimeTable(Strict, frozen=True):
     """How real processes run: threads, addresses, encryption, checkpoints and restarts."""
 
-    threads: Count = 1
-    """Number of torch threads per worker."""
+    threads: Count | Literal["auto"] = "auto"
+    """Number of threads per worker. With "auto", the workers of a machine divide the threads that
+    a script has alone, and a task has one."""
     device: str = "cpu"
     """Devices for tasks, such as "cuda" or "cuda:0,cuda:1". "auto" uses all GPUs, if there are
     any."""
@@ -239,6 +240,11 @@ class RuntimeTable(Strict, frozen=True):
     """Number of GPUs that train as one worker, with DistributedDataParallel or FSDP."""
     ranks: bool = True
     """Set RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE, as torchrun does."""
+
+    @property
+    def fixed_threads(self) -> int:
+        """The threads of a task, and the cores that a cluster is asked for: 1 for "auto"."""
+        return 1 if self.threads == "auto" else self.threads
 
 
 class SimulationTable(Strict, frozen=True):

@@ -34,7 +34,7 @@ from decent.inputs import script
 from decent.inputs.trust import is_import_path
 from decent.launcher.resume import flatten_settings, topology_digest
 from decent.runtime.shared.project import find_modules
-from decent.system import shell
+from decent.system import resources, shell
 from decent.transport.versions import OWN, Version, version_mismatch_remedy
 
 MAY_DIFFER = (
@@ -98,6 +98,8 @@ class LaunchSettings(msgspec.Struct, frozen=True):
     """the script's arguments, without secrets"""
     inherited: dict[str, Any] = {}
     """the values of the settings `INHERITED`"""
+    cores: str = ""
+    """digest of the computer and its cores: commands with the same one divide the threads"""
 
     @classmethod
     def of(cls, config: Config, workers: Sequence[int]) -> LaunchSettings:
@@ -129,6 +131,7 @@ class LaunchSettings(msgspec.Struct, frozen=True):
             },
             arguments=[*config.script.without_secrets().arguments],
             inherited={key: settings[key] for key in INHERITED if settings.get(key) is not None},
+            cores=resources.identity_of_cores(),
         )
 
     def check(self, other: LaunchSettings, whose: str, may_be_edited: bool = False) -> None:

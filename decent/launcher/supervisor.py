@@ -34,7 +34,7 @@ from decent.runtime.shared.endpoints import NOT_STARTED, Endpoint, Endpoints
 from decent.runtime.shared.processes import stop_signals_as_interrupts
 from decent.system.channel import wait
 from decent.system.children import Child
-from decent.system.fork_server import THREADS, UNKNOWN, prepare
+from decent.system.fork_server import UNKNOWN, prepare
 from decent.transport.configured import find_key_file
 from decent.worker import CheckpointSpan
 from decent.worker.peers.departure import LEFT
@@ -148,7 +148,7 @@ class Supervisor:
         self._run = run
         self._origin_s = origin_s
         self._here = tuple(here)
-        self._environment = {**os.environ, THREADS: str(config.runtime.threads)}
+        self._environment = dict(os.environ)
         self.processes: list[WorkerProcess] = []
         for worker in here or range(run.workers):
             status: Status = {

@@ -111,12 +111,15 @@ def _check_software(encrypts: bool) -> MachineFinding:
 
 def _check_processor(config: Config, workers: int) -> MachineFinding:
     cores = resources.cores()
-    threads = config.runtime.threads * workers
+    threads = config.runtime.fixed_threads * workers
+    is_divided = config.runtime.threads == "auto" and config.script.is_set
+    if is_divided:
+        threads = max(1, resources.physical_cores() // workers) * workers
     remedy = ""
     if threads > cores:
         slowdown = f"{threads / cores:.2g} times as long as with one worker"
         remedy = f"steps will take {slowdown}: start fewer workers"
-    elif cores >= 2 * threads and config.runtime.device == "cpu":
+    elif cores >= 2 * threads and config.runtime.device == "cpu" and not is_divided:
         remedy = f"to use all cores, add --set runtime.threads={cores // workers}"
     found = f"{format_count(cores, 'core')}, {format_count(threads, 'thread')} for training"
     return MachineFinding("processor", found, remedy)

@@ -53,7 +53,7 @@ def simulate(
     config = complete_config(config, workers, out)
     if workers == 1 and config.method.name == "network" and averages_all(config.make_schedule()):
         config = _without_averaging(config)  # a real worker alone takes no means either
-    with torch_threads(config.runtime.threads):
+    with torch_threads(config.runtime.fixed_threads):
         run = _simulation_class(config)(config, out, **options)
         try:
             run.run(on_status or (lambda statuses: None))
@@ -106,7 +106,7 @@ def compare(config: Config) -> dict[str, Any]:
     workers = config.make_topology().n
     metrics = [result["metrics"] for result in isolated["results"]]
     mean = {name: float(np.mean([each[name] for each in metrics])) for name in metrics[0]}
-    with torch_threads(config.runtime.threads):
+    with torch_threads(config.runtime.fixed_threads):
         synchronous = tuned_all_reduce(
             lambda: [Trainer.of(config, me, workers) for me in range(workers)], config.steps
         )

@@ -26,7 +26,7 @@ from decent.system.spawn import SpawnedProcess
 Main = Callable[[Connection, int], None]
 """is called with the channel to the parent, and the descriptor of the shared memory"""
 Process = Fork | subprocess.Popen[bytes]
-ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1"}
+ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
 PARENT_POLL_S = 1.0
 _forks: dict[int, tuple[Fork, socket.socket]] = {}
 """by the id of the process that may use it: a fork that waits to be a helper, and its socket"""

@@ -22,6 +22,7 @@ if sys.platform != "win32":
 
 CGROUP = Path("/sys/fs/cgroup")
 """where a container finds its limits"""
+CPUS = Path("/sys/devices/system/cpu")
 MB = 2**20
 PINNED = "DECENT_PINNED_MB"
 WSL_PINNED_MB = 512
@@ -38,6 +39,23 @@ def time_without_core_s() -> float:
 def cores() -> int:
     """Return how many processor cores this process may use."""
     return len(os.sched_getaffinity(0)) if LINUX else os.cpu_count() or 1
+
+
+def physical_cores() -> int:
+    """Return `cores` without hyper-threads, which is the number of threads that torch chooses."""
+    if LINUX:
+        with suppress(OSError):
+            files = (
+                CPUS / f"cpu{k}/topology/thread_siblings_list" for k in os.sched_getaffinity(0)
+            )
+            return len({file.read_bytes() for file in files})
+    return min(cores(), psutil.cpu_count(logical=False) or cores())
+
+
+def identity_of_cores() -> str:
+    """Return a digest that is equal for processes which may use the same cores of one computer."""
+    allowed = sorted(os.sched_getaffinity(0)) if LINUX else []
+    return hashlib.sha256(f"{machine_tag()} {allowed}".encode()).hexdigest()[:16]
 
 
 def processor_model() -> str:

@@ -16,6 +16,7 @@ SET_BLAS_THREADS = (
     "scipy_openblas_set_num_threads64_",
     "openblas_set_num_threads64_",
     "openblas_set_num_threads",
+    "MKL_Set_Num_Threads",
 )
 """the names of this function in different builds of numpy"""
 
@@ -44,7 +45,7 @@ def use_one_thread() -> None:
 
 
 def set_blas_threads(count: int) -> None:
-    """Set the number of threads of numpy's OpenBLAS. Other libraries stay as they are."""
+    """Set the number of threads of numpy's OpenBLAS or MKL. Other libraries stay as they are."""
     library = ctypes.CDLL(np.linalg._umath_linalg.__file__)  # with those that it is linked with
     for name in SET_BLAS_THREADS:
         function = getattr(library, name, None)

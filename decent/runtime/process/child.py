@@ -13,11 +13,10 @@ import multiprocessing
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-
-import torch
 
 from decent.config import Config
 from decent.errors import (
@@ -43,6 +42,7 @@ from decent.runtime.process.input_warnings import collecting_warnings
 from decent.runtime.process.launchers import replace_launchers
 from decent.runtime.process.program import end_program, pose_as_main_process, run_main, show_error
 from decent.runtime.process.ranks import running_other_ranks
+from decent.runtime.process.threads import WorkerThreads
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
 from decent.runtime.training_process import preparing, seeding
@@ -51,7 +51,6 @@ from decent.runtime.world import World
 from decent.system import helper
 from decent.system.files import BINARY, NO_LINKS
 from decent.system.locks import FamilyLock
-from decent.system.tuning import set_blas_threads
 
 LOG_LOCK_S = 30.0
 """how long to wait for an earlier process of this worker to end"""
@@ -64,14 +63,14 @@ def run(here: World) -> int:
 
     The reported type is empty if the error is not one of decent's.
     """
-    torch.set_num_threads(here.config.runtime.threads)
-    set_blas_threads(here.config.runtime.threads)
+    threads = WorkerThreads(here)
+    here = replace(here, wait_for_start=partial(_wait_for_start, here, threads))
     world.set_current(here)
     try:
         here.stop.install()  # a signal that came before arrives now
         try:
             if here.config.script.is_set:
-                _run_script(here)
+                _run_script(here, threads)
             else:
                 train(here.config)
         except Exception as error:
@@ -98,6 +97,12 @@ def run(here: World) -> int:
         _report_error(here, describe_exception(error))
         return FAILED
     return 0
+
+
+def _wait_for_start(here: World, threads: WorkerThreads) -> None:
+    """Wait for the other workers, and leave threads to those that have joined on this machine."""
+    here.wait_for_start()
+    threads.update()
 
 
 def _report_error(here: World, text: str, kind: str = "") -> None:
@@ -157,25 +162,24 @@ def _present_result(trainer: Trainer, merged: list[int]) -> None:
         here.report({"doing": ""})
 
 
-def _run_script(here: World) -> None:
+def _run_script(here: World, threads: WorkerThreads) -> None:
     """Run the script in all processes that train this worker together."""
     with running_other_ranks(here, _run_rank) if here.ranks > 1 else contextlib.nullcontext():
-        _run_as_main(here)
+        _run_as_main(here, threads)
 
 
 def _run_rank(index: int, assignment: WorkerAssignment) -> None:
     """Run the script in a further process of a worker."""
     _print_whole_lines()
     here = World(**assignment, rank=index + 1)
-    torch.set_num_threads(here.config.runtime.threads)
     world.set_current(here)
     try:
-        _run_as_main(here)
+        _run_as_main(here, WorkerThreads(here))
     finally:
         end_program(here.stop)
 
 
-def _run_as_main(here: World) -> None:
+def _run_as_main(here: World, threads: WorkerThreads) -> None:
     """Run the script with the environment variables and random numbers of this worker."""
     seeding.seed_script(here.config, here.me)
     pose_as_main_process()
@@ -189,6 +193,7 @@ def _run_as_main(here: World) -> None:
         replace_launchers()
         atexit.register(script.turns.announce_script_ended)
     with _explaining_missing_group(here), attaching.retrying_with_whole_batches(here, script):
+        threads.update_at_import()
         run_main(here.config.script)
 
 

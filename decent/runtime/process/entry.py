@@ -11,6 +11,7 @@ from multiprocessing.connection import Connection
 
 from decent.errors import describe_exception
 from decent.runtime.shared.assignment import WorkerAssignment
+from decent.system.fork_server import THREADS
 
 
 def main(assignment: WorkerAssignment, environment: dict[str, str], pipe: Connection) -> None:
@@ -18,6 +19,7 @@ def main(assignment: WorkerAssignment, environment: dict[str, str], pipe: Connec
 
     The fork server has those of the time when this program started its first run.
     """
+    os.environ.pop(THREADS, None)  # it was set only for the import of torch
     os.environ.update(environment)
     try:
         from decent.runtime.process import child

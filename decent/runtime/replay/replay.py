@@ -83,7 +83,7 @@ def replay(run: Path, config: Config, until: StopCondition | None = None) -> lis
             "is not recorded",
             remedy="replay a run that trains a task",
         )
-    torch.set_num_threads(config.runtime.threads)
+    torch.set_num_threads(config.runtime.fixed_threads)
     n = config.make_topology().n
     if until is not None and until.worker >= n:
         raise ConfigError(f"--worker {until.worker}: this run has workers 0 to {n - 1}")

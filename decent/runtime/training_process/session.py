@@ -638,7 +638,7 @@ class PeerSession(Session):
 
 def has_spare_cores(world: World) -> bool:
     """Return whether this machine has a core for each communicator, next to those that train."""
-    return cores() >= (len(world.here) or world.n) * (world.config.runtime.threads + 1)
+    return cores() >= (len(world.here) or world.n) * (torch.get_num_threads() + 1)
 
 
 def communicator_spec(
