@@ -20,7 +20,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from decent.runtime.attached.parts import WHOLE, BatchSlice
-from decent.runtime.attached.random_numbers import RandomStream
+from decent.runtime.attached.random_numbers import RandomStream, draws_only_at_start
 
 REMEMBERED = 16
 """loaders that have trained"""
@@ -303,10 +303,13 @@ class LoaderPass:
     def _sample_batches(self) -> Iterator[Any]:
         """Yield the sampler's remaining index batches, drawn with the workers' shared seed."""
         end = object()
+        draws_once = draws_only_at_start(self._sampler)
         while True:
-            with self._common_random_state():
+            place = self._rank_for_reordering()
+            may_draw = self._chosen is None or self._is_reordered or not draws_once
+            with self._common_random_state() if may_draw else nullcontext():
                 self._chosen = iter(self._sampler) if self._chosen is None else self._chosen
-                if (place := self._rank_for_reordering()) is not None:
+                if place is not None:
                     is_endless = not isinstance(self._sampler, Sized)
                     self._chosen = _reorder_for_worker(
                         self._chosen, self._latest, is_endless, *place

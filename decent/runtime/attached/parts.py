@@ -108,6 +108,8 @@ class BatchSplitter:
     def own_slice(self, step: int) -> BatchSlice:
         """Return this worker's slice of the batch at `step`, counted from 0."""
         weights = {self.me: batch_weight_at(self.claims, step)}
+        if not self.peers:
+            return WHOLE if weights[self.me] > 0 else NOTHING
         for worker, peer in self.peers.items():
             is_over = peer.has_ended and peer.step <= step
             if not (is_over or self._is_large_lag(self.step - peer.step, self.step_s)):

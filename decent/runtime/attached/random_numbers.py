@@ -13,9 +13,29 @@ from contextlib import contextmanager
 
 import numpy as np
 import torch
+from torch.utils import data
 
 from decent.runtime.training_process.seeding import cpu_states, set_cpu_states, set_seeds
 from decent.schedule import stream
+
+PLAIN_SAMPLERS = (
+    data.DistributedSampler,
+    data.RandomSampler,
+    data.SequentialSampler,
+    data.SubsetRandomSampler,
+    data.WeightedRandomSampler,
+)
+
+
+def draws_only_at_start(sampler: object) -> bool:
+    """Return whether `sampler` is known to leave the global generators alone after its first item.
+
+    Later batches then need no `RandomStream`, whose use costs more than the rest of decent's step.
+    """
+    if type(sampler) is data.BatchSampler:
+        sampler = sampler.sampler
+    is_global = getattr(sampler, "generator", None) is torch.default_generator
+    return type(sampler) in PLAIN_SAMPLERS and not is_global
 
 
 class RandomStream:

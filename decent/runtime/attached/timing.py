@@ -34,6 +34,7 @@ class StepTimer:
         self._is_whole_known = False  # a first step takes longer than later ones
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._period: list[tuple[float, float]] = []  # the share and the time of each step
+        self._period_s = 0.0  # the sum of these times
         self._has_divided = False
         self._steps = 0
         self._spent_s = 0.0  # on these steps, and on waiting for other workers
@@ -51,9 +52,10 @@ class StepTimer:
         self._spent_s += self.step_s if took_s > PAUSE * self.step_s else took_s
         if share:
             self._period.append((share, took_s))
+            self._period_s += took_s
             self._has_divided |= share < 1
         period_s = SETTLED_S if self.is_warmed_up(now_s) else PERIOD_S
-        if len(self._period) < PERIOD_STEPS or sum(s for _, s in self._period) < period_s:
+        if len(self._period) < PERIOD_STEPS or self._period_s < period_s:
             return False
         longest_s = PAUSE * median(s for _, s in self._period)
         shares, times_s = zip(*(each for each in self._period if each[1] <= longest_s), strict=True)
@@ -62,6 +64,7 @@ class StepTimer:
             self._whole_s = 1 / self.speed
             self._is_whole_known = True
         self._period = []
+        self._period_s = 0.0
         return True
 
     def is_warmed_up(self, now_s: float) -> bool:

@@ -330,7 +330,7 @@ class ScriptTraining:
             self._set_step_split(self._initial_step_split())
         elif self.split_mode is SplitMode.BATCH and self._loaders.has_skipped_parts:
             self._set_step_split(choice.whole_batches("the script skips smaller batches"))
-        elif self.split_mode in (SplitMode.BATCH, SplitMode.ACCUMULATION):
+        elif self._world.n > 1 and self.split_mode in (SplitMode.BATCH, SplitMode.ACCUMULATION):
             if any(each.part.is_whole for each in self._parts.peers.values()):
                 self._set_step_split(choice.whole_batches("another worker cannot divide them"))
             elif not self._parts.peers and self.gossip.peers_with_other_data():
