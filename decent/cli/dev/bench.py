@@ -109,6 +109,15 @@ measurement(
     rounds(5),
 )
 measurement(
+    "overhead",
+    "Compare a script under decent and alone. An unchanged script trains an MLP with `python` and "
+    "with one worker of `decent launch`, in turn, with no variable for threads set.",
+    params(25_000_000),
+    batch_size(256),
+    option("steps", 20, "Steps in a repetition, each way."),
+    rounds(5),
+)
+measurement(
     "simulate",
     "Compare the ideal simulation with simpler programs. DADAO is compared with a loop over single "
     "events, and a thousand models with plain training.",

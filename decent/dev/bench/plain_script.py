@@ -1,0 +1,43 @@
+"""A training script that knows nothing of decent: `plain_script.py PARAMS BATCH STEPS FILE`.
+
+It trains an MLP with about so many parameters, and writes its threads and its times to FILE.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+LAYERS = 4
+FEATURES = 16
+WARM_UP = 3
+"""steps that count as part of the start"""
+
+
+def train(params: int, batch_size: int, steps: int) -> list[float]:
+    """Return the time at which the warm-up ended, and each of the `steps` after it."""
+    torch.manual_seed(0)
+    width = max(1, math.isqrt(params // LAYERS))
+    hidden = [part for _ in range(LAYERS) for part in (nn.Linear(width, width), nn.Tanh())]
+    model = nn.Sequential(nn.Linear(FEATURES, width), *hidden, nn.Linear(width, FEATURES))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    data = TensorDataset(torch.randn((WARM_UP + steps) * batch_size, FEATURES))
+    ends_s = []
+    for (x,) in DataLoader(data, batch_size, shuffle=True):
+        optimizer.zero_grad()
+        (model(x) - x).square().mean().backward()
+        optimizer.step()
+        ends_s.append(time.perf_counter())
+    return ends_s[WARM_UP - 1 :]
+
+
+if __name__ == "__main__":
+    found = {"ends_s": train(*map(int, sys.argv[1:4])), "threads": torch.get_num_threads()}
+    Path(sys.argv[4]).write_text(json.dumps(found))
