@@ -23,7 +23,7 @@ timed = start=$$(date +%s); code=0; $(2) || code=$$?; \
 
 help:
 	@echo "make install    set up .venv with all that tests, checks and documentation need"
-	@echo "make demo       set up .venv and run the main job, decent launch, next to one machine alone"
+	@echo "make demo       set up .venv and time an ordinary script: alone, then on two workers"
 	@echo "make test       set up .venv and test the core; another part: make test PART=experts"
 	@echo "make test-all   all parts of the tests, with their times and what they skipped"
 	@echo "make test-lowest    some tests and the main commands, with the lowest versions that are allowed"
@@ -41,7 +41,7 @@ install: $(DEV) $(DOCS)
 
 demo:
 	@$(call timed,set-up,$(MAKE) --no-print-directory $(BASE))
-	@$(call timed,run,$(BIN)/decent launch --compare)
+	@$(call timed,run,$(BIN)/python examples/demo.py)
 
 # tests/suite/parts.py lists the parts.
 PART = core

@@ -1,7 +1,10 @@
-"""The script of the README trains a good model on all its data."""
+"""The example with a Gossip trains a good model on all its data, and the demo runs."""
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -17,3 +20,13 @@ def test_the_plain_loop(tmp_path: Path) -> None:
     assert result.ok, result.summary["faults"]
     assert result.summary["merged"]["accuracy"] > 0.85
     assert result.summary["data_seen"] == 1
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(("steps", "code", "rows"), [("6", 0, 2), ("0", 1, 0)])
+def test_the_demo_prints_its_results_or_the_error(steps: str, code: int, rows: int) -> None:
+    command = [sys.executable, str(SCRIPT.with_name("demo.py")), "--steps", steps]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == code, done.stderr
+    assert len(re.findall(r"decent +[\d.]+ s +[\d.]+ s +[\d.]+\n", done.stdout)) == rows
+    assert ("num_samples" in done.stderr) == bool(code)

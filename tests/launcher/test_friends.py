@@ -76,8 +76,8 @@ def from_the_readme(person: Person) -> list[str]:
     """Give a person the example, and return the README's command with --invite."""
     shutil.copytree(ROOT / "examples", person.folder / "examples")
     readme = (ROOT / "README.md").read_text()
-    [line] = re.findall(r"(?m)^decent (launch --invite.*?examples/train.py) +#", readme)
-    return shlex.split(line)
+    [line] = re.findall(r"(?m)^decent (launch --invite.*?examples/\w+.py) +#", readme)
+    return [*shlex.split(line), "--steps", "100"]  # fewer, to save time
 
 
 @contextmanager
