@@ -48,6 +48,7 @@ TESTS_OF_DEPENDENCIES = [
     "transport/test_shared.py",
     "transport/test_versions.py",
     "transport/test_zeromq.py",
+    "worker/test_dense.py",
 ]
 WITH_NEWER_TYPES = [
     "learning/test_file_merge.py::test_complex_numbers_have_a_mean",

@@ -12,6 +12,7 @@ last release, and describe the former format here.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -70,7 +71,7 @@ _FIELDS_5 = _FIELDS_4 | {
     "proposal": ("src", "dst", "epoch", "root", "seq", "block", "layers", "cut"),
 }
 
-_LIMITS_5: dict[str, Any] = {}
+_LIMITS_5: dict[str, Any] = {"dense_from": math.inf, "holds_own_part": False}
 _LIMITS_4 = _LIMITS_5 | {
     "allows_for_delays": False,
     "corrects_drift": False,

@@ -54,6 +54,14 @@ def has_streams(device: torch.device) -> bool:
     return device.type != "cpu" and hasattr(torch.get_device_module(device), "Stream")
 
 
+def free_bytes(device: torch.device) -> int:
+    """Return the memory of an accelerator that no process has reserved; 0 if that is unknown."""
+    try:
+        return int(torch.get_device_module(device).mem_get_info(device)[0])
+    except (AttributeError, RuntimeError):
+        return 0
+
+
 class CopyStreams(NamedTuple):
     """A GPU's upload and download streams, and a constant 1 that sets completion flags."""
 

@@ -27,9 +27,9 @@ from decent.system.resources import peak_mb
 from decent.topology import Link, Topology, recommended_rate
 from decent.topology.capacity import VALUE_BITS, exchange_times, merge_s
 from decent.topology.edges import Edge
-from decent.worker import codecs, spanning_trees
+from decent.worker import Limits, codecs, spanning_trees
 from decent.worker.codecs import Codec
-from decent.worker.continuous import budget, sender, sparse
+from decent.worker.continuous import budget, dense, sender, sparse
 from decent.worker.means.intervals import PARTS
 
 MEASURING_S = 2.0
@@ -150,7 +150,8 @@ def _forecast_continuous(
     """Estimate one worker's traffic under continuous averaging.
 
     `bits` is what its links carry per parameter and step to all peers together (None: no limit),
-    and `sent_bits` what it sends. A round takes `steps`, and sends a `share` of the values.
+    and `sent_bits` what it sends. A round takes `steps`, and sends a `share` of the values,
+    which is 1 in the dense code.
     """
     peers = topology.n - 1
     everywhere = dict.fromkeys(topology.edges, 1.0)
@@ -160,11 +161,21 @@ def _forecast_continuous(
     bits = peers * step_s / to_all_s if to_all_s else math.inf
     steps = math.ceil(budget.shortest_round_s(parameters, topology.n) / step_s)
     per_round = min(budget.MOST_BITS, budget.FILL * bits * steps / peers)
+    share = sparse.density_for_bits(per_round)
+    rate = budget.FILL * bits * parameters / (8 * peers * step_s)
+    work_s = budget.dense_work_s(parameters, topology.n)
+    least_s = max(step_s, budget.WORKER_S * topology.n)
+    affordable = steps * step_s / (budget.SENT_VALUE_S * parameters * topology.n)
+    plan = budget.plan_dense_round(parameters, rate, work_s, least_s, steps * step_s, affordable)
+    if plan is not None and parameters >= Limits.dense_from:
+        steps = round(plan.seconds / step_s)
+        per_round = 8 * dense.payload_bytes(parameters, plan.bits) / parameters
+        share = 1.0
     return {
         "bits": bits if bits < math.inf else None,
         "sent_bits": per_round * peers / steps,
         "steps": steps,
-        "share": sparse.density_for_bits(per_round),
+        "share": share,
     }
 
 

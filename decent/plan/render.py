@@ -86,10 +86,9 @@ def _summary_rows(forecast: dict[str, Any]) -> Iterator[tuple[str, str]]:
         if continuous["bits"] is not None:
             yield "a worker's links carry", f"{continuous['bits']:.2g} bits per parameter and step"
         often = "each step" if continuous["steps"] == 1 else f"every {continuous['steps']} steps"
-        yield (
-            "a worker sends",
-            f"the largest {100 * continuous['share']:.2g} % of its changes, after {often}",
-        )
+        share = continuous["share"]
+        which = "all" if share == 1 else f"the largest {100 * share:.2g} %"
+        yield "a worker sends", f"{which} of its changes, after {often}"
     memory = f"{decimal(forecast['gossip_bytes'])} for exchanges"
     if forecast["training_bytes"] is not None:
         memory = f"{decimal(forecast['training_bytes'])} for training, {memory}"

@@ -12,6 +12,7 @@ import numpy as np
 
 from decent.errors import RuntimeFault
 from decent.worker.bandwidth import TokenBucket
+from decent.worker.costs import Costs, RunLoop, run_here
 from decent.worker.deferred import DeferredWork
 from decent.worker.handover import ModelCopyLag
 from decent.worker.instrument import Instrument
@@ -78,6 +79,14 @@ class Limits:
     """whether a large run with continuous means may send its changes through collectors"""
     merges_whole: bool = True
     """whether the final merge after continuous means sends whole models, because that is cheap"""
+    dense_from: float = 1 << 17
+    """the fewest values for which continuous means use the dense code. A smaller model would not
+    repay the time that the compiled loops take to load"""
+    least_pieces: int = 4
+    """Such a model has about so many pieces or more, so that each arrives soon after it is read."""
+    holds_own_part: bool = True
+    """whether a worker keeps what it has sent until its peers' updates arrive (see `held`)"""
+    costs: Costs = field(default_factory=Costs)
     effort: float = 1.0
     """the fraction of their usual processor time that continuous means take"""
     weighs_by_speed: bool = False
@@ -117,6 +126,7 @@ class Stats(Checkpointed):
     means_due: int = 0  # how many of these the schedule has asked for
     lr_factor: float = 1.0  # by which continuous means have last raised the learning rate
     proposals: int = 0  # that they have sent to collectors
+    dense_rounds: int = 0  # rounds that they have sent in the dense code
     drift_rounds: int = 0  # rounds in which they have set unsent changes aside
     speed: float = 1.0  # its samples in a second, divided by those of the fastest worker
     models_sent: float = 0.0
@@ -179,6 +189,7 @@ class Context:
     take_written: Callable[[range], bool] = lambda chunks: False
     """returns whether a script has written to these chunks, apart from optimizer steps, since the
     last call"""
+    run_loop: RunLoop = run_here
     handover: ModelCopyLag = field(default_factory=ModelCopyLag)
     set_lr_factor: Callable[[float], None] = lambda factor: None
     """is called inside the guard of the state, with the factor for the optimizer's learning rate"""

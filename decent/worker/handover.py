@@ -24,6 +24,9 @@ class ModelCopyLag:
         """Return how many of `done` training steps are in the communicator's copy of `chunks`."""
         return done
 
+    def ask_for(self, chunks: range) -> None:
+        """Ask training to copy `chunks` at the end of its running step."""
+
     def is_under_way(self, chunks: range, step: int) -> bool:
         """Return whether training is about to deliver newer values of `chunks`, up to `step`."""
         return False

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
 from decent.worker.wire.messages import Content
 
 Array = np.ndarray[Any, Any]
+
+
+class DenseUpdate(Protocol):
+    """What an instrument needs of a `continuous.dense.DenseVector`."""
+
+    def part(self, start: int, stop: int, factor: float) -> Array:
+        """Return the values from `start` to `stop`, times `factor`."""
 
 
 class Instrument:
@@ -49,6 +56,14 @@ class Instrument:
 
     def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
         """Observe that a sparse update adds `values` to the common model."""
+
+    def on_dense(self, chunks: range, update: DenseUpdate, factor: float) -> None:
+        """Observe that `factor` times a dense update is added to the parameters in `chunks`."""
+
+    def on_dense_update(
+        self, content: Content, check: int, chunks: range, update: DenseUpdate, factor: float
+    ) -> None:
+        """Observe that `factor` times a dense update is added to the common model."""
 
     def on_exchange(
         self, peer: int, peer_epoch: int, initiator: bool, seq: int, chunks: list[int]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from decent.worker.codecs import Codec
 from decent.worker.context import Limits, LocalPeers, Record
+from decent.worker.costs import RunLoop, run_here
 from decent.worker.ledger.ledger import Ledger
 from decent.worker.pace import StepClock
 
@@ -52,3 +53,5 @@ class Driver:
     """records every change of the state for an audit"""
     local_peers: LocalPeers = field(default_factory=LocalPeers)
     """gives access to peers on the same machine"""
+    run_loop: RunLoop = run_here
+    """runs the loops of the dense code, perhaps in several threads"""

@@ -74,6 +74,9 @@ class Slots:
         `mixed` is false if the chunk only drifts"""
         self.before_sparse_change: Callable[[int, Array], None] = lambda chunk, positions: None
         """is called in its place if only these positions of row 0 change"""
+        self.before_dense_change: Callable[[range], Array | None] = lambda chunks: None
+        """is called in its place for a range of chunks. If it returns an array, the caller copies
+        their values there"""
         self._max_norm = math.sqrt(np.finfo(array.dtype).max)  # its square is still finite
         self._times = [0.0] * self.chunks
         self._resting = [not array[1:].any()] * self.chunks

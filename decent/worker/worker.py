@@ -82,6 +82,7 @@ class Worker:
             driver.record,
             driver.local_peers,
             deferred=self.deferred,
+            run_loop=driver.run_loop,
         )
 
         system = system_on(dynamics, topology, codec.mixed_share)

@@ -15,7 +15,7 @@ import numpy as np
 from msgspec import UNSET
 
 from decent.worker import Packet, Worker
-from decent.worker.continuous import sparse
+from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.wire import messages as m
 
@@ -117,13 +117,16 @@ class Liar:
         seconds = choice([0.0, 1e-320, 1.0, m.LONGEST_S])
         timing = m.Timing(choice([0.0, -1e12, 1e12]), seconds, choice([1e-320, 1.0, 1e15]))
         layers, payload = self._sparse()
+        code: m.Layers | int = layers
+        if kind is m.Update and self.random.random() < 0.5:
+            code, payload = self._dense()
         previous = self._near(mark.checks[origin % n], 0.95)
         fields = {
             "src": self.src,
             "dst": self.victim.me,
             "epoch": self.epoch(),
             "cut": 0,
-            "content": m.Content(root, origin, number, previous, self._near(0, 0.9), layers),
+            "content": m.Content(root, origin, number, previous, self._near(0, 0.9), code),
             "timing": choice([None, timing]),
             "sent_s": choice([self.victim.context.now_s] * 20 + [-1e12]),
             "root": root,
@@ -159,6 +162,16 @@ class Liar:
         if issubclass(kind, m.WithPayload):
             return Packet(message, payload, m.checksum(payload))
         return Packet(message)
+
+    def _dense(self) -> tuple[int, np.ndarray[Any, Any]]:
+        """Return the bits and the payload of a dense update: valid, huge or of a wrong length."""
+        choice = self.random.choice
+        bits = choice([1, 2])
+        size = self.victim.slots.values
+        payload = np.frombuffer(self.random.randbytes(dense.payload_bytes(size, bits)), np.uint8)
+        payload = payload.copy()
+        payload.view(np.int32)[: dense.groups_in(size)] = choice([0, 1, 999, 2**30, 2**31 - 1, -1])
+        return bits, payload[: choice([None] * 5 + [1, 4, -1, -4])]
 
     def _sparse(self) -> tuple[tuple[m.Layer, ...], np.ndarray[Any, Any]]:
         """Return the layers and the payload of an update: valid, damaged or far too large."""

@@ -33,6 +33,7 @@ PACKETS = [
     Packet(m.Decline(1, 0, 7, 7, 300, 4, "merging")),
     Packet(m.Settled(1, 0, 7, 7, 300)),
     Packet(m.Show(1, 0, 7, 4, 1.5)),
+    Packet(m.Update(1, 0, 7, m.Content(9, 1, 3, 5, 0, 2), TIMING), BYTES),
     Packet(m.Proposal(1, 0, 7, 9, 3, 2, (m.Layer(4, 900),)), BYTES),
     Packet(m.Update(1, 0, 7, m.Content(9, 1, 3, 5, 0, (m.Layer(4, 900),)), TIMING), BYTES),
     Packet(
@@ -95,7 +96,7 @@ def again_the_same(packet: Packet) -> None:
         assert check == m.checksum(payload)
         most = LIMIT * FLOAT.itemsize
         if isinstance(packet.message, m.ContinuousMessage):
-            most = wired.largest_payload(LIMIT, FLOAT)
+            most = wired.largest_frame(LIMIT, FLOAT)
         assert 0 < payload.nbytes <= most
 
 

@@ -205,10 +205,11 @@ def test_a_liar_causes_no_error_whatever_it_sends(codec: Any) -> None:
     tally.show()
 
 
-def test_a_liar_causes_no_error_in_continuous_means() -> None:
+@pytest.mark.parametrize("dense_from", [0, VALUES + 1], ids=["dense", "sparse"])
+def test_a_liar_causes_no_error_in_continuous_means(dense_from: int) -> None:
     """It can spoil the common model, and then its peers stop as if they had diverged."""
     tally = Tally("lies about continuous means")
-    limits = replace(LIMITS, weighs_by_speed=True)
+    limits = replace(LIMITS, weighs_by_speed=True, dense_from=dense_from, least_pieces=1)
     c = cluster(
         COMPLETE, Gossip(), Continuous(), initial=np.zeros((5, VALUES), "f4"), limits=limits,
         network=Network(COMPLETE, Link(0.02), 1), trace=Forgetful(), learner=dither, steps=15,

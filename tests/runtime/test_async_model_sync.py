@@ -277,3 +277,24 @@ def test_an_error_in_the_thread_is_raised_in_training() -> None:
     sync.step()
     with pytest.raises(OSError, match="the communicator is gone"):
         sync.sync()
+
+
+@pytest.mark.parametrize(("free", "interval"), [(0, 4), (800, 2), (10_000, 1)])
+def test_free_memory_of_the_device_lets_more_values_go_in_a_step(
+    free: int, interval: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(async_model_sync, "BUCKET", 5)
+    monkeypatch.setattr(async_model_sync, "MAX_SENT", 1)
+    monkeypatch.setattr(torch.cpu, "mem_get_info", lambda device: (free, 10**6), raising=False)
+    shared = SharedState(1, 100, "float32", chunk=5)
+    shared.begin(0)
+    model = nn.ParameterList(torch.zeros(5) for _ in range(20))
+    sync = synchronised(model, shared, every_step=False)
+    for step in range(1, 21):
+        shared.planned_step = step
+        sync.step()
+        shared.count_step(0.0)
+        while not sync._sent.empty():
+            sync.synchronise_next()
+    assert shared.copied.min() == 21 - interval
+    assert shared.copy_delay == interval

@@ -102,6 +102,13 @@ measurement(
     option("averaging", "pairs", "all: continuous means, which have no rate.", "pairs", "all"),
 )
 measurement(
+    "round",
+    "Measure what one round of continuous means with one peer costs a processor, for each code, "
+    "next to adding two vectors.",
+    params(25_000_000),
+    rounds(9),
+)
+measurement(
     "start",
     "Measure the start of a run. The time until all workers of this machine have done their first "
     "step, next to the time that `import torch` takes.",

@@ -8,7 +8,7 @@ copy costs training time, so it is made only for a reason:
   running step. If the step takes unusually long, because the script evaluates for example, or if
   training has no time to copy, the older values are used. Both ends of an exchange use the same
   difference, so that is valid.
-- During an exchange that takes many steps, for the chunks that come next.
+- During an exchange or a round that takes many steps, for the chunks that come next.
 
 Values of a GPU arrive some steps later (`copy_delay`). They are asked for earlier by as many.
 """
@@ -43,6 +43,7 @@ class ParameterCopyRequests(ModelCopyLag):
         self._used_before = 0
         worker.slots.before_change = self._before_change
         worker.slots.before_sparse_change = shared.earlier.before_sparse_change
+        worker.slots.before_dense_change = shared.earlier.before_dense_change
         worker.context.before_use = self._before_use
         worker.context.set_lr_factor = shared.set_lr_factor
         worker.context.take_written = shared.take_written
@@ -59,6 +60,9 @@ class ParameterCopyRequests(ModelCopyLag):
     def steps_in(self, chunks: range, done: int) -> int:
         copied = int(self._shared.copied[chunks.start : chunks.stop].min())
         return done if copied == NEVER else copied
+
+    def ask_for(self, chunks: range) -> None:
+        self._shared.wanted[chunks.start : chunks.stop] = self._shared.steps + 1
 
     def is_under_way(self, chunks: range, step: int) -> bool:
         part = slice(chunks.start, chunks.stop)

@@ -57,7 +57,7 @@ class Network:
         if spec.encrypt:
             keys = new_keys() if spec.key_file is None else read_key_pair(Path(spec.key_file))
             curve = CurveEncryption(keys, endpoints.owner_of, later=bool(spec.here))
-        frame_bytes = max(self._chunk_bytes, frames.HEADER_BYTES)
+        frame_bytes = frames.largest_frame(spec.settings.limits.chunk, self._dtype)
         self._sockets = ZeroMQ(
             f"{spec.settings.run}/{spec.me}/{epoch}", spec.address, frame_bytes, curve
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from multiprocessing.connection import Connection
 
 from decent.errors import DecentError
+from decent.runtime.communicator.calibration import calibrate
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.replay.recording import RecordedCommunicator
 from decent.runtime.shared.communicator_process import encode, receive_spec
@@ -18,7 +19,7 @@ def main(connection: Connection, state_fd: int) -> None:
     use_one_thread()
     communicator = None
     try:
-        spec = receive_spec(connection)
+        spec = calibrate(receive_spec(connection))
         kind = RecordedCommunicator if spec.record else Communicator
         communicator = kind(spec, spec.shared_state(state_fd), connection)
         communicator.run()

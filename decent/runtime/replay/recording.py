@@ -40,6 +40,7 @@ from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.worker import Packet
+from decent.worker.costs import Costs
 from decent.worker.deferred import ParametersLocked
 from decent.worker.wire import frames
 
@@ -48,6 +49,7 @@ EARLIER_LIMITS: dict[str, Any] = {
     "stall_s": 3.0,
     "asks_about_missed": False,
     "waits_before_training": False,
+    "costs": Costs(),
 }
 """values of `worker.Limits` for recordings that have no line about them"""
 DESCRIPTIONS = {
@@ -162,6 +164,7 @@ class RecordingReader:
         if self.next[0] == "limits":
             with DamagedFile.about(f"{self.path}, line {self.count}"):
                 self._limits = {k: self.next[1].get(k, old) for k, old in EARLIER_LIMITS.items()}
+                self._limits["costs"] = msgspec.convert(self._limits["costs"], Costs)
             self.advance()
 
     def as_recorded(self, spec: CommunicatorSpec) -> CommunicatorSpec:

@@ -76,6 +76,7 @@ class CommunicatorSpec:
     adopts: bool = False  # begins with a neighbour's parameters
     here: tuple[int, ...] = ()  # workers of this machine; empty: all are
     returns: bool = False  # is restarted if it dies, so its peers are not told
+    threads: int = 1  # that it may use for dense updates
 
     @property
     def audited_chunks(self) -> tuple[int, ...] | None:

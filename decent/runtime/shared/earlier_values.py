@@ -90,6 +90,22 @@ class EarlierValues:
         self._lengths[chunk] = 0
         self._changed[chunk] = max(self._changed[chunk], kind)
 
+    def before_dense_change(self, chunks: range) -> Array | None:
+        """Save all values of `chunks`, or return the array to which the caller has to copy them.
+
+        The caller reads them anyway, so that saves a pass over memory.
+        """
+        part = slice(chunks.start, chunks.stop)
+        changed = np.count_nonzero(self._changed[part])
+        if self._form[0] == NOTHING:
+            return None
+        if changed and (changed < len(chunks) or np.count_nonzero(self._lengths[part])):
+            for chunk in chunks:
+                self.before_change(chunk, MIXED)
+        self._lengths[part] = 0
+        self._changed[part] = MIXED
+        return None if changed else self._base[part.start * self._chunk : part.stop * self._chunk]
+
     def before_sparse_change(self, chunk: int, positions: Array) -> None:
         """Save the old values at `positions` of one chunk, before a sparse update changes them."""
         listed_positions, before = self._sparse_buffers(chunk)

@@ -15,6 +15,7 @@ Access to the state and to `base` is synchronised by the locks of `locks`.
 from __future__ import annotations
 
 import math
+import mmap
 from collections.abc import Sequence
 from typing import Any
 
@@ -29,6 +30,8 @@ from decent.worker.progress import ProgressTracker
 PAGE = 4096
 NEVER = 2**62
 """the number of a step that is never reached"""
+PRIVATE = -1
+"""in place of a file descriptor: new memory that no other process will open"""
 COUNTERS = [name for name, value in vars(Stats()).items() if isinstance(value, int | float)]
 """statistics that the communicator publishes while it runs, next to the sum of `skipped`"""
 
@@ -95,7 +98,10 @@ class SharedState:
         base_start = self.start + slots * values * np.dtype(dtype).itemsize
         size = base_start + values * np.dtype(dtype).itemsize
         self.fd = shared_memory.create_shared_memory(size) if fd is None else fd
-        memory = shared_memory.map_descriptor(self.fd, size)
+        if fd == PRIVATE:
+            memory = mmap.mmap(-1, size)
+        else:
+            memory = shared_memory.map_descriptor(self.fd, size)
         self.integers = np.frombuffer(memory, np.int64, 10)
         self._floats = np.frombuffer(memory, np.float64, 2 + len(COUNTERS), offset=80)
         self._lr_factor = np.frombuffer(memory, np.float64, 1, offset=1016)
@@ -125,7 +131,7 @@ class SharedState:
         self.earlier = EarlierValues(
             self.state[0], self.base, self.chunk, self.changed, by_chunk[4], self.integers[6:7]
         )
-        if fd is None:
+        if fd in (None, PRIVATE):
             self.copied[:] = NEVER
             self.set_lr_factor(1.0)
         self.step_sums: np.ndarray[Any, Any] = np.frombuffer(

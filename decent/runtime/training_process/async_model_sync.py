@@ -23,12 +23,21 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from queue import SimpleQueue
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from decent.model.device_copies import DeviceCopies, HasArrived, NoCopies, StreamCopies, has_streams
+from decent.model.device_copies import (
+    DeviceCopies,
+    HasArrived,
+    NoCopies,
+    StreamCopies,
+    free_bytes,
+    has_streams,
+)
 from decent.model.inventory import ParameterInventory
 from decent.runtime.shared.earlier_values import LISTED, MIXED
 from decent.runtime.shared.shared_state import SharedState
@@ -40,13 +49,21 @@ from decent.runtime.training_process.model_sync import (
     ModelSync,
     ParameterAccess,
     PartLock,
+    Vector,
+    in_blocks,
 )
 
 BUCKET = 1 << 22
 """the least number of values in a bucket, except the last one"""
 MAX_SENT = 3 << 24
-"""values that may be in flight at once, or a quarter of the model if that is more. Their copies
-take memory on the GPU"""
+"""values that may always be in flight at once, or a quarter of the model if that is more. Their
+copies take memory on the GPU"""
+FREE_SHARE = 0.25
+"""More may be in flight, in this share of the memory that training leaves free on the GPU."""
+FREE_AFTER = 8
+"""steps after which training has allocated its memory"""
+BLOCK = 1 << 18
+"""values that the thread handles at once. After each operation it waits for the interpreter"""
 POLL_S = 0.001
 
 
@@ -115,7 +132,7 @@ class AsyncModelSync(ModelSync):
             for numbers, span in _divide_into_buckets(self._ordered)
         ]
         self._max_sent = max(MAX_SENT, -(-self.layout.numel // 4))
-        self._turns = -(-self.layout.numel // self._max_sent)
+        self._steps = 0
         self._waiting = deque[Bucket]()
         """buckets that are not under way"""
         self._added = deque[tuple[Bucket, Tensor | None]]()
@@ -200,12 +217,22 @@ class AsyncModelSync(ModelSync):
         if is_capturing_cuda_graph():
             return  # the script's graph would repeat what is queued now
         step = self._shared.steps + 1  # the step that has just ended is counted later
-        self._shared.copy_delay = self._turns * max(each.delay for each in self._buckets)
+        self._steps += 1
+        if self._steps == FREE_AFTER and not self._is_grouped:
+            self._use_free_memory()
+        turns = -(-self.layout.numel // self._max_sent)
+        self._shared.copy_delay = turns * max(each.delay for each in self._buckets)
         with self.changing_model():
             self._send_corrected_buckets(step)
             if not self._corrected:
                 for bucket in self._take_due_buckets():
                     self._correct_and_send(bucket, step)
+
+    def _use_free_memory(self) -> None:
+        """Allow as many values in flight as the GPUs have room for, with a copy each way."""
+        if self._max_sent < self.layout.numel:
+            free = min(map(free_bytes, {each.device for each in self._ordered}))
+            self._max_sent += int(FREE_SHARE * free) // (2 * self._wide.itemsize)
 
     def _take_due_buckets(self) -> Iterator[Bucket]:
         """Dequeue and yield the buckets that are due, up to the limit of values in flight."""
@@ -317,43 +344,72 @@ class AsyncModelSync(ModelSync):
             if self._closed:
                 return False
             time.sleep(POLL_S)
-        values = bucket.memory
-        in_model = values.to(self._dtype(bucket), copy=True)
-        chunks = self._chunks(bucket)
-        with self._lock(bucket.span):
-            for chunk in range(chunks.start, chunks.stop):
-                self._synchronise_chunk(chunk, bucket)
+        bucket.has_news = False
+        bucket.is_corrected = False
+        with self._lock(bucket.span), np.errstate(all="ignore"):
+            self._synchronise_bucket(bucket)
             if bucket.is_written:
-                self._shared.written[chunks] = 1
+                self._shared.written[self._chunks(bucket)] = 1
             self._note_copied(bucket, bucket.step)
-        bucket.has_news = not values.to(in_model.dtype).equal(in_model)
-        self._set_correction(bucket, values, in_model)
         bucket.delay = max(1, self._shared.steps + 1 - bucket.step)
         self._waiting.append(bucket)
         return True
 
-    def _synchronise_chunk(self, chunk: int, bucket: Bucket) -> None:
-        """Combine the model's and the communicator's changes where a chunk overlaps `bucket`.
-
-        This sets x, b and w to x + (w − b).
-        """
+    def _synchronise_bucket(self, bucket: Bucket) -> None:
+        """Set x to x + (w − b), and put the correction c in the place of w."""
         shared = self._shared
-        span = shared.slice_of_chunks(chunk, chunk + 1)
-        part = slice(max(span.start, bucket.span.start), min(span.stop, bucket.span.stop))
-        w = bucket.memory[part.start - bucket.span.start : part.stop - bucket.span.start]
-        if part != span:  # the rest of the chunk has to keep its earlier values
+        span = bucket.span
+        chunks = range(len(shared.changed))[self._chunks(bucket)]
+        # The rest of a chunk at the bucket's edge has to keep its earlier values.
+        edges = {
+            chunk
+            for chunk in {*chunks[:1], *chunks[-1:]}
+            if self._overlap(span, chunk, chunk) != shared.slice_of_chunks(chunk, chunk + 1)
+        }
+        for chunk in edges:
             shared.earlier.before_change(chunk, MIXED)
-        if shared.earlier.is_stored_sparsely(chunk):
-            self._apply_sparse_changes(part, w)
-            self._copy_to_vector(part, w)
-        elif shared.changed[chunk]:
-            x, b = self._vector_and_base(part)
-            self._combine_changes(x, b, w, block=BUCKET)
-            b.copy_(x)
+        changed = shared.changed != 0
+        listed = shared.earlier.sparse_chunk_mask
+        for (is_changed, is_listed), alike in groupby(chunks, lambda k: (changed[k], listed[k])):
+            run = list(alike)
+            part = self._overlap(span, run[0], run[-1])
+            w = bucket.memory[part.start - span.start : part.stop - span.start]
+            if is_listed:
+                self._copy_keeping_sparse_changes(part, w)
+            for x, b, w_ in in_blocks(BLOCK, self._vector[part], shared.base[part], w.numpy()):
+                if not is_changed:
+                    self.model_changed = self.model_changed or not np.array_equal(x, w_)
+                    x[:] = w_
+                elif not is_listed:
+                    self.model_changed = self.model_changed or not np.array_equal(b, w_)
+                    x -= b
+                    x += w_
+                self._leave_correction(bucket, x, w_, is_changed)
+        shared.changed[chunks.start : chunks.stop] = 0
+        for chunk in edges:
+            part = self._overlap(span, chunk, chunk)
+            shared.base[part] = self._vector[part]
+            shared.changed[chunk] = MIXED
+
+    def _overlap(self, span: slice, first: int, last: int) -> slice:
+        """Return the part of `span` that lies in the chunks `first` to `last`."""
+        whole = self._shared.slice_of_chunks(first, last + 1)
+        return slice(max(span.start, whole.start), min(span.stop, whole.stop))
+
+    def _leave_correction(self, bucket: Bucket, x: Vector, w: Vector, is_changed: bool) -> None:
+        """Replace a block `w` of the bucket by what the model lacks of `x`."""
+        if self._dtype(bucket) != self._wide:
+            new = torch.from_numpy(x)
+            in_model = torch.from_numpy(w).to(self._dtype(bucket))
+            bucket.has_news = bucket.has_news or not new.to(in_model.dtype).equal(in_model)
+            torch.sub(new, in_model, out=torch.from_numpy(w))
+            bucket.is_corrected = bucket.is_corrected or bool(w.any())
+        elif is_changed:
+            np.subtract(x, w, out=w)
+            bucket.has_news = bucket.has_news or bool(w.any())
+            bucket.is_corrected = bucket.has_news
         else:
-            self._copy_to_vector(part, w)
-        if part == span:
-            shared.changed[chunk] = 0
+            w.fill(0)
 
     def _synchronise_in_thread(self) -> None:
         """Synchronise buckets for at most half of the time, unless training waits for it."""

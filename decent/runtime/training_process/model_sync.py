@@ -51,6 +51,8 @@ BLOCK = 1 << 15
 """values that are synchronised at once, so that they stay in the processor's cache"""
 MAX_SHARE = 0.02
 """the share of the time that synchronising may take: beyond it, some steps go without"""
+ATTACHED_SHARE = 0.05
+"""replaces MAX_SHARE for an unchanged script, which needs prompt exchanges to train as alone"""
 DRIFT_SHARE = 0.01
 """replaces MAX_SHARE if the vector has changed only by drift, and not by a peer's values"""
 SAVED_S = 10.0
@@ -108,6 +110,9 @@ class ModelSync:
         self._vector = shared.state[0]
         self._lock: PartLock = (lambda part: nullcontext()) if lock is None else lock
         self._every_step = every_step
+        self.max_share = MAX_SHARE
+        self.is_step_counted_at_once = False
+        """whether `step` follows the optimizer directly, so that one pass can do both halves"""
         self.layout = inventory.layout
         self.parameters = inventory.learnable
         self._ordered = list(self.parameters.values())
@@ -174,7 +179,8 @@ class ModelSync:
 
     def after_optimizer(self, is_last: bool) -> None:
         """Record an optimizer step; after the last optimizer's, apply the peers' updates."""
-        if is_last and not self._closed and os.getpid() == self._pid:
+        is_needed = is_last and not self.is_step_counted_at_once
+        if is_needed and not self._closed and os.getpid() == self._pid:
             self._apply_peer_changes()
         if self._writes is not None:
             self._writes.take_baseline()
@@ -316,9 +322,11 @@ class ModelSync:
             if take_over:
                 taken = changed & copied if self._rounds else changed
                 self._synchronise_chunks(taken & listed, self._apply_sparse_changes)
-                self._synchronise_chunks(taken & ~listed, self._apply_dense_changes)
+                both_ways = taken & ~listed & wanted
+                self._synchronise_chunks(both_ways, self._swap_dense_changes)
+                self._synchronise_chunks(taken & ~listed & ~wanted, self._apply_dense_changes)
                 shared.changed[taken] = 0
-                self._synchronise_chunks(wanted, self._copy_to_vector)
+                self._synchronise_chunks(wanted & ~both_ways, self._copy_to_vector)
             else:
                 self._synchronise_chunks(wanted & listed, self._copy_keeping_sparse_changes)
                 self._synchronise_chunks(
@@ -332,7 +340,7 @@ class ModelSync:
         took_s = time.thread_time() - start_s
         if took_s > SHORT_S:
             now_s = time.perf_counter()
-            self._next_s = max(self._next_s, now_s - SAVED_S) + took_s / MAX_SHARE
+            self._next_s = max(self._next_s, now_s - SAVED_S) + took_s / self.max_share
             self._next_drift_s = now_s + took_s / DRIFT_SHARE
 
     def _synchronise_chunks(self, chosen: Vector, action: Action) -> None:
@@ -363,8 +371,12 @@ class ModelSync:
         """Add the communicator's sparse changes, x − b, to the model's values `v`."""
         self._shared.earlier.add_changes(part, v.numpy())
 
-    def _apply_dense_changes(self, part: slice, v: Tensor) -> None:
-        """Add the communicator's changes, x − b, to the model's values `v`. Overwrites b."""
+    def _swap_dense_changes(self, part: slice, v: Tensor) -> None:
+        """Add x − b to the model's values `v`, and copy the result to the vector."""
+        self._apply_dense_changes(part, v, copies_back=True)
+
+    def _apply_dense_changes(self, part: slice, v: Tensor, copies_back: bool = False) -> None:
+        """Add the communicator's changes, x − b, to the model's values `v`."""
         x, b = self._vector_and_base(part)
         if v.dtype != x.dtype:
             self._combine_changes(x, b, v)
@@ -373,8 +385,12 @@ class ModelSync:
         if not self.model_changed:
             v.copy_(x)  # exactly, so that a change of the script will be noticed
             return
-        for x_, b_, v_ in zip(*(torch.split(each, BLOCK) for each in (x, b, v)), strict=True):
-            v_.add_(torch.sub(x_, b_, out=b_))
+        scratch = self._buffer.numpy()
+        with np.errstate(all="ignore"):  # the communicator reports values that are not finite
+            for x_, b_, v_ in in_blocks(BLOCK, x.numpy(), b.numpy(), v.numpy()):
+                v_ += np.subtract(x_, b_, out=scratch[: len(x_)])
+                if copies_back:
+                    x_[:] = v_
 
     def _copy_to_vector(self, part: slice, v: Tensor) -> None:
         """Copy the model's values `v` to a slice of the shared vector."""
@@ -401,22 +417,17 @@ class ModelSync:
         self.model_changed = self.model_changed or not earlier.equal(part, v.numpy())
         earlier.copy_past_changes(part, v.numpy())
 
-    def _combine_changes(self, x: Tensor, b: Tensor, v: Tensor, block: int = BLOCK) -> None:
+    def _combine_changes(self, x: Tensor, b: Tensor, v: Tensor) -> None:
         """Set vector `x` and model `v` to x + (v − b), where `b` is their value at the last sync.
 
         All are 1-D and in CPU memory.
         """
-        for x_, b_, v_ in zip(*(torch.split(each, block) for each in (x, b, v)), strict=True):
+        for x_, b_, v_ in zip(*(torch.split(each, BLOCK) for each in (x, b, v)), strict=True):
             rounded = b_ if b_.dtype == v_.dtype else b_.to(v_.dtype)
             self.model_changed = self.model_changed or not torch.equal(rounded, v_)
-            new = torch.sub(x_, rounded, out=self._scratch_buffer(len(x_))).add_(v_)
+            new = torch.sub(x_, rounded, out=self._buffer[: len(x_)]).add_(v_)
             x_.copy_(new)
             v_.copy_(new)
-
-    def _scratch_buffer(self, size: int) -> Tensor:
-        if len(self._buffer) < size:
-            self._buffer = self._buffer.new_empty(size)
-        return self._buffer[:size]
 
     def _access_local_parameters(
         self, numbers: range, action: int, values: Tensor | None
@@ -478,6 +489,12 @@ class ModelSync:
                 "Gossip",
                 remedy="create Gossip in the process that trains",
             )
+
+
+def in_blocks(size: int, *vectors: Vector) -> Iterator[list[Vector]]:
+    """Yield the same block of each vector, with at most `size` values."""
+    for start in range(0, len(vectors[0]), size):
+        yield [each[start : start + size] for each in vectors]
 
 
 def _true_ranges(chosen: Vector) -> list[list[int]]:

@@ -37,7 +37,11 @@ from decent.runtime.shared.locks import TrainingLock, TurnCounter
 from decent.runtime.training_process import async_model_sync, common_start
 from decent.runtime.training_process.async_model_sync import AsyncModelSync
 from decent.runtime.training_process.method import ExchangeMethod
-from decent.runtime.training_process.model_sync import ModelSync, ParameterAccess
+from decent.runtime.training_process.model_sync import (
+    ATTACHED_SHARE,
+    ModelSync,
+    ParameterAccess,
+)
 from decent.runtime.training_process.optimizer_hooks import OptimizerHooks
 from decent.runtime.world import World
 from decent.schedule import Continuous
@@ -290,6 +294,9 @@ class PeerSession(Session):
         self._lock = TrainingLock(shared.fd, inside)
         every_step = spec.record or has_residual
         self._model_sync = self._make_model_sync(inventory, access, every_step)
+        if world.is_attached:
+            self._model_sync.max_share = ATTACHED_SHARE
+            self._model_sync.is_step_counted_at_once = len(optimizers) == 1
         self._is_continuous = isinstance(spec.schedule, Continuous)
         # With continuous means it is nearly the merged model, and a large one takes long to write.
         is_large = shared.state[0].nbytes > configured.WHOLE_MERGE_BYTES[False]
@@ -529,8 +536,15 @@ class PeerSession(Session):
         """Return the workers' common parameters: the continuous average, or DiLoCo's anchor."""
         if self._is_continuous:
             self._communicator.send(do="common")
-            values = self._communicator.wait_for("common")["common"]
-            return np.frombuffer(values, self._shared.state.dtype).copy()
+            common: Vector = np.empty_like(self._shared.state[0])
+            filled = 0
+            while filled < len(common):
+                message = self._communicator.wait_for("common")
+                if message["start"] == filled:  # others are left from a call that was interrupted
+                    values = np.frombuffer(message["common"], common.dtype)
+                    common[filled : filled + len(values)] = values
+                    filled += len(values)
+            return common
         slots = system_on(self._spec.dynamics, self._spec.topology).slots
         if ANCHOR not in slots:
             raise ConfigError(
@@ -636,9 +650,15 @@ class PeerSession(Session):
         self._model_sync.close()
 
 
-def has_spare_cores(world: World) -> bool:
+def spare_cores(world: World, trains_on_cpu: bool) -> int:
+    """Return how many cores training leaves to each communicator of this machine."""
+    training = torch.get_num_threads() if trains_on_cpu else world.ranks
+    return max(0, cores() // (len(world.here) or world.n) - training)
+
+
+def has_spare_cores(world: World, trains_on_cpu: bool = True) -> bool:
     """Return whether this machine has a core for each communicator, next to those that train."""
-    return cores() >= (len(world.here) or world.n) * (torch.get_num_threads() + 1)
+    return spare_cores(world, trains_on_cpu) > 0
 
 
 def communicator_spec(
@@ -649,6 +669,7 @@ def communicator_spec(
     steps: int | None,
     weight: float,
     lr_power: float = 0.0,
+    trains_on_cpu: bool = True,
 ) -> CommunicatorSpec:
     """Return everything that this worker's communicator has to know."""
     config = world.config
@@ -669,7 +690,7 @@ def communicator_spec(
         first_step=world.first_step,
         checkpoint_every=runtime.checkpoint_every if world.phase == 1 else 0,
     )
-    if world.is_attached and not has_spare_cores(world):
+    if world.is_attached and not has_spare_cores(world, trains_on_cpu):
         settings = replace(settings, limits=replace(settings.limits, effort=SPARING))
     return CommunicatorSpec(
         me=world.me,
@@ -695,4 +716,5 @@ def communicator_spec(
         rejoins=world.rejoins,
         here=world.here,
         returns=world.returns,
+        threads=1 if runtime.record else max(1, spare_cores(world, trains_on_cpu)),
     )

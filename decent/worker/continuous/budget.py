@@ -1,12 +1,14 @@
-"""Decide how many values each round of updates sends, within the bandwidth and CPU limits."""
+"""Choose the code and the size of each round of updates, within the bandwidth and CPU limits."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
-from decent.worker.continuous import sparse
+from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.replica import PeerState, Replica
+from decent.worker.costs import Costs
 
 MOST_BITS = 2.0
 """the maximum bits per parameter in one round. That sends half of the values, and leaves a tenth of
@@ -21,20 +23,50 @@ READ_FILL = 0.2
 """replaces `FILL` while a peer downloads the model, until `READ_S` after its latest request"""
 READ_S = 2.0
 
-# What a round costs a processor core, of which it is to take two thirds at most:
 WORKER_S = 0.005
 """the shortest round, for each worker in the run"""
-VALUE_S = 12e-9
-"""the shortest round, for each value of the model"""
-SENT_VALUE_S = 100e-9
-"""a round needs this time for each value that any worker sends"""
+SCAN_LOAD, SPARSE_LOAD = 0.5, 0.5
+"""the fractions of a sparse round for which a core may scan the model, and handle sent values"""
 LEAST_EFFORT = 0.1
 """the lowest fraction of the CPU budget to which late rounds are reduced"""
+ASSUMED = Costs()
+VALUE_S = ASSUMED.scan_s / SCAN_LOAD
+SENT_VALUE_S = ASSUMED.sparse_s / SPARSE_LOAD
+"""what a sparse round needs for each value, and each sent value, if costs are not measured"""
 
 
-def shortest_round_s(values: int, workers: int) -> float:
-    """Return the minimum duration of a round of updates, which limits the CPU load."""
-    return max(WORKER_S * workers, VALUE_S * values)
+def shortest_round_s(values: int, workers: int, costs: Costs = ASSUMED) -> float:
+    """Return the minimum duration of a round of sparse updates, which limits the CPU load."""
+    return max(WORKER_S * workers, costs.scan_s / SCAN_LOAD * values)
+
+
+def dense_work_s(values: int, workers: int, costs: Costs = ASSUMED) -> float:
+    """Return the time that a processor needs for a round of dense updates."""
+    return values * (costs.send_s + (workers - 1) * costs.receive_s)
+
+
+class DenseRound(NamedTuple):
+    """The plan for a round in the dense code."""
+
+    bits: int
+    seconds: float
+
+
+def plan_dense_round(
+    values: int, rate: float, work_s: float, least_s: float, sparse_s: float, affordable: float
+) -> DenseRound | None:
+    """Plan a dense round of at least `least_s`, or return None if a sparse one is better.
+
+    The link carries `rate` bytes per second, and the processor needs `work_s`. A sparse round would
+    take `sparse_s`, in which the processor can handle the fraction `affordable` of the values.
+    """
+    link_s = dense.payload_bytes(values, 1) / rate
+    fills_link = 2 * affordable >= sparse.density_for_bits(8 * rate * sparse_s / values)
+    if link_s > sparse_s and fills_link:
+        return None
+    # A second bit gains less than a prompt update, so it must not take more than half a round.
+    bits = 2 if 4 * max(link_s, work_s) <= least_s else 1
+    return DenseRound(bits, max(least_s, link_s, work_s))
 
 
 class SendBudget:
@@ -51,9 +83,38 @@ class SendBudget:
 
     @property
     def least_round_s(self) -> float:
-        """The minimum duration of a round of updates under the current CPU budget."""
+        """The minimum duration of a sparse round under the current CPU budget."""
+        return self.fastest_round_s / self._cpu_budget_fraction
+
+    @property
+    def fastest_round_s(self) -> float:
+        """The minimum duration of a sparse round with a whole core."""
         replica = self._replica
-        return shortest_round_s(replica.slots.values, replica.workers) / self._cpu_budget_fraction
+        return shortest_round_s(replica.slots.values, replica.workers, self._context.limits.costs)
+
+    @property
+    def sparse_model_s(self) -> float:
+        """The time that a round needs for as many sparse values as the model has."""
+        return self._context.limits.costs.sparse_s / SPARSE_LOAD * self._replica.slots.values
+
+    @property
+    def dense_round_s(self) -> float:
+        """The minimum duration of a dense round under the current CPU budget."""
+        workers = 1 + len(self._replica.live_peers)
+        work_s = dense_work_s(self._replica.slots.values, workers, self._context.limits.costs)
+        return work_s / self._cpu_budget_fraction
+
+    def plan_dense(self, least_s: float, sparse_s: float) -> DenseRound | None:
+        """Plan a dense round of at least `least_s`, unless a sparse one of `sparse_s` is better."""
+        replica = self._replica
+        if not replica.has_dense_code or not replica.live_peers or self._is_model_read:
+            return None
+        least_s = max(least_s, WORKER_S * replica.workers / self._cpu_budget_fraction)
+        rate = FILL * self.bytes_per_second(least_s)
+        affordable = self._affordable_share(MOST_BITS, sparse_s, 1 + len(replica.live_peers))
+        return plan_dense_round(
+            replica.slots.values, rate, self.dense_round_s, least_s, sparse_s, affordable
+        )
 
     def on_round(self, planned_s: float, took_s: float) -> None:
         """Lower the CPU budget after a late round of updates, and raise it after an early one.
@@ -76,7 +137,8 @@ class SendBudget:
 
         allowed = self._context.limits.bandwidth / max(1, len(receivers))
         least = LEAST_BYTES * len(self._replica.common.spans) / round_s
-        more_than_enough = 2 * max(least, MOST_BITS * values / 8 / round_s)
+        reserve = 4 if self._replica.has_dense_code else 2
+        more_than_enough = reserve * max(least, MOST_BITS * values / 8 / round_s)
         measured = min(map(rate_to, receivers), default=math.inf)
         if not (receivers or self._is_training_paused()):
             measured = self._replica.breaks.bytes_per_second(self._replica.history)
@@ -96,7 +158,11 @@ class SendBudget:
 
     @property
     def _target_link_utilisation(self) -> float:
-        return READ_FILL if self._context.now_s < self._replica.read_s + READ_S else FILL
+        return READ_FILL if self._is_model_read else FILL
+
+    @property
+    def _is_model_read(self) -> bool:
+        return self._context.now_s < self._replica.read_s + READ_S
 
     def _affordable_share(self, bits: float, round_s: float, models: int) -> float:
         """Return the fraction of parameters that the bandwidth and CPU budgets allow to send.
@@ -104,7 +170,7 @@ class SendBudget:
         The link carries `bits` per parameter, and the CPU has to encode or decode `models` sparse
         models in one round.
         """
-        affordable = round_s / (SENT_VALUE_S * self._replica.slots.values * models)
+        affordable = round_s / (self.sparse_model_s * models)
         share = sparse.density_for_bits(min(MOST_BITS, bits))
         return min(share, self._effort * self._cpu_budget_fraction * affordable)
 

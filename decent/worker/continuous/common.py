@@ -7,12 +7,16 @@ model is kept in pieces, in 32 bits for each value, or in 64 for a piece with a 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
 from decent.errors import ModelError
+from decent.worker.continuous.dense import DenseVector, groups_in, loops
 from decent.worker.continuous.sparse import SparseVector
+from decent.worker.costs import RunLoop, run_here
 from decent.worker.slots import BLOCK, Array, Slots
 
 UNIT = 2.0**-28
@@ -23,17 +27,42 @@ PIECE = 1 << 19
 """the most values in a piece, unless one chunk has more"""
 MOST_CHUNKS = 16
 """the most chunks in a piece"""
+WIDER = 4
+"""Pieces for the dense code may be so many times as large, because each costs a fixed time."""
+
+
+class Changes(NamedTuple):
+    """The unsent `values` of a piece, with their norm and that of the common model there."""
+
+    values: Array
+    norm: float
+    common_norm: float
+
+    @classmethod
+    def of(cls, values: Array, common_norm: float) -> Changes:
+        """Return the changes with these values, and compute their norm."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            return cls(values, math.sqrt(np.dot(values, values)), common_norm)
+
+    def reach(self, bound: float) -> bool:
+        """Return whether any value is as large as `bound`, or is not finite."""
+        return not (self.norm < bound or max(self.values.max(), -self.values.min()) < bound)
 
 
 class CommonModel:
     """A worker's fixed-point copy of the common model. It is empty until `copy_from` or `clear`.
 
-    An update concerns one piece, which is a range of the slots' chunks.
+    An update concerns one piece, which is a range of the slots' chunks. With `run`, `changes`
+    are computed by a compiled loop. With `least_pieces`, pieces have the size for the dense code.
     """
 
-    def __init__(self, slots: Slots) -> None:
+    def __init__(self, slots: Slots, run: RunLoop | None = None, least_pieces: int = 0) -> None:
+        self._run = run
         self._slots = slots
         step = max(1, min(MOST_CHUNKS, PIECE // slots.chunk))
+        if least_pieces:
+            widest = min(WIDER * MOST_CHUNKS, WIDER * PIECE // slots.chunk)
+            step = max(1, min(widest, math.ceil(slots.chunks / least_pieces)))
         starts = range(0, slots.chunks, step)
         self.chunks = [range(start, min(start + step, slots.chunks)) for start in starts]
         self.spans = [
@@ -41,6 +70,7 @@ class CommonModel:
             for each in self.chunks
         ]
         self.pieces: list[Array] = []
+        self._room: dict[int, int] = {}  # by piece: what can surely be added without an overflow
 
     def size(self, piece: int) -> int:
         """Return the number of parameters in the model piece `piece`."""
@@ -49,7 +79,7 @@ class CommonModel:
 
     def copy_from(self, vector: Array, between: Callable[[], None]) -> None:
         """Set the model to `vector`, in fixed point. Raises ModelError if a value is too large."""
-        self.pieces = []
+        self.set_pieces([])
         for span in self.spans:
             between()
             values = vector[span]
@@ -64,7 +94,12 @@ class CommonModel:
 
     def clear(self) -> None:
         """Set all values to 0."""
-        self.pieces = [np.zeros(self.size(piece), np.int32) for piece in range(len(self.spans))]
+        self.set_pieces([np.zeros(self.size(piece), np.int32) for piece in range(len(self.spans))])
+
+    def set_pieces(self, pieces: list[Array]) -> None:
+        """Replace the model by these arrays of integers."""
+        self.pieces = pieces
+        self._room.clear()
 
     def snapshot(self) -> list[Array]:
         """Return a copy-on-write snapshot of the model's pieces."""
@@ -72,10 +107,24 @@ class CommonModel:
             values.flags.writeable = False
         return list(self.pieces)
 
-    def add(self, piece: int, update: SparseVector) -> None:
-        """Add a sparse update to the model piece `piece`."""
+    def add(self, piece: int, update: SparseVector | DenseVector) -> None:
+        """Add an update to the model piece `piece`."""
+        if isinstance(update, DenseVector):
+            self._add_dense(piece, update)
+            return
         sums = self.pieces[piece][update.positions] + update.integers
         self._writable_piece(piece, sums)[update.positions] = sums
+
+    def _add_dense(self, piece: int, update: DenseVector) -> None:
+        values = self.pieces[piece]
+        largest = update.largest
+        room = self._room.get(piece, -1) - largest
+        if room < 0 or not values.flags.writeable:
+            reach = max(int(values.max()), -int(values.min())) + largest
+            values = self._writable_piece(piece, np.array([reach], np.float64))
+            room = np.iinfo(values.dtype).max - reach
+        self._room[piece] = room
+        update.add_to(values, run=self._run or run_here)
 
     def add_at_offset(self, piece: int, start: int, integers: Array) -> None:
         """Add fixed-point `integers` to the model piece `piece`, starting at offset `start`."""
@@ -88,6 +137,17 @@ class CommonModel:
         values = self.pieces[piece].astype(self._slots.array.dtype)
         values *= UNIT
         return values
+
+    def changes(self, piece: int) -> Changes:
+        """Return the worker's parameters minus the common model, for one piece."""
+        own = self._slots.array[0, self.spans[piece]]
+        common = self.pieces[piece]
+        if self._run is None or common.shape != own.shape:  # the loop would not notice that
+            return Changes.of(*self.difference(piece))
+        values = np.empty_like(own)
+        squares = np.zeros(groups_in(own.size), np.float32)
+        squared = self._run(loops().subtract, len(squares), own, common, UNIT, values, squares)
+        return Changes(values, math.sqrt(squared), math.sqrt(squares.sum()))
 
     def difference(self, piece: int) -> tuple[Array, float]:
         """Return (local − shared parameters, norm of the shared ones) for a model piece."""
@@ -105,6 +165,7 @@ class CommonModel:
 
     def _writable_piece(self, piece: int, integers: Array) -> Array:
         """Return a writable array for a piece, widened to int64 if `integers` would overflow."""
+        self._room.pop(piece, None)
         values = self.pieces[piece]
         if values.dtype == np.int32 and max(integers.max(), -integers.min()) >= 2**31:
             values = values.astype(np.int64)

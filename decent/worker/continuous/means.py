@@ -2,16 +2,16 @@
 
     a       the common model, the same at all workers
     d_i     x_i − a, the changes of worker i that a does not have yet
-    q_i     the largest values of d_i, rounded: as many as the links of worker i carry
+    q_i     d_i in a few bits (`dense`), or its largest values (`sparse`), as the links allow
     w_i     the factor of its updates: at equal speeds, its share of all weights (see `shares`)
 
     worker i sends w_i·q_i to all others, and does     a ← a + w_i·q_i     x_i ← x_i + w_i·q_i − q_i
     each other worker j does, whenever that arrives    a ← a + w_i·q_i     x_j ← x_j + w_i·q_i
 
 So Σ w_i·x_i does not change, and what is not sent stays in the parameters. (`step_size` may
-multiply w_i by a gain, and `drift` may keep d_i apart from the parameters.) Sums do not depend on
-their order (see `common`), so the workers need not agree on rounds or on who is alive, and none
-waits for the update of another.
+multiply w_i by a gain, `held` delays the change of x_i, and `drift` may keep d_i apart from the
+parameters.) Sums do not depend on their order (see `common`), so the workers need not agree on
+rounds or on who is alive, and none waits for the update of another.
 
 In a large run, updates take a second hop through collectors (see `blocks`).
 
@@ -26,16 +26,19 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from decent.errors import ProtocolError
 from decent.worker.context import Context
-from decent.worker.continuous import sparse
+from decent.worker.continuous.dense import DenseVector
 from decent.worker.continuous.drift import ErrorFeedback
+from decent.worker.continuous.held import HeldPart
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory
 from decent.worker.continuous.recovery import Recovery
 from decent.worker.continuous.replica import PeerState, Replica
 from decent.worker.continuous.sender import Sender
+from decent.worker.continuous.sparse import SparseVector
 from decent.worker.means.encoding import Encoding
 from decent.worker.means.reduction import TreeAllReduce
 from decent.worker.peers.peer import Peer
@@ -48,7 +51,7 @@ STATUS_S = 0.05
 
 
 class ContinuousMeans:
-    """Keeps a worker's model close to all `peers` by streaming sparse updates during training.
+    """Keeps a worker's model close to all `peers` by streaming updates during training.
 
     `on_joined(steps)` is called when a worker that had no parameters has read those of a peer,
     with its number of steps. `lr_power` is described in `StepSize`. Of workers that begin with
@@ -76,9 +79,8 @@ class ContinuousMeans:
         self._merges = False  # the final merge has been asked for
         self._fixed = False  # its contribution to that is, so the common model changes no more
         self._report: m.Report | None = None  # on that contribution
-        self._decoded: dict[
-            int, tuple[StoredUpdate, sparse.SparseVector]
-        ] = {}  # by origin: its next update
+        self._decoded: dict[int, tuple[StoredUpdate, SparseVector | DenseVector]] = {}
+        """by origin, its next update"""
         self._status_s = -math.inf  # when the latest status was sent
         self._has_news = False  # since then
         self._pause_s = STATUS_S  # until news are sent
@@ -132,6 +134,8 @@ class ContinuousMeans:
             self.recovery.poll()
             if self.replica.screen.holds and self.replica.complete and self._has_news:
                 self.context.deferred.run("judge", self._recheck_held_changes, self.context.now_s)
+            if self._held_due_s <= self.context.now_s:
+                self.context.deferred.run("held", self._give_up_held, self.context.now_s)
             self.sender.poll()
             if self._merges and self._has_final_updates():
                 self.context.deferred.run(
@@ -144,7 +148,17 @@ class ContinuousMeans:
         """Return the time at which `poll` has to be called next."""
         if self._fixed:
             return self._next_status_s()
-        return min(self._next_status_s(), self.sender.next_s(), self.recovery.next_s())
+        return min(
+            self._next_status_s(), self._held_due_s, self.sender.next_s(), self.recovery.next_s()
+        )
+
+    @property
+    def _held_due_s(self) -> float:
+        is_blocked = self.replica.screen.holds or self.context.deferred.waiting
+        return math.inf if is_blocked else self.replica.held.due_s
+
+    def _give_up_held(self) -> None:
+        self.replica.give_up_held(self.context.now_s)
 
     def _recheck_held_changes(self) -> None:
         if self.replica.screen.holds and self.replica.complete and not self._fixed:
@@ -322,11 +336,11 @@ class ContinuousMeans:
         try:
             if content.origin >= replica.workers:
                 raise ProtocolError("malformed update: it names a worker that is not in the run")
-            vector = replica.decode(content, payload)
+            entry = StoredUpdate(content, payload.copy())  # its memory may belong to a socket
+            vector = replica.decode(*entry)
         except ProtocolError as error:
             self.context.refuse(str(error))
             return
-        entry = StoredUpdate(content, payload.copy())  # its memory may belong to a socket
         if not replica.history.buffer_update(entry):
             self.context.stats.duplicates += 1
         elif content.number == replica.history.origins[content.origin].count + 1:
@@ -445,6 +459,7 @@ class ContinuousMeans:
         if self._fixed or not self._has_final_updates():
             return
         if self._merges_whole_models:
+            self.replica.give_up_held()
             self._report = self._report_unsent_changes()
         else:
             self.replica.load_common_model()
@@ -484,11 +499,16 @@ class ContinuousMeans:
         return {
             "history": replica.history.state() if replica.complete else None,
             "common": replica.common.pieces if replica.complete else [],
+            "dense pieces": replica.has_dense_pieces,
             "usual": replica.screen.usual,
             "ratio": replica.step_size.ratio,
             "drifts": replica.drift.is_strong,
             "aside": [[piece, *aside] for piece, aside in replica.aside.items()],
             "proposed": [[piece, *vector] for piece, vector in replica.proposed.items()],
+            "held": [
+                [msgspec.to_builtins(part.entry.content), part.entry.payload, part.factor]
+                for part in replica.held.parts
+            ],
             **replica.sums.state(),
         }
 
@@ -496,14 +516,18 @@ class ContinuousMeans:
         """Continue from a checkpoint, whose parameters are in the slots already."""
         replica = self.replica
         self._begins = False
+        replica.divide_model(state.get("dense pieces", False))
         replica.screen.usual = state["usual"]
         replica.step_size.ratio = state["ratio"]
         replica.drift.is_strong = state.get("drifts", False)
         replica.aside = {piece: ErrorFeedback(*fields) for piece, *fields in state.get("aside", [])}
         replica.proposed = {piece: (at, values) for piece, at, values in state.get("proposed", [])}
         replica.sums.restore(state)
+        for content, payload, factor in state.get("held", []):
+            entry = StoredUpdate(msgspec.convert(content, m.Content), payload)
+            replica.held.parts.append(HeldPart(entry, replica.decode(*entry), factor))
         if state["history"] is not None:
             replica.history = UpdateHistory.restored(state["history"], replica.history.room)
-            replica.common.pieces = list(state["common"])
+            replica.common.set_pieces(list(state["common"]))
             replica.complete = True
             replica.reset_outlier_baseline()

@@ -1,4 +1,4 @@
-"""Send sparse model updates to peers, and track how long they keep the uplink busy."""
+"""Send model updates to peers, and track how long they keep the uplink busy."""
 
 from __future__ import annotations
 
@@ -8,16 +8,18 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from decent.worker.continuous.blocks import Block
-from decent.worker.continuous.common import UNIT
+from decent.worker.continuous.common import UNIT, WIDER
+from decent.worker.continuous.dense import DenseVector
 from decent.worker.continuous.history import StoredUpdate
 from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.sparse import EncodedVector
+from decent.worker.slots import Array
 from decent.worker.wire import messages as m
 from decent.worker.wire.frames import largest_payload
 
 
 class Outbox:
-    """Sends one worker's sparse updates to its peers, and tracks when the uplink is free again.
+    """Sends one worker's updates to its peers, and tracks when the uplink is free again.
 
     A `rate` is in bytes per second for each peer. A `weight` is the factor that the worker's own
     changes have in what it sends.
@@ -25,7 +27,9 @@ class Outbox:
 
     def __init__(self, replica: Replica) -> None:
         self.limit = largest_payload(replica.context.limits.chunk, replica.slots.array.dtype)
-        """the most bytes in a payload"""
+        """the most bytes in a sparse payload"""
+        if replica.has_dense_code:
+            self.limit *= WIDER
         self.free_s = -math.inf
         """when the links will have carried the latest message"""
         self.sent_s: dict[tuple[int, int], float] = {}
@@ -35,13 +39,19 @@ class Outbox:
 
     def send_update(self, piece: int, encoded: EncodedVector, weight: float, rate: float) -> None:
         """Add changes of this worker to the common model, here and at all peers."""
-        entry = self._next_entry(piece, encoded)
+        entry = self._next_entry(piece, encoded.layers, encoded.payload)
         self._replica.apply(entry, encoded.vector, weight)
+        self._send_to_all(entry, rate)
+
+    def send_dense(self, piece: int, vector: DenseVector, weight: float, rate: float) -> None:
+        """Do as `send_update`, in the dense code."""
+        entry = self._next_entry(piece, vector.bits, vector.payload)
+        self._replica.apply(entry, vector, weight)
         self._send_to_all(entry, rate)
 
     def send_sum(self, block: Block, encoded: EncodedVector, rate: float) -> None:
         """Add a block's aggregated updates to the common model, here and at all peers."""
-        entry = self._next_entry(self._replica.blocks.id_of(block), encoded)
+        entry = self._next_entry(self._replica.blocks.id_of(block), encoded.layers, encoded.payload)
         self._replica.apply(entry, self._replica.blocks.to_piece_indices(block, encoded.vector))
         self._send_to_all(entry, rate)
 
@@ -88,12 +98,12 @@ class Outbox:
         if piece in replica.aside:  # then the parameters have no own changes at all
             replica.subtract_sent_changes(piece)
 
-    def _next_entry(self, piece: int, encoded: EncodedVector) -> StoredUpdate:
+    def _next_entry(self, piece: int, layers: m.Layers | int, payload: Array) -> StoredUpdate:
         me = self._context.me
         root = self._replica.history.root
         own = self._replica.history.origins[me]
-        content = m.Content(root, me, own.count + 1, own.check, piece, encoded.layers)
-        return StoredUpdate(content, encoded.payload)
+        content = m.Content(root, me, own.count + 1, own.check, piece, layers)
+        return StoredUpdate(content, payload)
 
     def _send_to_all(self, entry: StoredUpdate, rate: float) -> None:
         context = self._context

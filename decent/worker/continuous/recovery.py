@@ -21,7 +21,12 @@ from collections.abc import Callable
 from decent.errors import RuntimeFault
 from decent.worker.continuous.history import BATCH, UpdateHistory, UpdatesFromWorker
 from decent.worker.continuous.replica import Replica
-from decent.worker.continuous.transfer import ModelDownload, ModelSnapshot, message_sized_slices
+from decent.worker.continuous.transfer import (
+    ModelDownload,
+    ModelSnapshot,
+    Run,
+    message_sized_slices,
+)
 from decent.worker.means.screening import BEHIND
 from decent.worker.slots import Array
 from decent.worker.wire import messages as m
@@ -47,13 +52,17 @@ class Recovery:
         self._replica = replica
         self._context = replica.context
         self._on_complete = on_complete
-        limit = largest_payload(replica.slots.chunk, replica.slots.array.dtype)
-        self._runs = message_sized_slices(replica.common, limit)
         self._snapshots: dict[int, ModelSnapshot] = {}  # by the peer that reads it
         self._cut_off_from: set[int] = set()  # peers that have forgotten what this worker lacks
         self._keeps = False  # its parameters, when it has read a model
         self._give_up_s = math.inf  # if it has no parameters by then
         self._choose_at_s = -math.inf  # when to look again for a peer with a better model
+
+    @property
+    def _runs(self) -> list[Run]:
+        slots = self._replica.slots
+        limit = largest_payload(slots.chunk, slots.array.dtype)
+        return message_sized_slices(self._replica.common, limit)
 
     def next_s(self) -> float:
         """Return the time at which `poll` has to be called next."""
@@ -206,6 +215,7 @@ class Recovery:
             keeps = self._keeps_own_parameters(status) if replica.complete else self._keeps
             if keeps is not None:
                 replica.discard_common_model()
+                replica.use_pieces_of(status.root)
                 self._cut_off_from.clear()
                 self._keeps = keeps
                 source = replica.others[status.src].peer

@@ -5,23 +5,31 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from statistics import median
 
 import numpy as np
 
+from decent.errors import ProtocolError
 from decent.worker.context import Context
-from decent.worker.continuous import sparse
+from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, BlockSums, ModelBlocks
 from decent.worker.continuous.breaks import PeerOutages
-from decent.worker.continuous.common import UNIT, CommonModel
+from decent.worker.continuous.common import UNIT, Changes, CommonModel
+from decent.worker.continuous.dense import DenseVector
 from decent.worker.continuous.drift import LOOK_AHEAD, ClientDriftDetector, ErrorFeedback
+from decent.worker.continuous.held import HeldPart, HeldParts
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory, history_capacity_bytes
 from decent.worker.continuous.screen import OutlierScreen
 from decent.worker.continuous.sparse import SparseVector
-from decent.worker.continuous.step_size import StepSize
+from decent.worker.continuous.step_size import StepSize, sample_stride
 from decent.worker.continuous.uplink import DelayMeter, LinkRate
 from decent.worker.peers.peer import Peer
 from decent.worker.slots import Array, Slots
 from decent.worker.wire import messages as m
+
+ROOTS = 2**48
+"""A root above this marks a common model whose pieces have the size for the dense code. A run that
+an earlier version has begun keeps its pieces, because its stored updates refer to them."""
 
 
 @dataclass
@@ -54,22 +62,15 @@ class Replica:
         self.slots = slots
         self.workers = len(peers) + 1
         self.others = {number: PeerState(peer) for number, peer in peers.items()}
-        self.common = CommonModel(slots)
+        is_large_model = slots.values >= context.limits.dense_from
+        self.has_dense_code = is_large_model and slots.array.dtype == np.float32
+        self.divide_model(self.has_dense_code)
         self.history = UpdateHistory.beginning_at(
             0, 0, self.workers, history_capacity_bytes(slots.values)
-        )
-        self.screen = OutlierScreen(
-            context.me, len(self.common.spans), context.limits.allows_for_delays
         )
         self.breaks = PeerOutages(context)
         self.step_size = StepSize(self.workers, slots.values, power)
         self.drift = ClientDriftDetector(self.workers, slots.values)
-        self.aside: dict[int, ErrorFeedback] = {}
-        """by piece, changes of this worker that are not in its parameters"""
-        self.blocks = ModelBlocks(self.common, self.workers)
-        self.sums = BlockSums(self.blocks)
-        self.proposed: dict[int, tuple[Array, Array]] = {}
-        """by piece, the positions and values of this worker's latest proposals"""
         self.is_large = context.limits.has_collectors and self.workers >= LEAST_COLLECTORS
         """whether the run has enough workers for collectors"""
         self.complete = False
@@ -80,6 +81,30 @@ class Replica:
         """whether the run had begun before this process"""
         self.version = 0
         """increases whenever the difference of the parameters to the common model is replaced"""
+
+    def divide_model(self, is_for_dense_code: bool) -> None:
+        """Divide the model into pieces, and begin all that is kept by piece."""
+        context = self.context
+        run = context.run_loop if self.has_dense_code else None
+        least_pieces = context.limits.least_pieces if is_for_dense_code else 0
+        self.has_dense_pieces = is_for_dense_code
+        self.common = CommonModel(self.slots, run, least_pieces)
+        self.screen = OutlierScreen(
+            context.me, len(self.common.spans), context.limits.allows_for_delays
+        )
+        self.held = HeldParts()
+        self.aside: dict[int, ErrorFeedback] = {}
+        """by piece, changes of this worker that are not in its parameters"""
+        self.blocks = ModelBlocks(self.common, self.workers)
+        self.sums = BlockSums(self.blocks)
+        self.proposed: dict[int, tuple[Array, Array]] = {}
+        """by piece, the positions and values of this worker's latest proposals"""
+
+    def use_pieces_of(self, root: int) -> None:
+        """Take the pieces of the common model with this `root`, before that is loaded."""
+        is_for_dense_code = self.has_dense_code and root > ROOTS
+        if is_for_dense_code != self.has_dense_pieces:
+            self.divide_model(is_for_dense_code)
 
     @property
     def live_peers(self) -> list[PeerState]:
@@ -99,15 +124,21 @@ class Replica:
         found = [other.status for other in self.live_peers if other.status is not None]
         return [each for each in found if not same_root or each.root == self.history.root]
 
-    def unsent_changes(self, piece: int) -> tuple[Array, float]:
-        """Return a model piece's unsent changes, and the norm of its shared parameters."""
-        difference, norm = self.common.difference(piece)
+    def unsent_changes(self, piece: int) -> Changes:
+        """Return a model piece's unsent changes."""
+        changes = self.common.changes(piece)
+        held = self.held.of_piece(piece)
+        if not (held or piece in self.aside or piece in self.proposed):
+            return changes
+        difference = changes.values
         if piece in self.aside:
             difference += self.aside[piece].total
         if piece in self.proposed:
             positions, values = self.proposed[piece]
             difference[positions] -= values
-        return difference, norm
+        for part in held:
+            part.vector.add_to(difference, part.factor * UNIT)
+        return Changes.of(difference, changes.common_norm)
 
     def subtract_sent_changes(self, piece: int) -> None:
         """Subtract from the parameters the changes that were last sent to aggregating workers.
@@ -129,8 +160,12 @@ class Replica:
         self.step_size.on_update(origin, positions, values)
         self.drift.on_update(origin, positions, values)
 
-    def decode(self, content: m.Content, payload: Array) -> SparseVector:
-        """Decode an update into a sparse vector. Raises ProtocolError if it is malformed."""
+    def decode(self, content: m.Content, payload: Array) -> SparseVector | DenseVector:
+        """Decode an update. Raises ProtocolError if it is malformed."""
+        if isinstance(content.layers, int):
+            if not self.has_dense_code or content.piece >= len(self.common.spans):
+                raise ProtocolError("malformed update: this part of the model has no dense code")
+            return dense.decode(content.layers, payload, self.common.size(content.piece))
         if content.piece < len(self.common.spans):
             return sparse.decode(content.layers, payload, self.common.size(content.piece))
         block = self.blocks.find_by_id(content.piece)
@@ -155,14 +190,22 @@ class Replica:
             self.aside[piece] = aside
         self.slots.assign(self.common.chunks[piece], values)
 
+    def return_sent_changes(self, piece: int, sent: DenseVector, unit: float) -> None:
+        """Move unit·sent from a piece's error-feedback buffer back to the parameters."""
+        sent.add_to(self.aside[piece].unsent, -unit)
+        self._add_to_parameters(piece, sent, unit / UNIT)
+
     def begin_history(self, generation: int) -> None:
         """Make this worker's parameters the common model."""
         self.aside.clear()
         self.proposed.clear()
+        self.held.parts.clear()
         self.sums.of_block.clear()
         self.common.copy_from(self.slots.array[0], self.context.keep_alive)
         checks = np.array([m.checksum(piece) for piece in self.common.pieces], np.uint64)
-        root = 1 + (m.checksum(checks) + generation) % 2**48
+        root = 1 + (m.checksum(checks) + generation) % ROOTS
+        if self.has_dense_pieces:
+            root += ROOTS
         self.history = UpdateHistory.beginning_at(root, generation, self.workers, self.history.room)
         self.complete = True
         self.start_again()
@@ -171,7 +214,7 @@ class Replica:
         """Discard this worker's copy of the common model, but keep its own parameters."""
         before = self.history
         self.history = UpdateHistory.beginning_at(0, before.generation, self.workers, before.room)
-        self.common.pieces = []
+        self.common.set_pieces([])
         self.sums.of_block.clear()
         self.complete = False
         self.version += 1
@@ -180,6 +223,7 @@ class Replica:
         """Replace this worker's parameters by the common model."""
         self.aside.clear()
         self.proposed.clear()
+        self.held.parts.clear()
         for piece, chunks in enumerate(self.common.chunks):
             self.context.keep_alive()
             self.slots.assign(chunks, self.common.values(piece))
@@ -190,7 +234,7 @@ class Replica:
         self.start_again()
         for piece in range(len(self.common.spans)):
             self.context.keep_alive()
-            self.screen.note_unsent(piece, self.unsent_changes(piece)[0])
+            self.screen.note_unsent(piece, self.unsent_changes(piece).values)
 
     def start_again(self) -> None:
         """Reset the baseline for outlier detection to the current step."""
@@ -199,13 +243,16 @@ class Replica:
         self.version += 1
 
     def apply(
-        self, entry: StoredUpdate, update: SparseVector, own_weight: float | None = None
+        self,
+        entry: StoredUpdate,
+        update: SparseVector | DenseVector,
+        own_weight: float | None = None,
     ) -> None:
-        """Add a sparse update to the common model and to this worker's own parameters.
+        """Add an update to the common model and to this worker's own parameters.
 
         If this worker has made it just now, `own_weight` is the factor of its own difference in
-        it. Then that difference is taken out of the parameters too. They do not follow an update
-        that was made during a break (see `breaks`).
+        it. Then that difference is taken out of the parameters too, once `held` allows it. They do
+        not follow an update that was made during a break (see `breaks`).
         """
         piece = entry.content.piece
         is_collected = piece >= len(self.common.spans)
@@ -213,19 +260,91 @@ class Replica:
             piece = self.blocks.find_by_id(piece).piece
         self.common.add(piece, update)
         self.history.append(entry)
-        positions = update.positions + self.common.spans[piece].start
-        values = update.integers.astype(self.slots.array.dtype)
-        values *= UNIT
-        self.context.instrument.on_update(entry.content, entry.check, positions, values)
-        if not is_collected:  # such an update has the changes of many workers
-            self._note_changes(entry.content.origin, positions, values)
+        self._observe(entry, piece, update)
         factor = 1.0 if own_weight is None else 1 - 1 / own_weight
         if entry.content.number <= self.history.origins[entry.content.origin].apart_until:
-            self.screen.note_unsent(piece, self.unsent_changes(piece)[0])
+            self.screen.note_unsent(piece, self.unsent_changes(piece).values)
             self.version += 1
-        elif not self.screen.holds:
-            if piece in self.aside:
-                self.aside[piece].offset[update.positions] -= LOOK_AHEAD * values
-                factor += LOOK_AHEAD
+        elif self.screen.holds:
+            return
+        elif piece in self.aside:
+            offset = self.aside[piece].offset
+            if isinstance(update, DenseVector):
+                update.add_to(offset, -LOOK_AHEAD * UNIT)
+            else:
+                offset[update.positions] -= LOOK_AHEAD * self._as_floats(update)
+            self._add_to_parameters(piece, update, factor + LOOK_AHEAD)
+        elif own_weight is None:
+            self._add_to_parameters(piece, update, factor)
+            if replaced := self.held.take_replaced(piece, self.context.now_s):
+                self._add_to_parameters(piece, replaced.vector, replaced.factor)
+        elif not self._hold(entry, update, factor):
+            self._add_to_parameters(piece, update, factor)
+
+    def _observe(self, entry: StoredUpdate, piece: int, update: SparseVector | DenseVector) -> None:
+        """Show an update to the ledger, and to what estimates the step size and the drift."""
+        content = entry.content
+        check = self.history.origins[content.origin].check
+        instrument = self.context.instrument
+        span = self.common.spans[piece]
+        if isinstance(update, DenseVector):
+            instrument.on_dense_update(content, check, self.common.chunks[piece], update, UNIT)
+            stride = sample_stride(self.slots.values)
+            first = -span.start % stride
+            positions = np.arange(span.start + first, span.stop, stride)
+            values = update.sample(first, stride, UNIT)
+        else:
+            positions = update.positions + span.start
+            values = self._as_floats(update)
+            instrument.on_update(content, check, positions, values)
+        if content.piece == piece:  # a collector's update has the changes of many workers
+            self._note_changes(content.origin, positions, values)
+
+    def _as_floats(self, update: SparseVector) -> Array:
+        values = update.integers.astype(self.slots.array.dtype)
+        values *= UNIT
+        return values
+
+    def _add_to_parameters(
+        self, piece: int, update: SparseVector | DenseVector, factor: float
+    ) -> None:
+        slots = self.slots
+        span = self.common.spans[piece]
+        if isinstance(update, SparseVector):
+            values = self._as_floats(update)
             values *= factor
-            self.slots.add_sparse(positions, values)
+            slots.add_sparse(update.positions + span.start, values)
+            return
+        chunks = self.common.chunks[piece]
+        earlier = slots.before_dense_change(chunks)
+        update.add_to(slots.array[0, span], factor * UNIT, self.context.run_loop, earlier)
+        slots.instrument.on_dense(chunks, update, factor * UNIT)
+
+    # own changes that were sent, and are still in the parameters (see `held`)
+
+    def _hold(self, entry: StoredUpdate, update: SparseVector | DenseVector, factor: float) -> bool:
+        """Hold this worker's own `update` if those of peers are to come. Return whether it does."""
+        context = self.context
+        if not context.limits.holds_own_part or factor >= 0:
+            return False
+        delays_s = [
+            other.round_trip_s / 2 + other.meter.receipt.delay_s
+            for other in self.live_peers
+            if other.meter.receipt and other.status and other.status.stage == m.Stage.TRAINING
+        ]
+        if not delays_s:
+            return False
+        expected_s = context.now_s + min(median(delays_s), context.limits.silent_s)
+        margin_s = context.clock.step_s / 2
+        awaited = math.ceil(len(delays_s) / 2)
+        self.held.parts.append(
+            HeldPart(entry, update, factor, expected_s - margin_s, expected_s + margin_s, awaited)
+        )
+        return True
+
+    def give_up_held(self, until_s: float = math.inf) -> None:
+        """Take the held parts that are overdue at `until_s` out of the parameters."""
+        while self.held.parts and self.held.due_s <= until_s:
+            part = self.held.parts.pop(0)
+            self._add_to_parameters(part.piece, part.vector, part.factor)
+            self.context.keep_alive()

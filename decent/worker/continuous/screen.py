@@ -22,6 +22,7 @@ from enum import Enum, auto
 import numpy as np
 from msgspec.structs import replace
 
+from decent.worker.continuous.dense import DenseVector
 from decent.worker.means.changes import FEW_STEPS, SLIGHT
 from decent.worker.means.screening import FAR, LAG, find_excluded_from_mean, has_replaced_values
 from decent.worker.slots import Array
@@ -82,18 +83,25 @@ class OutlierScreen:
         self._unsent = [UnsentChanges(step) for _ in self._unsent]
 
     def measure(
-        self, piece: int, difference: Array, norm: float, step: int, written: bool, planned: int
+        self,
+        piece: int,
+        difference: Array,
+        norm: float,
+        step: int,
+        written: bool,
+        planned: int,
+        length: float | None = None,
     ) -> None:
         """Measure a model piece's change since the last call, for outlier detection.
 
         The result is stored in `report`. The difference has the local steps up to `step`, and
         `planned` were expected since the last look. `written` says whether the script has written
-        to it apart from optimizer steps.
+        to it apart from optimizer steps. `length` is its norm, if that is known.
         """
         unsent = self._unsent[piece]
         sample = _subsample_values(difference)
         estimate = _norm(sample - unsent.sample) * math.sqrt(difference.size / sample.size)
-        distance = max(estimate, _norm(difference) - unsent.norm)
+        distance = max(estimate, (length or _norm(difference)) - unsent.norm)
         steps = max(1, step - unsent.step)
         size = 0.0
         if distance > ROUNDING * norm:  # else the latest steps have not reached the communicator
@@ -119,6 +127,15 @@ class OutlierScreen:
         unsent = self._unsent[piece]
         unsent.sample = _subsample_values(difference).copy()
         unsent.norm = _norm(difference)
+
+    def note_dense_error(
+        self, piece: int, difference: Array, sent: DenseVector, unit: float, norm: float
+    ) -> None:
+        """Do as `note_unsent` for difference − unit·sent, which has this `norm`."""
+        stride = _stride(difference.size)
+        unsent = self._unsent[piece]
+        unsent.sample = difference[::stride] - sent.sample(0, stride, unit)
+        unsent.norm = norm
 
     def decide(self, step: int, statuses: Sequence[Status]) -> OutlierDecision:
         """Decide whether to send the latest change, by comparing its size with the peers'."""
@@ -178,7 +195,11 @@ def _backdate_held_report(report: Report) -> Report:
 
 
 def _subsample_values(values: Array) -> Array:
-    return values[:: (values.size // SAMPLE) | 1]  # odd, so that it does not stay in one column
+    return values[:: _stride(values.size)]
+
+
+def _stride(size: int) -> int:
+    return (size // SAMPLE) | 1  # odd, so that it does not stay in one column
 
 
 def _norm(values: Array) -> float:

@@ -1,4 +1,4 @@
-"""Send this worker's largest differences to the common model, as many as its links carry.
+"""Send this worker's difference to the common model, as precisely as its links allow.
 
 A *round* goes through the pieces of the model once, and sends one update for each. It begins after
 a local step, and is planned to take as long as a step. If steps are too short for that, or the
@@ -17,10 +17,10 @@ from statistics import median
 
 import numpy as np
 
-from decent.worker.continuous import drift, sparse
+from decent.worker.continuous import dense, drift, sparse
 from decent.worker.continuous.blocks import ENOUGH_SHARE, LEAST_COLLECTORS
-from decent.worker.continuous.budget import MOST_BITS, SENT_VALUE_S, SendBudget, shortest_round_s
-from decent.worker.continuous.common import LARGEST, UNIT
+from decent.worker.continuous.budget import MOST_BITS, SendBudget
+from decent.worker.continuous.common import LARGEST, UNIT, Changes
 from decent.worker.continuous.outbox import Outbox
 from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.screen import ROUNDING, OutlierDecision
@@ -62,8 +62,9 @@ class SendRound:
     began_s: float
     length: int  # local steps since the round before
     collectors: list[int]  # none if it goes straight to all peers
+    bits: int = 0  # for each value in the dense code; 0 in a sparse round
     piece: int = 0
-    share: float = 1.0  # of the values that it sends
+    share: float = 1.0  # of the values that it sends, or that the sparse code would in its bits
     left: float = 0.0  # the squared norm of what it has not sent
     norm: float = 0.0  # the squared norm of the common model
 
@@ -78,7 +79,7 @@ class FlushRequest:
 
 
 class Sender:
-    """Selects, encodes and paces the sparse updates that one worker sends."""
+    """Selects, encodes and paces the updates that one worker sends."""
 
     def __init__(self, replica: Replica, progress: ProgressTracker) -> None:
         self.weight = 1.0
@@ -113,7 +114,7 @@ class Sender:
         self._round_step = 0  # the local step at which the latest round began
         self._traced_step = -math.inf
         self._waits = False  # for the guard of the state
-        self._difference: tuple[Array, int] | None = None  # of the next piece; replica's version
+        self._difference: tuple[Changes, int] | None = None  # of the next piece; replica's version
 
     @property
     def effective_weight(self) -> float:
@@ -241,39 +242,59 @@ class Sender:
         replica = self._replica
         if self.done or not replica.complete:
             return
-        round = self._round = self._round or self._begin_round()
+        if self._round is None or self._round.piece >= len(replica.common.spans):
+            self._round = self._begin_round()  # a model that was read may have fewer pieces
+        round = self._round
         chunks = replica.common.chunks[round.piece]
         if self._context.handover.is_under_way(chunks, round.steps) and not self.ending:
             self._outbox.free_s = self._context.now_s + ARRIVAL_S
             round.began_s += ARRIVAL_S
             return
-        measured = self.measure_unsent_changes(round.piece)
-        if measured is None:
+        self._ask_for_next_pieces(round)
+        changes = self.measure_unsent_changes(round.piece)
+        if changes is None:
             return
-        difference, norm = measured
-        round.norm += norm**2
+        round.norm += changes.common_norm**2
         if self.passes_outlier_check():
-            self._difference = difference, replica.version
+            self._difference = changes, replica.version
 
-    def measure_unsent_changes(self, piece: int) -> tuple[Array, float] | None:
+    def _ask_for_next_pieces(self, round: SendRound) -> None:
+        """In a round of several steps, have each piece copied shortly before it is sent."""
+        handover = self._context.handover
+        step_s = self._context.clock.step_s
+        if round.seconds > step_s * handover.interval:
+            pieces = self._replica.common.chunks
+            count = math.ceil(len(pieces) * handover.lag * step_s / round.seconds)
+            coming = pieces[round.piece + 1 : round.piece + 1 + count]
+            if coming:
+                handover.ask_for(range(coming[0].start, coming[-1].stop))
+
+    def measure_unsent_changes(self, piece: int) -> Changes | None:
         """Record the size of a model piece's unsent changes, for outlier detection.
 
-        Return the changes and the common model's norm there. If training has diverged, stop this
-        worker and return None.
+        Return the changes. If training has diverged, stop this worker and return None.
         """
         replica = self._replica
         if self.ending:
             replica.set_aside(piece, None)
-        difference, norm = replica.unsent_changes(piece)
-        if not max(difference.max(), -difference.min()) < LARGEST * 2**16:
+        changes = replica.unsent_changes(piece)
+        if changes.reach(LARGEST * 2**16):
             self._context.fail_diverged()
             return None
         context = self._context
         chunks = replica.common.chunks[piece]
         step = context.handover.steps_in(chunks, context.clock.steps)
         written = context.take_written(chunks)
-        replica.screen.measure(piece, difference, norm, step, written, self._planned_steps)
-        return difference, norm
+        replica.screen.measure(
+            piece,
+            changes.values,
+            changes.common_norm,
+            step,
+            written,
+            self._planned_steps,
+            changes.norm,
+        )
+        return changes
 
     def passes_outlier_check(self) -> bool:
         """Check whether the latest change is an outlier, and return whether it may be sent."""
@@ -294,13 +315,14 @@ class Sender:
             self.next_step = steps + 1
         return decision is OutlierDecision.SEND
 
-    def _encode_update(self, difference: Array, version: int) -> None:
-        """Sparsify a piece's changes and send them. Encoding is slow, so it holds no lock."""
+    def _encode_update(self, changes: Changes, version: int) -> None:
+        """Encode a piece's changes and send them. Encoding may be slow, so it holds no lock."""
+        difference = changes.values
         self._difference = None
         round = self._round
         if round is None or version != self._replica.version:
             return
-        if max(difference.max(), -difference.min()) >= LARGEST:
+        if changes.reach(LARGEST):
             self._context.fail_diverged()
             return
         is_straggler = self._is_straggler()
@@ -319,10 +341,14 @@ class Sender:
             before = self._replica.aside.get(round.piece)
             lag = self._context.handover.lag
             aside, cut = drift.next_error_feedback(before, difference, report.step, lag)
+            changes = Changes.of(difference, changes.common_norm)
+        send_dense = None
         send_selected = None
         if weight and not is_straggler:
-            select = self._select_proposals if round.collectors else self._select_update
-            send_selected = select(round, difference, weight)
+            send_dense = self._encode_dense(round, changes, weight)
+            if send_dense is None:
+                select = self._select_proposals if round.collectors else self._select_update
+                send_selected = select(round, difference, weight)
 
         def send() -> None:
             self._waits = False
@@ -332,14 +358,48 @@ class Sender:
             self._replica.set_aside(round.piece, aside, cut)
             if send_selected is not None:
                 send_selected()
-            self._replica.screen.note_unsent(round.piece, difference)
-            round.left += float(difference @ difference)
+            if send_dense is not None:
+                send_dense()
+            else:
+                self._replica.screen.note_unsent(round.piece, difference)
+                round.left += float(difference @ difference)
             round.piece += 1
             if round.piece == len(self._replica.common.spans):
                 self._end_round(round)
 
         self._waits = True
         self._context.deferred.run("update", send, self._context.now_s)
+
+    def _encode_dense(self, round: SendRound, changes: Changes, weight: float) -> Action | None:
+        """Return a callback that broadcasts `changes` in the dense code, if that is to be used.
+
+        The error is not written out, which saves a pass over memory.
+        """
+        if not round.bits:
+            return None
+        replica = self._replica
+        rate = self._budget.bytes_per_second(round.seconds)
+        if dense.payload_bytes(replica.slots.values, 1) > 2 * rate * round.seconds:
+            return None  # the link has become much slower during this round
+        unit = UNIT / weight
+        run = self._context.run_loop
+        encoded = dense.encode_if_suited(changes.values, changes.norm, round.bits, unit, run)
+        if encoded is None:
+            return None
+        vector, error = encoded
+
+        def send() -> None:
+            replica.screen.note_dense_error(round.piece, changes.values, vector, unit, error)
+            round.left += error**2
+            round.share = sparse.density_for_bits(vector.bits)
+            if round.piece in replica.aside:  # then the sent part has to leave its buffer
+                replica.return_sent_changes(round.piece, vector, unit)
+            self._outbox.send_dense(round.piece, vector, weight, rate)
+            done = replica.common.spans[round.piece].stop / replica.slots.values
+            affordable_s = round.began_s + done * self._budget.dense_round_s
+            self._outbox.free_s = max(self._outbox.free_s, affordable_s)
+
+        return send
 
     def _select_update(self, round: SendRound, difference: Array, weight: float) -> Action | None:
         """Take the largest values out of `difference`; return a callback that broadcasts them."""
@@ -348,7 +408,7 @@ class Sender:
         encoded = sparse.encode_within(difference, round.share, UNIT / weight, self._outbox.limit)
         if encoded is None:
             return None
-        difference[encoded.vector.positions] -= encoded.vector.integers * (UNIT / weight)
+        encoded.vector.add_to(difference, -UNIT / weight)
         return partial(self._outbox.send_update, round.piece, encoded, weight, rate)
 
     def _broadcast_fraction(self, rate: float, round_s: float, size: int) -> float:
@@ -392,7 +452,7 @@ class Sender:
             values = difference[block.offset :: blocks.per_piece]
             encoded = sparse.encode_within(values, round.share, UNIT / weight, self._outbox.limit)
             if encoded is not None:
-                values[encoded.vector.positions] -= encoded.vector.integers * (UNIT / weight)
+                encoded.vector.add_to(values, -UNIT / weight)
                 proposals[block] = encoded
         if not proposals:
             return None
@@ -413,7 +473,7 @@ class Sender:
             return
         block, total = next(iter(replica.sums.of_block.items()))
         rounds_s = [self.round_s, *(each.round_s for each in replica.statuses())]
-        round_s = max(median(rounds_s), shortest_round_s(replica.slots.values, replica.workers))
+        round_s = max(median(rounds_s), self._budget.fastest_round_s)
         rate = self._budget.bytes_per_second(round_s)
         share = self._budget.block_density(rate, round_s, replica.sums.parameter_count)
         np.clip(total.values, -LARGEST, LARGEST, out=total.values)
@@ -454,7 +514,6 @@ class Sender:
 
     def _begin_round(self) -> SendRound:
         context = self._context
-        replica = self._replica
         if self._began_s is None:
             self._began_s = context.now_s
         least_s = self._budget.least_round_s
@@ -477,9 +536,23 @@ class Sender:
         self.next_step = context.clock.steps + steps
         seconds = self.round_s
         if self._is_flushing and not self.ending:  # no longer than the processor needs for it
-            seconds = min(seconds, max(least_s, SENT_VALUE_S * replica.slots.values))
+            seconds = min(seconds, max(least_s, self._budget.sparse_model_s))
         collectors = self._choose_collectors(seconds)
-        return SendRound(context.clock.steps, seconds, context.now_s, length, collectors)
+        round = SendRound(context.clock.steps, seconds, context.now_s, length, collectors)
+        if not collectors:
+            self._make_dense_if_better(round, min(step_s, self.round_s))
+        return round
+
+    def _make_dense_if_better(self, round: SendRound, step_s: float) -> None:
+        """Turn a round that was planned for the sparse code into a dense one, if that pays."""
+        sparse_s = max(self.round_s, self._budget.least_round_s)
+        plan = self._budget.plan_dense(self._context.handover.interval * step_s, sparse_s)
+        if plan is not None:
+            round.bits = plan.bits
+            round.seconds = min(plan.seconds, m.LONGEST_S)
+            self.round_s = round.seconds
+            self._planned_steps = min(self._planned_steps, max(1, int(plan.seconds / step_s)))
+            self.next_step = round.steps + self._planned_steps
 
     def _count_flush_round(self, flush: FlushRequest, round: SendRound, is_all_sent: bool) -> None:
         flush.rounds -= round.share / sparse.density_for_bits(MOST_BITS)
@@ -499,7 +572,8 @@ class Sender:
         if self._end_s is not None:
             self.done = is_all_sent or max(context.now_s, self._outbox.free_s) >= self._end_s
             self._outbox.free_s = max(self._outbox.free_s, context.now_s + round.seconds / 8)
-        self._budget.on_round(round.seconds, context.now_s - round.began_s)
+        self._budget.on_round(round.seconds, 0.0 if round.bits else context.now_s - round.began_s)
+        stats.dense_rounds += bool(round.bits)
         stats.last_distance = math.sqrt(round.left)
         among = [status.src for status in self._replica.statuses(same_root=True)]
         if not self.ending:

@@ -34,6 +34,10 @@ class SparseVector(NamedTuple):
     positions: Array
     integers: Array
 
+    def add_to(self, target: Array, factor: float) -> None:
+        """Add `factor` times this vector to the floats `target`."""
+        target[self.positions] += self.integers * factor
+
 
 class EncodedVector(NamedTuple):
     """A sparse `vector` and its wire form: the magnitude levels `layers`, and the `payload`."""

@@ -66,11 +66,16 @@ def warmup_progress(step: int, planned: int) -> float:
     return min(1.0, step / (WARM_SHARE * planned or WARM_STEPS))
 
 
+def sample_stride(values: int) -> int:
+    """Return the distance between the parameters that `RecentUpdates` samples."""
+    return (values // SAMPLE) | 1  # odd, so that it does not stay in one column
+
+
 class RecentUpdates:
     """A decaying sum of each worker's updates, kept for a sample of the parameters."""
 
     def __init__(self, workers: int, values: int) -> None:
-        self._stride = (values // SAMPLE) | 1  # odd, so that it does not stay in one column
+        self._stride = sample_stride(values)
         self._sums = np.zeros((workers, -(-values // self._stride)), np.float32)
 
     def add(self, origin: int, positions: Array, values: Array) -> None:

@@ -20,17 +20,19 @@ the next exchange with that peer begins, or at the next balance.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import msgspec
 import numpy as np
 
 from decent.dynamics import System, conserved_projection
 from decent.worker.context import Context
-from decent.worker.instrument import Instrument
+from decent.worker.instrument import DenseUpdate, Instrument
 from decent.worker.ledger import entries
 from decent.worker.ledger.entries import Number, Sums
 from decent.worker.ledger.probes import PROBES, RandomProjections, StepMeter, audited_chunks
@@ -163,13 +165,15 @@ class ChunkAccounts(Checkpointed):
     def on_overwrite(self, chunk: int, slot: int, difference: Array) -> None:
         """Record a direct write to one state vector as a local step in the audit."""
         if chunk in self.kept:
-            moved = self._probes(chunk, difference)
-            self._add_expected_change(
-                chunk, lambda _: np.outer(self._slots.system.basis[:, slot], moved)
-            )
-            row = self.kept[chunk]
-            self._now.steps[row, slot] += moved
-            self._now.sizes[row] = max(self._now.sizes[row], np.linalg.norm(difference))
+            size = float(np.linalg.norm(difference))
+            self.add_step(chunk, slot, self._probes(chunk, difference), size)
+
+    def add_step(self, chunk: int, slot: int, moved: Sums, size: float) -> None:
+        """Record a write to a measured chunk, by its projections and its norm."""
+        self._add_expected_change(chunk, lambda _: self._slots.system.basis[:, slot, None] * moved)
+        row = self.kept[chunk]
+        self._now.steps[row, slot] += moved
+        self._now.sizes[row] = max(self._now.sizes[row], size)
 
     def _add_expected_change(self, chunk: int, change: Callable[[Sums], Sums]) -> None:
         """Add `change(expected)` to the projections that the audit expects for `chunk`."""
@@ -220,6 +224,7 @@ class Ledger(Instrument):
         self.probes = RandomProjections(seed)
         self.every = every
         self.due_step = every
+        self._projected = WeakKeyDictionary[DenseUpdate, list[tuple[int, Sums, float]]]()
         self._record = record
         self._kept = kept
         self._stepped = stepped
@@ -300,6 +305,36 @@ class Ledger(Instrument):
             self._accounts.on_overwrite(chunk, 0, self._dense_chunk(chunk, positions, values))
 
     def on_update(self, content: Content, check: int, positions: Array, values: Array) -> None:
+        added = [
+            self.probes(chunk, self._dense_chunk(chunk, positions[part], values[part]))
+            for chunk, part in self._slots.group_by_chunk(positions)
+            if chunk in self._accounts.kept
+        ]
+        self._record_update(content, check, float(np.linalg.norm(values)), added)
+
+    def on_dense(self, chunks: range, update: DenseUpdate, factor: float) -> None:
+        for chunk, sums, norm in self._project(chunks, update):
+            self._accounts.add_step(chunk, 0, factor * sums, abs(factor) * norm)
+
+    def on_dense_update(
+        self, content: Content, check: int, chunks: range, update: DenseUpdate, factor: float
+    ) -> None:
+        projected = self._project(chunks, update)
+        size = factor * math.hypot(*(norm for _, _, norm in projected))
+        self._record_update(content, check, size, [factor * sums for _, sums, _ in projected])
+
+    def _project(self, chunks: range, update: DenseUpdate) -> list[tuple[int, Sums, float]]:
+        """Return each measured chunk of a dense update, with its projections and its norm."""
+        if update not in self._projected:
+            self._projected[update] = projected = []
+            for chunk in filter(self._accounts.kept.__contains__, chunks):
+                start = (chunk - chunks.start) * self._slots.chunk
+                values = update.part(start, start + self._slots.chunk, 1.0)
+                projected.append((chunk, self.probes(chunk, values), math.sqrt(values @ values)))
+        return self._projected[update]
+
+    def _record_update(self, content: Content, check: int, size: float, added: list[Sums]) -> None:
+        """Record an update of this `size`, with its projections in the measured chunks."""
         if self._closed:
             return
         entry = self._updates.get(content.origin)
@@ -310,12 +345,9 @@ class Ledger(Instrument):
         entry.s = self._rounded_time_s
         entry.last = content.number
         entry.check = check
-        entry.size += np.linalg.norm(values)
-        for chunk, part in self._slots.group_by_chunk(positions):
-            if chunk in self._accounts.kept:
-                entry.added += self.probes(
-                    chunk, self._dense_chunk(chunk, positions[part], values[part])
-                )
+        entry.size = Number(entry.size + size)
+        for sums in added:
+            entry.added += sums
         if content.number % UPDATES == 0:
             self._write(self._updates.pop(content.origin))
 

@@ -71,17 +71,19 @@ class RandomProjections:
         if (chunk, full) not in self._signs:
             draws = stream(self.seed, "probe", chunk)
             signs = draws.choice((-1.0, 1.0), (WIDTH + full + 1, PROBES))
-            self._signs[chunk, full] = signs[:WIDTH].astype(values.dtype), signs[WIDTH:]
+            columns = np.ascontiguousarray(signs[:WIDTH].T, values.dtype)
+            self._signs[chunk, full] = columns, signs[WIDTH:].T.copy()
         columns, rows = self._signs[chunk, full]
         whole = values[: full * WIDTH].reshape(full, WIDTH)
         rest = values[full * WIDTH :]
-        whole_rows = rows[:-1]
-        last_row = rows[-1]
-        rest_columns = columns[: rest.size]
+        whole_rows = rows[:, None, :-1]
+        each_column = columns[:, :, None]  # BLAS is faster with one vector at a time
 
         def products() -> Sums:
-            sums = np.einsum("rk,rk->k", whole_rows, whole @ columns)
-            return np.asarray(sums + last_row * (rest @ rest_columns))
+            sums: Sums = (whole_rows @ (whole @ each_column)).ravel()
+            if rest.size:
+                sums += rows[:, -1] * (columns[:, : rest.size] @ rest)
+            return sums
 
         return products
 

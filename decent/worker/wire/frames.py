@@ -39,8 +39,13 @@ _message_decoder = msgspec.msgpack.Decoder[m.Message](reduce(or_, m.message_clas
 
 
 def largest_payload(chunk: int, dtype: np.dtype[Any]) -> int:
-    """Return the maximum bytes in the payload of a sparse update, for chunks of `chunk` values."""
+    """Return the maximum bytes in the payload of an update of 16 chunks of `chunk` values."""
     return max(HEADER_BYTES, chunk * dtype.itemsize)
+
+
+def largest_frame(chunk: int, dtype: np.dtype[Any]) -> int:
+    """Return the maximum bytes in any frame: two bits and the scales for a piece of 64 chunks."""
+    return 5 * largest_payload(chunk, dtype)
 
 
 def encode(packet: m.Packet, run: str, place: Place | None = None) -> list[Any]:
@@ -181,7 +186,7 @@ def _typed_payload(
     size = len(memory)
     most = limit * dtype.itemsize
     if isinstance(message, m.ContinuousMessage):
-        most = largest_payload(limit, dtype)
+        most = largest_frame(limit, dtype)
     if not 0 < size <= most or size % number.itemsize:
         raise ProtocolError(
             f"a payload has {size} bytes, but must be an array of {number} with 1 to {most} bytes"

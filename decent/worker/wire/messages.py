@@ -23,6 +23,9 @@ MAX_REPORTS = 256
 MAX_LAYERS = 16
 """maximum number of layers in an update"""
 
+GROUP = 256
+"""values of a dense update that share one scale"""
+
 MAX_LEASES = 250
 """maximum number of leases in a message"""
 
@@ -409,10 +412,11 @@ Layers = Annotated[tuple[Layer, ...], msgspec.Meta(min_length=1, max_length=MAX_
 
 
 class Content(msgspec.Struct, frozen=True, array_like=True):
-    """The metadata of a sparse update: its sender `origin`, sequence `number` and model `piece`.
+    """The metadata of an update: its sender `origin`, sequence `number` and model `piece`.
 
     `root` identifies the initial common model. `previous` is the checksum of the sender's update
     before. The numbers after those of the pieces stand for blocks (see `continuous.blocks`).
+    A dense update has its bits for each value in place of `layers`.
     """
 
     root: Count
@@ -420,7 +424,7 @@ class Content(msgspec.Struct, frozen=True, array_like=True):
     number: Count
     previous: Count
     piece: Count
-    layers: Layers
+    layers: Layers | Annotated[int, msgspec.Meta(ge=1, le=2)]
 
 
 class Timing(msgspec.Struct, frozen=True, array_like=True):
@@ -463,11 +467,11 @@ class Stage(IntEnum):
 
 
 class ContinuousMessage(Message, frozen=True):
-    """Base class of the messages of continuous averaging, which streams sparse updates."""
+    """Base class of the messages of continuous averaging, which streams updates."""
 
 
 class Update(ContinuousMessage, frozen=True):
-    """A sparse vector to add to the common model. It has a `timing` unless it is sent again."""
+    """A vector to add to the common model. It has a `timing` unless it is sent again."""
 
     content: Content
     timing: Timing | None = None

@@ -25,8 +25,9 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     if world.config.runtime.record:
         state.result.add_fields(arithmetic=arithmetic_environment())
     weight = state.settings.merge.weight(state.settings.samples)
+    on_cpu = all(device.type == "cpu" for device in state.inventory.devices)
     spec = communicator_spec(
-        world, topology, method, layout, state.progress.planned, weight, state.lr_power
+        world, topology, method, layout, state.progress.planned, weight, state.lr_power, on_cpu
     )
     session = PeerSession(
         world,

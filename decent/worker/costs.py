@@ -1,0 +1,33 @@
+"""What continuous means cost a processor, and how a driver lends them threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
+
+
+class Costs(NamedTuple):
+    """The seconds that each kind of work takes for one value.
+
+    A real worker measures them. The defaults are for simulations and forecasts.
+    """
+
+    scan_s: float = 6e-9
+    """to look for the largest changes, for each value of the model"""
+    sparse_s: float = 50e-9
+    """to send or receive one value of a sparse update"""
+    send_s: float = 1.5e-9
+    """to make a dense update"""
+    receive_s: float = 1.5e-9
+    """to apply a dense update of a peer"""
+
+
+class RunLoop(Protocol):
+    """Runs a loop of `kernels` over so many `groups`, and adds up what its parts return."""
+
+    def __call__(self, loop: Callable[..., float], groups: int, *arguments: Any) -> float: ...
+
+
+def run_here(loop: Callable[..., float], groups: int, *arguments: Any) -> float:
+    """Run a loop of `kernels` in the calling thread."""
+    return loop(0, groups, *arguments)
