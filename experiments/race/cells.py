@@ -42,9 +42,10 @@ class Model(Frozen):
     steps: int
     step_s: dict[str, float]
     lr: float
-    seeds: tuple[int, ...]
+    seeds: dict[str, tuple[int, ...]]
     ranks: tuple[int, ...]
     periods: tuple[int, ...]
+    tune_lr_of: tuple[str, ...] = ()
 
     def grid(self, rival: str) -> tuple[int, ...]:
         """Return the settings that a rival may choose from."""
@@ -96,7 +97,8 @@ class Cell(Frozen):
 
     @property
     def seeds(self) -> tuple[int, ...]:
-        return self.model.seeds if self.job.length == 1 else self.model.seeds[:1]
+        seeds = self.model.seeds[str(self.machines)]
+        return seeds if self.job.length == 1 else seeds[:1]
 
     @property
     def step_s(self) -> float:
@@ -134,7 +136,6 @@ class Settings(Frozen):
     links: list[Uplink]
     shares: list[float]
     tuning_seed: int
-    tune_lr: bool
     together: int
     jobs: list[Job]
     models: dict[str, Model]

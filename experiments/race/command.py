@@ -39,7 +39,7 @@ def selects_cells(command: Callable[..., None]) -> Callable[..., None]:
     }
     for name, values in choices.items():
         command = click.option(name, type=click.Choice(values), multiple=True)(command)
-    return click.option("--again", is_flag=True, help="Replace stored results.")(command)
+    return click.option("--again", is_flag=True, help="Repeat stored runs.")(command)
 
 
 def select_cells(job: list[str], link: list[str], machines: list[str]) -> list[Cell]:
@@ -105,6 +105,15 @@ def decent(
                 click.echo(f"  alone: loss {curve[1]:.3f}, {curve[0.9]:.3f} with 90 % of the steps")
                 for rival in RIVALS:
                     click.echo(f"  {rival}: {contest.score_rival(cell, rival)}")
+
+
+@main.command()
+@click.option("--checkout", "source", type=FOLDER, default=checkout.OWN, help="The code to race.")
+def costs(source: Path) -> None:
+    """Measure decent's costs per value again, for later runs of the scale models."""
+    ledger = Ledger(STORED, ("costs",), again="costs")
+    with TemporaryDirectory() as folder:
+        click.echo(Entrant(ledger, checkout.Checkout.copy(source, Path(folder))).costs())
 
 
 @dataclass(frozen=True)

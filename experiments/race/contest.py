@@ -87,7 +87,11 @@ class Contest:
             entrant.costs()  # before any worker keeps the processor busy
         with ThreadPoolExecutor(self.settings.together) as pool:
             results = pool.map(lambda seed: entrant.result(cell, lr, seed), seeds)
-            return dict(zip(seeds, results, strict=True))
+            try:
+                return dict(zip(seeds, results, strict=True))
+            except KeyboardInterrupt:
+                entrant.stopped.set()
+                raise
 
     def score_decent(self, cell: Cell, results: dict[int, Result]) -> Score:
         """Return the score of decent's results, which are given by seed."""

@@ -9,9 +9,10 @@ import secrets
 import subprocess
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
+from threading import Event
 
 import psutil
 from msgspec.structs import replace
@@ -35,6 +36,8 @@ class Entrant:
     ledger: Ledger
     checkout: Checkout
     logs: Path | None = None
+    stopped: Event = field(default_factory=Event)
+    """ends the runs of all threads"""
 
     def costs(self) -> Result:
         """Return the processor's seconds per value at full size."""
@@ -70,10 +73,13 @@ class Entrant:
                     options = {"env": environment | {"TMPDIR": temporary}, "cwd": home}
                     command = _command(trial)
                     workers.append(bed.start(me, command, stdout=log, stderr=log, **options))
-            result = _await_result(workers, home, START_S + 2 * trial.steps * trial.step_s)
+            limit_s = START_S + 2 * trial.steps * trial.step_s
+            result = _await_result(workers, home, limit_s, self.stopped)
             result["sent_bytes"] = uplinks.sent_bytes(bed.names[-1])
             result["cpu_percent"] = psutil.cpu_percent()
             result["commit"] = self.checkout.commit
+            if cell.job.original:
+                result["costs"] = self.costs()
             if self.logs:
                 psutil.wait_procs(
                     [psutil.Process(w.pid) for w in workers if w.poll() is None], END_S
@@ -101,12 +107,15 @@ def _command(trial: Trial) -> list[str]:
     return [*worker, *options, str(HERE / "script.py"), *map(str, arguments)]
 
 
-def _await_result(workers: list[subprocess.Popen[str]], home: Path, limit_s: float) -> Result:
+def _await_result(
+    workers: list[subprocess.Popen[str]], home: Path, limit_s: float, stopped: Event
+) -> Result:
     """Return what the first worker's script prints at its end."""
     deadline_s = time.monotonic() + limit_s
     while time.monotonic() < deadline_s and not any(each.poll() for each in workers):
         if found := re.search(r"RESULT (\{.*\})", (home / "0.log").read_text()):
             return json.loads(found[1])
-        time.sleep(POLL_S)
+        if stopped.wait(POLL_S):
+            break
     ends = [f"{log.name}:\n{log.read_text()[-1500:]}" for log in sorted(home.glob("*.log"))]
     raise RuntimeError("decent failed or took too long.\n" + "\n".join(ends))

@@ -21,7 +21,7 @@ class Ledger:
     """A file with a line of JSON for each run: its kind, what it depends on, and its result.
 
     Missing results are measured if their kind is in `measures`. Earlier results of the kind
-    `again` count as missing. Of several lines for one run, the last one counts.
+    `again` count as missing.
     """
 
     def __init__(
@@ -38,13 +38,16 @@ class Ledger:
             return []
         return msgspec.json.Decoder().decode_lines(self._path.read_bytes())
 
+    def repetitions(self, kind: str, given: object) -> list[Result]:
+        """Return all stored results of a run."""
+        return _select(self.read(), kind, given)
+
     def get(self, kind: str, given: object, measure: Callable[[], Result]) -> Result:
-        """Return the stored result of a run, or measure and store it. Raises NotMeasured."""
+        """Return the latest result of a run, or measure and store it. Raises NotMeasured."""
         given = msgspec.to_builtins(given)
         first = self._outdated if kind == self._again else 0
-        for line in reversed(self.read()[first:]):
-            if line["kind"] == kind and line["given"] == given:
-                return line["result"]
+        if found := _select(self.read()[first:], kind, given):
+            return found[-1]
         if kind not in self._measures:
             raise NotMeasured(f"there is no result of the kind {kind!r} for {given}")
         result = measure()
@@ -53,3 +56,8 @@ class Ledger:
         with self._path.open("a") as file:
             file.write(text + "\n")
         return result
+
+
+def _select(lines: list[Result], kind: str, given: object) -> list[Result]:
+    given = msgspec.to_builtins(given)
+    return [line["result"] for line in lines if line["kind"] == kind and line["given"] == given]

@@ -35,8 +35,8 @@ class Losses:
 
     def lr(self, model: Model, contender: str = "alone") -> float:
         """Return the best learning rate. A rival's is for two machines and a middle setting."""
-        if not self.settings.tune_lr:
-            return model.lr
+        if contender not in model.tune_lr_of:
+            return model.lr if contender == "alone" else self.lr(model)
         trial = model.trial(model.lr, self.settings.tuning_seed)
         if contender in ("powersgd", "local"):
             grid = model.grid(contender)
@@ -50,6 +50,8 @@ class Losses:
     ) -> float:
         """Return a rival's loss. DDP, also with fp16, is credited with that of one machine."""
         trial = model.trial(self.lr(model, rival), seed, length)
+        if rival == "powersgd":  # it is linear, so it does not matter how the batch is divided
+            machines = TUNING_MACHINES
         if rival in ("powersgd", "local"):
             trial = replace(trial, contender=rival, machines=machines, setting=setting)
         return self.result(trial)["loss"]

@@ -68,12 +68,16 @@ class Times:
         return self.losses.result(trial)["bytes"]
 
     def _fastest_step(self, trial: Trial, link: Uplink | None) -> float:
+        """Return the fastest step of all repetitions, because other load only adds time."""
+
         def measure() -> Result:
             ends_s = [each["ends_s"] for each in self.losses.ranks.run(trial, link)]
             return {"steps_s": np.diff(np.mean(ends_s, axis=0)).round(5).tolist()}
 
         given = {"trial": trial, "link": link}
-        return min(self.losses.ledger.get("times", given, measure)["steps_s"])
+        ledger = self.losses.ledger
+        ledger.get("times", given, measure)
+        return min(min(each["steps_s"]) for each in ledger.repetitions("times", given))
 
 
 def all_reduce_s(size: int, machines: int, link: Uplink) -> float:
