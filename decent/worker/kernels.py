@@ -26,62 +26,74 @@ def _read(kind: Any) -> Any:
     return numba.types.Array(kind, 1, "C", readonly=True)
 
 
-def _compiled(*signatures: tuple[Any, ...]) -> Callable[[Loop], Loop]:
+def _compiled(*signatures: tuple[Any, ...], may_reorder: bool = True) -> Callable[[Loop], Loop]:
     """Compile a loop at once, for these types of the arguments after the first two integers."""
     typed = [(int64, int64, *each) for each in signatures]
     # Sums may be reordered, but infinity and NaN have to show in them.
-    options: dict[str, Any] = {"nogil": True, "fastmath": {"reassoc"}, "error_model": "numpy"}
+    fastmath = {"reassoc"} if may_reorder else False
+    options: dict[str, Any] = {"nogil": True, "fastmath": fastmath, "error_model": "numpy"}
 
     def compile_loop(loop: Loop) -> Loop:
+        was_disabled = numba.config.DISABLE_JIT  # by a user who debugs functions of their own
+        numba.config.DISABLE_JIT = False
         try:
             return cast(Loop, numba.njit(typed, cache=True, **options)(loop))
         except (RuntimeError, OSError):  # the compiled code cannot be stored
             return cast(Loop, numba.njit(typed, **options)(loop))
+        finally:
+            numba.config.DISABLE_JIT = was_disabled
 
     return compile_loop
 
 
+FLOATS = float32[::1]
+SCALED = numba.types.Tuple((int64, _read(int32), _read(int32), float64))
+Scaled = tuple[int, Array, Array, float]
+"""the bits, scales and codes of a vector, and a factor for it"""
+
+
 @_compiled(
-    *[(_read(float32), _read(kind), float32, float32[::1], float32[::1]) for kind in (int32, int64)]
+    *[
+        (_read(float32), _read(kind), float32, FLOATS, float32[:, ::1], int32[::1])
+        for kind in (int32, int64)
+    ]
 )
 def subtract(
-    first: int, end: int, own: Array, common: Array, unit: float, out: Array, squares: Array
+    first: int,
+    end: int,
+    own: Array,
+    common: Array,
+    unit: float,
+    out: Array,
+    sums: Array,
+    signs: Array,
 ) -> float:
-    """Set `out` to own − unit·common, and `squares[first]` to ‖unit·common‖². Return ‖out‖²."""
-    own = own[first * GROUP : end * GROUP]
-    common = common[first * GROUP : end * GROUP]
-    out = out[first * GROUP : end * GROUP]
-    of_common = np.float32(0)
-    of_difference = np.float32(0)
-    for k in range(len(own)):
-        value = np.float32(common[k]) * unit
-        difference = own[k] - value
-        of_common += value * value
-        of_difference += difference * difference
-        out[k] = difference
-    squares[first] = of_common
-    return float(of_difference)
+    """Set `out` to own − unit·common, and the zeroed `signs` to its one-bit codes. Return ‖out‖².
 
-
-@_compiled((_read(float32), float64, int32[::1], int32[::1]))
-def encode_one_bit(
-    first: int, end: int, values: Array, unit: float, scales: Array, codes: Array
-) -> float:
-    """Fill `scales`, and the zeroed `codes`. Return ‖values‖² − ‖error‖²."""
-    removed = 0.0
+    For each group, `sums[0]` gets the sum of |out|, and `sums[1]` that of (unit·common)².
+    """
+    squared = 0.0
     for group in range(first, end):
-        part = values[group * GROUP : (group + 1) * GROUP]
-        row = codes[group // 32 * GROUP :]
+        part = own[group * GROUP : (group + 1) * GROUP]
+        integers = common[group * GROUP :]
+        differences = out[group * GROUP :]
+        row = signs[group // 32 * GROUP :]
         is_negative = np.int32(1 << (group % 32))
-        total = np.float32(0)
+        magnitudes = np.float32(0)
+        squares = np.float32(0)
+        common_squares = np.float32(0)
         for k in range(len(part)):
-            value = part[k]
-            total += abs(value)
-            row[k] |= is_negative if value < 0 else np.int32(0)
-        scales[group] = min(total / (len(part) * unit), 2**31 - 1)
-        scale = scales[group] * unit
-        removed += scale * (2 * total - len(part) * scale)
-    return removed
+            value = np.float32(integers[k]) * unit
+            difference = part[k] - value
+            magnitudes += abs(difference)
+            squares += difference * difference
+            common_squares += value * value
+            differences[k] = difference
+            row[k] |= is_negative if difference < 0 else np.int32(0)
+        sums[0, group] = magnitudes
+        sums[1, group] = common_squares
+        squared += float(squares)
+    return squared
 
 
 @_compiled((_read(float32), float64, int32[::1], int32[::1]))
@@ -133,27 +145,51 @@ def add(first: int, end: int, target: Array, bits: int, scales: Array, codes: Ar
     return 0.0
 
 
-@_compiled((float32[::1], int64, _read(float32), _read(int32), float32[::1]))
-def copy_and_add(
-    first: int, end: int, target: Array, bits: int, scales: Array, codes: Array, earlier: Array
+@_compiled(*[(kind[::1], FLOATS, FLOATS, SCALED, SCALED) for kind in (int32, int64)])
+def receive(
+    first: int, end: int, common: Array, own: Array, earlier: Array, update: Scaled, held: Scaled
 ) -> float:
-    """Copy `target` to `earlier`, and do as `add`, in the same pass."""
+    """Add `update` to `common`. Copy `own` to `earlier`, and add both scaled vectors. Return 0."""
+    bits, scales, codes, factor = update
+    held_bits, held_scales, held_codes, held_factor = held
+    unit = np.float32(factor)
     for group in range(first, end):
-        part = target[group * GROUP : (group + 1) * GROUP]
+        part = own[group * GROUP : (group + 1) * GROUP]
+        integers = common[group * GROUP :]
         copy = earlier[group * GROUP :]
         row = codes[group * bits // 32 * GROUP :]
         is_negative = np.int32(1 << (group * bits % 32))
         is_zero = np.int32(2 * is_negative * (bits - 1))
         scale = scales[group]
+        held_row = held_codes[group * held_bits // 32 * GROUP :]
+        is_held_negative = np.int32(1 << (group * held_bits % 32))
+        is_held_zero = np.int32(2 * is_held_negative * (held_bits - 1))
+        held_scale = np.float32(held_scales[group] * held_factor)
         for k in range(len(part)):
+            integer = np.int32(-scale) if np.int32(row[k] & is_negative) else scale
+            integer = np.int32(0) if np.int32(row[k] & is_zero) else integer
+            value = -held_scale if np.int32(held_row[k] & is_held_negative) else held_scale
+            value = np.float32(0) if np.int32(held_row[k] & is_held_zero) else value
             before = part[k]
-            value = -scale if np.int32(row[k] & is_negative) else scale
-            part[k] = before if np.int32(row[k] & is_zero) else before + value
+            integers[k] += integer
             copy[k] = before
+            part[k] = before + (np.float32(integer) * unit + value)
     return 0.0
 
 
-@_compiled((float32[::1], int64, _read(int32), _read(int32)))
+@_compiled((FLOATS, _read(float32), FLOATS), may_reorder=False)
+def synchronise(first: int, end: int, own: Array, earlier: Array, model: Array) -> None:
+    """Set both `own` and `model` to model + (own − earlier)."""
+    own = own[first * GROUP : end * GROUP]
+    earlier = earlier[first * GROUP :]
+    model = model[first * GROUP :]
+    for k in range(len(own)):
+        value = model[k] + (own[k] - earlier[k])
+        model[k] = value
+        own[k] = value
+
+
+@_compiled((FLOATS, int64, _read(int32), _read(int32)))
 def sample(start: int, stride: int, out: Array, bits: int, scales: Array, codes: Array) -> None:
     """Fill `out` with every `stride`-th value of a vector, from `start` on."""
     for k in range(len(out)):

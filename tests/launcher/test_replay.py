@@ -295,3 +295,12 @@ def test_settings_that_cannot_be_recorded(tmp_path: Path, odd: str) -> None:
     assert done.exit_code == 2
     assert f"runtime.{odd.partition('=')[0]}" in done.stderr
     assert not list(tmp_path.iterdir())
+
+
+def test_dense_updates_replay_with_the_costs_that_were_measured(tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    job.run(config(2, steps=150, task__hidden=2000, runtime__record="true"))
+    configs.write_config(job.config, job.folder / "run")
+    result = json.loads((job.folder / "run/workers/0/result.json").read_text())
+    assert result["stats"]["dense_rounds"]
+    assert same(decent("dev", "replay", job.folder / "run")).startswith("the same to the bit")

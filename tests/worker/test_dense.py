@@ -21,6 +21,7 @@ from decent.testing import Cluster, kill, lose, rejoin, resume, step_faults
 from decent.worker import Slots, Worker
 from decent.worker.continuous import dense
 from decent.worker.continuous.common import UNIT, CommonModel
+from decent.worker.continuous.dense import Changes
 from decent.worker.costs import Costs, run_here
 from decent.worker.slots import Array
 
@@ -51,7 +52,7 @@ def unpack(payload: Array, size: int, bits: int) -> Array:
 def test_values_become_the_nearest_level(size: int, bits: int, threads: int, seed: int) -> None:
     values = 1e-3 * stream(seed, "values").standard_t(3, size).astype(np.float32)
     with closing(LoopThreads(threads)) as run:
-        vector, removed = dense.encode(values, bits, UNIT, run)
+        vector, removed = dense.encode(Changes.of(values), bits, UNIT, run)
     sent = UNIT * unpack(vector.payload, size, bits)
     for start in range(0, size, 256):
         part = values[start : start + 256].astype(np.float64)
@@ -84,9 +85,15 @@ def test_any_payload_is_refused_or_stays_inside_its_target(
             vector.add_to(target[300:-300], run=run)
             np.testing.assert_array_equal(target, np.pad(expected, 300).astype(kind))
         earlier = np.zeros_like(target)
-        vector.add_to(target[300:-300], -1, run, earlier[300:-300])
+        common = np.zeros(size + 600, data.draw(st.sampled_from([np.int32, np.int64])))
+        noise = Changes.of(random.standard_normal(size, np.float32))
+        held, _ = dense.encode(noise, data.draw(st.sampled_from([1, 2])), UNIT)
+        inner = (each[300:-300] for each in (common, target, earlier))
+        dense.receive(*inner, (vector, -1.0), (held, 0.5), run)
     floats = expected.astype(np.float32)
-    assert not target.any()
+    of_held = 0.5 * unpack(held.payload, size, held.bits)
+    np.testing.assert_allclose(target, np.pad(of_held, 300), atol=2**8)  # float32 at 2**30
+    np.testing.assert_array_equal(common, np.pad(expected, 300))
     np.testing.assert_array_equal(earlier, np.pad(floats, 300))
     start = data.draw(st.integers(0, size - 1))
     length = data.draw(st.integers(1, 2 * size))
@@ -97,7 +104,7 @@ def test_any_payload_is_refused_or_stays_inside_its_target(
 def test_the_common_model_does_not_overflow_or_change_a_snapshot() -> None:
     common = CommonModel(Slots(np.zeros((1, 300), "f4"), Gossip().system(1, 1), 300), run_here)
     common.clear()
-    update, _ = dense.encode(np.full(300, -3, "f4"), 1, UNIT)
+    update, _ = dense.encode(Changes.of(np.full(300, -3, "f4")), 1, UNIT)
     common.add(0, update)
     [snapshot] = common.snapshot()
     for _ in range(4):
@@ -120,7 +127,7 @@ def test_the_common_model_does_not_overflow_or_change_a_snapshot() -> None:
 def test_the_code_suits_the_values(where: slice, value: float, bits: int | None) -> None:
     values = 0.1 * step_of(0, 0, VALUES).astype(np.float32)
     values[where] = value
-    encoded = dense.encode_if_suited(values, float(np.linalg.norm(values)), 1, UNIT)
+    encoded = dense.encode_if_suited(Changes.of(values), 1, UNIT)
     assert (encoded and encoded[0].bits) == bits
 
 

@@ -50,6 +50,7 @@ def _time_rounds(pair: TrialPair, params: int, rounds: int) -> dict[str, float]:
         probes = RandomProjections(0)
         meter = StepMeter(shared.state[0], shared.chunk, pair.audited, probes, shared.step_sums)
         syncs.append(ModelSync(inspect_model(model), shared, meter.restrict_to))
+        syncs[-1].use_one_pass()
         syncs[-1].max_share = math.inf
     noise = 1e-4 * stream(0, "steps").standard_normal(params + 32 * (WARM_UP + rounds), np.float32)
     stats = pair.workers[0].context.stats

@@ -45,10 +45,13 @@ from decent.model.vector import check_finite
 from decent.runtime.shared.earlier_values import LISTED, MIXED, NOTHING
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.script_writes import ScriptWrites
+from decent.worker.continuous import dense
 
 Vector = np.ndarray[Any, Any]
 BLOCK = 1 << 15
 """values that are synchronised at once, so that they stay in the processor's cache"""
+COMPILED_FROM = 1 << 24
+"""values from which on a compiled loop repays the time and memory that it takes to load"""
 MAX_SHARE = 0.02
 """the share of the time that synchronising may take: beyond it, some steps go without"""
 ATTACHED_SHARE = 0.05
@@ -111,8 +114,8 @@ class ModelSync:
         self._lock: PartLock = (lambda part: nullcontext()) if lock is None else lock
         self._every_step = every_step
         self.max_share = MAX_SHARE
-        self.is_step_counted_at_once = False
-        """whether `step` follows the optimizer directly, so that one pass can do both halves"""
+        self._is_one_pass = False
+        self._compiled_loop: Callable[..., None] | None = None
         self.layout = inventory.layout
         self.parameters = inventory.learnable
         self._ordered = list(self.parameters.values())
@@ -153,6 +156,13 @@ class ModelSync:
         if not every_step and not self._rounds:
             shared.earlier.set_storage_mode(LISTED)
 
+    def use_one_pass(self) -> None:
+        """Do both halves in one pass, because `step` follows the optimizer directly."""
+        self._is_one_pass = True
+        is_large = self._vector.size >= COMPILED_FROM and self._vector.dtype == np.float32
+        if is_large and not self._rounds and all(each.is_cpu for each in self._ordered):
+            self._compiled_loop = dense.loops().synchronise
+
     def watch_writes(self) -> None:
         """Start reporting parameter writes outside of optimizer steps to the communicator."""
         self._writes = ScriptWrites(self._ordered)
@@ -179,7 +189,7 @@ class ModelSync:
 
     def after_optimizer(self, is_last: bool) -> None:
         """Record an optimizer step; after the last optimizer's, apply the peers' updates."""
-        is_needed = is_last and not self.is_step_counted_at_once
+        is_needed = is_last and not self._is_one_pass
         if is_needed and not self._closed and os.getpid() == self._pid:
             self._apply_peer_changes()
         if self._writes is not None:
@@ -384,6 +394,9 @@ class ModelSync:
         self.model_changed = self.model_changed or not torch.equal(b, v)
         if not self.model_changed:
             v.copy_(x)  # exactly, so that a change of the script will be noticed
+            return
+        if copies_back and self._compiled_loop is not None and v.is_contiguous():
+            self._compiled_loop(0, dense.groups_in(len(v)), x.numpy(), b.numpy(), v.numpy())
             return
         scratch = self._buffer.numpy()
         with np.errstate(all="ignore"):  # the communicator reports values that are not finite

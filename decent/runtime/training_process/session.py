@@ -296,7 +296,8 @@ class PeerSession(Session):
         self._model_sync = self._make_model_sync(inventory, access, every_step)
         if world.is_attached:
             self._model_sync.max_share = ATTACHED_SHARE
-            self._model_sync.is_step_counted_at_once = len(optimizers) == 1
+            if len(optimizers) == 1:
+                self._model_sync.use_one_pass()
         self._is_continuous = isinstance(spec.schedule, Continuous)
         # With continuous means it is nearly the merged model, and a large one takes long to write.
         is_large = shared.state[0].nbytes > configured.WHOLE_MERGE_BYTES[False]

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple
 
 import numpy as np
 
 from decent.errors import ModelError
-from decent.worker.continuous.dense import DenseVector, groups_in, loops
+from decent.worker.continuous.dense import Changes, DenseVector
 from decent.worker.continuous.sparse import SparseVector
 from decent.worker.costs import RunLoop, run_here
 from decent.worker.slots import BLOCK, Array, Slots
@@ -29,24 +28,6 @@ MOST_CHUNKS = 16
 """the most chunks in a piece"""
 WIDER = 4
 """Pieces for the dense code may be so many times as large, because each costs a fixed time."""
-
-
-class Changes(NamedTuple):
-    """The unsent `values` of a piece, with their norm and that of the common model there."""
-
-    values: Array
-    norm: float
-    common_norm: float
-
-    @classmethod
-    def of(cls, values: Array, common_norm: float) -> Changes:
-        """Return the changes with these values, and compute their norm."""
-        with np.errstate(over="ignore", invalid="ignore"):
-            return cls(values, math.sqrt(np.dot(values, values)), common_norm)
-
-    def reach(self, bound: float) -> bool:
-        """Return whether any value is as large as `bound`, or is not finite."""
-        return not (self.norm < bound or max(self.values.max(), -self.values.min()) < bound)
 
 
 class CommonModel:
@@ -110,12 +91,13 @@ class CommonModel:
     def add(self, piece: int, update: SparseVector | DenseVector) -> None:
         """Add an update to the model piece `piece`."""
         if isinstance(update, DenseVector):
-            self._add_dense(piece, update)
+            update.add_to(self.make_room(piece, update), run=self._run or run_here)
             return
         sums = self.pieces[piece][update.positions] + update.integers
         self._writable_piece(piece, sums)[update.positions] = sums
 
-    def _add_dense(self, piece: int, update: DenseVector) -> None:
+    def make_room(self, piece: int, update: DenseVector) -> Array:
+        """Return the integers of a piece, wide enough for the caller to add `update`."""
         values = self.pieces[piece]
         largest = update.largest
         room = self._room.get(piece, -1) - largest
@@ -124,7 +106,7 @@ class CommonModel:
             values = self._writable_piece(piece, np.array([reach], np.float64))
             room = np.iinfo(values.dtype).max - reach
         self._room[piece] = room
-        update.add_to(values, run=self._run or run_here)
+        return values
 
     def add_at_offset(self, piece: int, start: int, integers: Array) -> None:
         """Add fixed-point `integers` to the model piece `piece`, starting at offset `start`."""
@@ -140,14 +122,10 @@ class CommonModel:
 
     def changes(self, piece: int) -> Changes:
         """Return the worker's parameters minus the common model, for one piece."""
-        own = self._slots.array[0, self.spans[piece]]
-        common = self.pieces[piece]
-        if self._run is None or common.shape != own.shape:  # the loop would not notice that
+        if self._run is None:
             return Changes.of(*self.difference(piece))
-        values = np.empty_like(own)
-        squares = np.zeros(groups_in(own.size), np.float32)
-        squared = self._run(loops().subtract, len(squares), own, common, UNIT, values, squares)
-        return Changes(values, math.sqrt(squared), math.sqrt(squares.sum()))
+        own = self._slots.array[0, self.spans[piece]]
+        return Changes.between(own, self.pieces[piece], UNIT, self._run)
 
     def difference(self, piece: int) -> tuple[Array, float]:
         """Return (local − shared parameters, norm of the shared ones) for a model piece."""

@@ -16,10 +16,11 @@ from __future__ import annotations
 import math
 from functools import cache, cached_property
 from types import ModuleType
+from typing import NamedTuple
 
 import numpy as np
 
-from decent.errors import ProtocolError
+from decent.errors import ConfigError, ProtocolError
 from decent.worker.costs import RunLoop, run_here
 from decent.worker.slots import Array
 from decent.worker.wire.messages import GROUP
@@ -48,8 +49,13 @@ def payload_bytes(size: int, bits: int) -> int:
 @cache
 def loops() -> ModuleType:
     """Return the module with the compiled loops, which is slow to load."""
-    from decent.worker import kernels
-
+    try:
+        from decent.worker import kernels
+    except ImportError as error:  # as after an upgrade of numpy alone
+        raise ConfigError(
+            f"decent needs numba for a model of this size, and cannot load it: {error}",
+            remedy="run pip install --upgrade numba",
+        ) from None
     return kernels
 
 
@@ -68,24 +74,11 @@ class DenseVector:
         """The largest scale. A negative one counts as larger than any other."""
         return int(self.scales.view(np.uint32).max())
 
-    def add_to(
-        self,
-        target: Array,
-        factor: float = 1,
-        run: RunLoop = run_here,
-        earlier: Array | None = None,
-    ) -> None:
-        """Add `factor` times this vector to `target`, whose values are first copied to `earlier`.
-
-        Integers must have room for the sum.
-        """
-        if len(target) != self.size or (earlier is not None and len(earlier) != self.size):
-            raise ValueError(f"an update of {self.size} values does not fit its target")
+    def add_to(self, target: Array, factor: float = 1, run: RunLoop = run_here) -> None:
+        """Add `factor` times this vector to `target`. Integers must have room for the sum."""
+        _check_sizes(self.size, target.size)
         scales = np.multiply(self.scales, factor, dtype=target.dtype)
-        if earlier is None:
-            run(loops().add, len(scales), target, self.bits, scales, self.codes)
-        else:
-            run(loops().copy_and_add, len(scales), target, self.bits, scales, self.codes, earlier)
+        run(loops().add, len(scales), target, self.bits, scales, self.codes)
 
     def part(self, start: int, stop: int, factor: float) -> Array:
         """Return the values from `start` to `stop`, times `factor`."""
@@ -104,29 +97,102 @@ class DenseVector:
         return values
 
 
-def encode(
-    values: Array, bits: int, unit: float, run: RunLoop = run_here
-) -> tuple[DenseVector, float]:
-    """Encode finite float32 `values` in multiples of `unit`.
+def _check_sizes(*sizes: int) -> None:
+    """Keep a compiled loop inside its arrays."""
+    if len(set(sizes)) > 1:
+        raise ValueError(f"vectors of the sizes {sizes} cannot be combined")
 
-    Return the vector, and by how much subtracting it lowers the squared norm of the values.
+
+def receive(
+    common: Array,
+    own: Array,
+    earlier: Array,
+    update: tuple[DenseVector, float],
+    held: tuple[DenseVector, float],
+    run: RunLoop = run_here,
+) -> None:
+    """Apply a peer's `update` in one pass over memory.
+
+    It is added to the integers `common`. The parameters `own` are copied to `earlier`, and get both
+    `update` and `held`, each a vector with its factor.
     """
-    words = np.zeros(payload_bytes(values.size, bits) // 4, np.int32)
-    vector = DenseVector(values.size, bits, words)
-    loop = loops().encode_one_bit if bits == 1 else loops().encode_two_bits
-    return vector, run(loop, groups_in(values.size), values, unit, vector.scales, vector.codes)
+    _check_sizes(common.size, own.size, earlier.size, update[0].size, held[0].size)
+    scaled = [(each.bits, each.scales, each.codes, factor) for each, factor in (update, held)]
+    run(loops().receive, groups_in(own.size), common, own, earlier, *scaled)
+
+
+class Changes(NamedTuple):
+    """The unsent `values` of a piece, with their norm and that of the common model there."""
+
+    values: Array
+    norm: float
+    common_norm: float
+    signs: tuple[DenseVector, Array] | None = None
+    """if known: their one-bit code without its scales, and the sum of |values| in each group"""
+
+    @classmethod
+    def of(cls, values: Array, common_norm: float = 0.0) -> Changes:
+        """Return the changes with these values, and compute their norm."""
+        with np.errstate(over="ignore", invalid="ignore"):
+            return cls(values, math.sqrt(np.dot(values, values)), common_norm)
+
+    @classmethod
+    def between(cls, own: Array, common: Array, unit: float, run: RunLoop) -> Changes:
+        """Return own − unit·common with its norms and signs, in one pass over memory."""
+        _check_sizes(own.size, common.size)
+        groups = groups_in(own.size)
+        values = np.empty_like(own)
+        sums = np.empty((2, groups), np.float32)
+        vector = _zeros(own.size, 1)
+        squared = run(loops().subtract, groups, own, common, unit, values, sums, vector.codes)
+        return cls(values, math.sqrt(squared), math.sqrt(sums[1].sum()), (vector, sums[0]))
+
+    def reach(self, bound: float) -> bool:
+        """Return whether any value is as large as `bound`, or is not finite."""
+        return not (self.norm < bound or max(self.values.max(), -self.values.min()) < bound)
+
+
+def _zeros(size: int, bits: int) -> DenseVector:
+    return DenseVector(size, bits, np.zeros(payload_bytes(size, bits) // 4, np.int32))
+
+
+def encode(
+    changes: Changes, bits: int, unit: float, run: RunLoop = run_here
+) -> tuple[DenseVector, float]:
+    """Encode finite float32 `changes` in multiples of `unit`.
+
+    Return the vector, and by how much subtracting it lowers their squared norm.
+    """
+    values = changes.values
+    groups = groups_in(values.size)
+    if bits == 2:
+        vector = _zeros(values.size, bits)
+        arguments = values, unit, vector.scales, vector.codes
+        return vector, run(loops().encode_two_bits, groups, *arguments)
+    # With a unit of 0, any integers will do as the common model.
+    signs = changes.signs or Changes.between(values, values.view(np.int32), 0.0, run).signs
+    assert signs is not None
+    vector, sums = signs
+    counts = np.full(groups, float(GROUP))
+    counts[-1] = values.size - GROUP * (groups - 1)
+    vector.scales[:] = np.minimum(sums / (counts * unit), 2**31 - 1)
+    scales = vector.scales * unit
+    return vector, float(scales @ (2 * sums - counts * scales))
 
 
 def encode_if_suited(
-    values: Array, norm: float, bits: int, unit: float, run: RunLoop = run_here
+    changes: Changes, bits: int, unit: float, run: RunLoop = run_here
 ) -> tuple[DenseVector, float] | None:
-    """Encode `values`, which have this `norm`, in at least so many `bits`.
+    """Encode `changes` in at least so many `bits`.
 
-    Return the vector and the norm of its error, or None if the values need the sparse code.
+    Return the vector and the norm of its error, or None if they need the sparse code.
     """
-    vector, removed = encode(values, bits, unit, run)
-    if bits == 1 and _loses_zeros(values, vector, unit):
-        vector, removed = encode(values, 2, unit, run)
+    norm = changes.norm
+    if norm < unit:
+        return None
+    vector, removed = encode(changes, bits, unit, run)
+    if bits == 1 and _loses_zeros(changes.values, vector, unit):
+        vector, removed = encode(changes, 2, unit, run)
     left = max(0.0, norm**2 - removed)
     if left >= MOST_ERROR * norm**2 or vector.largest > LARGEST_SCALE:
         return None

@@ -14,8 +14,8 @@ from decent.worker.context import Context
 from decent.worker.continuous import dense, sparse
 from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, BlockSums, ModelBlocks
 from decent.worker.continuous.breaks import PeerOutages
-from decent.worker.continuous.common import UNIT, Changes, CommonModel
-from decent.worker.continuous.dense import DenseVector
+from decent.worker.continuous.common import UNIT, CommonModel
+from decent.worker.continuous.dense import Changes, DenseVector
 from decent.worker.continuous.drift import LOOK_AHEAD, ClientDriftDetector, ErrorFeedback
 from decent.worker.continuous.held import HeldPart, HeldParts
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory, history_capacity_bytes
@@ -258,11 +258,15 @@ class Replica:
         is_collected = piece >= len(self.common.spans)
         if is_collected:
             piece = self.blocks.find_by_id(piece).piece
-        self.common.add(piece, update)
         self.history.append(entry)
         self._observe(entry, piece, update)
+        was_apart = entry.content.number <= self.history.origins[entry.content.origin].apart_until
+        if own_weight is None and not (was_apart or self.screen.holds or piece in self.aside):
+            self._receive(piece, update)
+            return
+        self.common.add(piece, update)
         factor = 1.0 if own_weight is None else 1 - 1 / own_weight
-        if entry.content.number <= self.history.origins[entry.content.origin].apart_until:
+        if was_apart:
             self.screen.note_unsent(piece, self.unsent_changes(piece).values)
             self.version += 1
         elif self.screen.holds:
@@ -274,12 +278,28 @@ class Replica:
             else:
                 offset[update.positions] -= LOOK_AHEAD * self._as_floats(update)
             self._add_to_parameters(piece, update, factor + LOOK_AHEAD)
-        elif own_weight is None:
-            self._add_to_parameters(piece, update, factor)
-            if replaced := self.held.take_replaced(piece, self.context.now_s):
-                self._add_to_parameters(piece, replaced.vector, replaced.factor)
         elif not self._hold(entry, update, factor):
             self._add_to_parameters(piece, update, factor)
+
+    def _receive(self, piece: int, update: SparseVector | DenseVector) -> None:
+        """Apply a peer's update, and give up the held part whose place it takes."""
+        part = self.held.take_replaced(piece, self.context.now_s)
+        held, factor = (part.vector, part.factor) if part else (update, 0.0)
+        chunks = self.common.chunks[piece]
+        if isinstance(update, DenseVector) and isinstance(held, DenseVector):
+            earlier = self.slots.before_dense_change(chunks)
+            if earlier is not None:
+                common = self.common.make_room(piece, update)
+                own = self.slots.array[0, self.common.spans[piece]]
+                both = (update, UNIT), (held, factor * UNIT)
+                dense.receive(common, own, earlier, *both, self.context.run_loop)
+                for scaled in both:
+                    self.slots.instrument.on_dense(chunks, *scaled)
+                return
+        self.common.add(piece, update)
+        self._add_to_parameters(piece, update, 1.0)
+        if part:
+            self._add_to_parameters(piece, held, factor)
 
     def _observe(self, entry: StoredUpdate, piece: int, update: SparseVector | DenseVector) -> None:
         """Show an update to the ledger, and to what estimates the step size and the drift."""
@@ -317,7 +337,9 @@ class Replica:
             return
         chunks = self.common.chunks[piece]
         earlier = slots.before_dense_change(chunks)
-        update.add_to(slots.array[0, span], factor * UNIT, self.context.run_loop, earlier)
+        if earlier is not None:
+            earlier[:] = slots.array[0, span]
+        update.add_to(slots.array[0, span], factor * UNIT, self.context.run_loop)
         slots.instrument.on_dense(chunks, update, factor * UNIT)
 
     # own changes that were sent, and are still in the parameters (see `held`)

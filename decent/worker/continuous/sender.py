@@ -20,7 +20,8 @@ import numpy as np
 from decent.worker.continuous import dense, drift, sparse
 from decent.worker.continuous.blocks import ENOUGH_SHARE, LEAST_COLLECTORS
 from decent.worker.continuous.budget import MOST_BITS, SendBudget
-from decent.worker.continuous.common import LARGEST, UNIT, Changes
+from decent.worker.continuous.common import LARGEST, UNIT
+from decent.worker.continuous.dense import Changes
 from decent.worker.continuous.outbox import Outbox
 from decent.worker.continuous.replica import Replica
 from decent.worker.continuous.screen import ROUNDING, OutlierDecision
@@ -383,7 +384,7 @@ class Sender:
             return None  # the link has become much slower during this round
         unit = UNIT / weight
         run = self._context.run_loop
-        encoded = dense.encode_if_suited(changes.values, changes.norm, round.bits, unit, run)
+        encoded = dense.encode_if_suited(changes, round.bits, unit, run)
         if encoded is None:
             return None
         vector, error = encoded
