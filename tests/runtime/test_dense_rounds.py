@@ -25,7 +25,7 @@ SIZES = 100_001, 7, 99_000
 def test_both_models_approach_the_mean_of_their_steps(
     bits: float, passes: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some steps skip the synchronisation, and one writes a value that needs the sparse code."""
+    """Some steps skip the synchronisation, and one writes a value that needs two bits."""
     if "compiled" in passes:
         monkeypatch.setattr(model_sync, "COMPILED_FROM", 0)
     steps = 1e-3 * torch.randn(6, 2, sum(SIZES), generator=torch.Generator().manual_seed(0))
@@ -48,6 +48,8 @@ def test_both_models_approach_the_mean_of_their_steps(
                     sync.after_optimizer(is_last=True)
                     sync.step()
             pair.round()
+        for worker in pair.workers:
+            worker.means.replica.give_up_held()
     for sync in syncs:
         sync.sync()
     first, second = map(to_vector, models)

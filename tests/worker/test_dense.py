@@ -119,7 +119,7 @@ def test_the_common_model_does_not_overflow_or_change_a_snapshot() -> None:
         pytest.param(slice(0), 0, 1, id="noise"),
         pytest.param(slice(30_000), 0, 1, id="a frozen layer"),
         pytest.param(slice(None, None, 2), 0, 2, id="pruned"),
-        pytest.param(slice(5, 6), 3, None, id="one value was written"),
+        pytest.param(slice(5, 6), 3, 2, id="one value was written"),
         pytest.param(slice(None), 50, None, id="too large"),
         pytest.param(slice(None), 0, None, id="unchanged"),
     ],

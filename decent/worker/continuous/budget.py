@@ -29,6 +29,8 @@ SCAN_LOAD, SPARSE_LOAD = 0.5, 0.5
 """the fractions of a sparse round for which a core may scan the model, and handle sent values"""
 LEAST_EFFORT = 0.1
 """the lowest fraction of the CPU budget to which late rounds are reduced"""
+IDLE_LINK, IDLE_CORE = 0.25, 0.05
+"""A second bit gains little. It is sent if the first takes at most these fractions of a round."""
 ASSUMED = Costs()
 VALUE_S = ASSUMED.scan_s / SCAN_LOAD
 SENT_VALUE_S = ASSUMED.sparse_s / SPARSE_LOAD
@@ -64,8 +66,7 @@ def plan_dense_round(
     fills_link = 2 * affordable >= sparse.density_for_bits(8 * rate * sparse_s / values)
     if link_s > sparse_s and fills_link:
         return None
-    # A second bit gains less than a prompt update, so it must not take more than half a round.
-    bits = 2 if 4 * max(link_s, work_s) <= least_s else 1
+    bits = 2 if link_s <= IDLE_LINK * least_s and work_s <= IDLE_CORE * least_s else 1
     return DenseRound(bits, max(least_s, link_s, work_s))
 
 

@@ -28,7 +28,7 @@ from decent.worker.wire.messages import GROUP
 LARGEST_SCALE = 2**30
 MOST_ERROR = 0.8
 """If more than this share of the squared norm is left, a few values are far larger than the rest.
-The sparse code suits them better."""
+They need two bits, or else the sparse code."""
 MOST_ZEROS = 0.1
 """One bit cannot express 0. So a vector with more zeros, as of a pruned model, gets two."""
 SAMPLE = 512
@@ -191,12 +191,12 @@ def encode_if_suited(
     if norm < unit:
         return None
     vector, removed = encode(changes, bits, unit, run)
-    if bits == 1 and _loses_zeros(changes.values, vector, unit):
+    least = (1 - MOST_ERROR) * norm**2
+    if bits == 1 and (removed <= least or _loses_zeros(changes.values, vector, unit)):
         vector, removed = encode(changes, 2, unit, run)
-    left = max(0.0, norm**2 - removed)
-    if left >= MOST_ERROR * norm**2 or vector.largest > LARGEST_SCALE:
+    if removed <= least or vector.largest > LARGEST_SCALE:
         return None
-    return vector, math.sqrt(left)
+    return vector, math.sqrt(max(0.0, norm**2 - removed))
 
 
 def _loses_zeros(values: Array, vector: DenseVector, unit: float) -> bool:

@@ -45,7 +45,7 @@ END_S = 1.0, 12.0
 END_ROUND_S = 3.0
 """the longest round after training, unless the model is too large for that"""
 FLUSH_ROUNDS = 4
-"""the maximum length of a flush, in rounds that send as much as a round can"""
+"""the maximum length of a flush, in sparse rounds that send all that they can, or in dense bits"""
 
 
 def end_s(training_s: float) -> float:
@@ -556,7 +556,7 @@ class Sender:
             self.next_step = round.steps + self._planned_steps
 
     def _count_flush_round(self, flush: FlushRequest, round: SendRound, is_all_sent: bool) -> None:
-        flush.rounds -= round.share / sparse.density_for_bits(MOST_BITS)
+        flush.rounds -= round.bits or round.share / sparse.density_for_bits(MOST_BITS)
         is_late = max(self._context.now_s, self._outbox.free_s) >= flush.end_s
         if is_all_sent or is_late or flush.rounds <= 0:
             self.flushed = flush.step
