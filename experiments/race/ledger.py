@@ -29,14 +29,18 @@ class Ledger:
     ) -> None:
         self._path = path
         self._measures = measures
+        self._size = 0
+        self._lines: list[Result] = []
         self._outdated = len(self.read())
         self._again = again
 
     def read(self) -> list[Result]:
         """Return all lines, including those that another process has just added."""
-        if not self._path.exists():
-            return []
-        return msgspec.json.Decoder().decode_lines(self._path.read_bytes())
+        if self._path.exists() and self._path.stat().st_size != self._size:
+            data = self._path.read_bytes()
+            self._lines = msgspec.json.Decoder().decode_lines(data)
+            self._size = len(data)
+        return self._lines
 
     def repetitions(self, kind: str, given: object) -> list[Result]:
         """Return all stored results of a run."""

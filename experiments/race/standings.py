@@ -46,7 +46,7 @@ def collect(settings: Settings, path: Path, codes: Sequence[str]) -> Figures:
     standings = [_find_standing(contest, entrants, cell) for cell in settings.cells()]
     slow = [each for each in standings if each.cell.link.mbps == SLOW_MBPS]
     return {
-        "table": [_make_row(each) for each in standings],
+        "table": _make_table(standings),
         "cells": {str(each.cell): _describe(each) for each in standings},
         "lost": [str(each.cell) for each in standings if each.lead is not None and each.lead < 1],
         "least lead": {"all": _least_lead(standings), "slow": _least_lead(slow)},
@@ -89,6 +89,24 @@ def _describe(standing: Standing) -> Figures:
         if "fp16" in scores:
             figures["time over fp16"] = scores["decent"].time / scores["fp16"].time
     return figures
+
+
+def _make_table(standings: list[Standing]) -> list[Figures]:
+    """Return a row for each cell. A single cell gets one for each contender, to fit a terminal."""
+    if len(standings) > 1:
+        return [_make_row(each) for each in standings]
+    [only] = standings
+    rows = [
+        ("alone", 1.0, only.curve[1], 1.0),
+        ("alone, 90 % of the steps", 0.9, only.curve[0.9], 1.0),
+    ]
+    for name, score in only.scores.items():
+        label = f"{NAMES[name]} (calculated time)" if score.is_calculated else NAMES[name]
+        rows.append((label, score.time, score.loss, score.sooner))
+    return [
+        {"contender": label, "time": time, "loss": f"{loss:.3f}", "speed-up": sooner}
+        for label, time, loss, sooner in rows
+    ]
 
 
 def _make_row(standing: Standing) -> Figures:

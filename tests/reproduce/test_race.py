@@ -8,9 +8,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 from race import checkout, script, standings
-from race.cells import Cell, Trial, count_parameters
+from race.cells import Cell, Settings, Trial, count_parameters
 from race.command import RACE, SETTINGS
 from race.contest import Contest
 from race.ledger import STORED, Ledger, NotMeasured
@@ -71,6 +72,15 @@ def test_other_code_gets_the_stored_rivals_and_no_result_of_decent() -> None:
     for cell in figures["cells"].values():
         assert "decent" not in cell
         assert {"ddp", "fp16", "powersgd", "local"} <= cell.keys()
+
+
+def test_the_short_form_has_the_rivals_of_the_full_race() -> None:
+    short = standings.collect(msgspec.convert(RACE.settings(fast=True), Settings), STORED, [])
+    [(name, cell)] = short["cells"].items()
+    full = standings.collect(SETTINGS, STORED, [])["cells"][name]
+    for rival in ("powersgd", "local"):
+        assert cell[rival]["setting"] == full[rival]["setting"]
+    assert "PowerSGD" in [row["contender"] for row in short["table"]]
 
 
 def test_no_rival_is_held_back_by_the_end_of_its_grid() -> None:
