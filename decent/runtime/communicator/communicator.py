@@ -26,7 +26,7 @@ The communicator sends:
     fixed     the shared state holds what this worker adds to the merge, until `taken`
     merged    round; among: the workers in the mean; weight: of this one; vector
     cut       the checkpoint's span, or None if none was taken
-    common    a slice of its values, from `start` on
+    common    a piece of its values, from `start` on
     left      the neighbours with which the last exchange is complete
     stats     counters, at the end
     error     the error's type, and its text
@@ -57,7 +57,7 @@ from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
 from decent.worker import Driver, Packet, TreeAllReduce, Worker
 from decent.worker.continuous.means import ContinuousMeans
-from decent.worker.slots import SLICE, copy_in_slices
+from decent.worker.slots import copy_in_slices
 from decent.worker.wire.messages import Training
 
 LINGER_S = 10.0
@@ -282,9 +282,8 @@ class Communicator:
         return self.worker.means
 
     def _send_common_model(self) -> None:
-        common = self._continuous_averaging.common_model()
-        for start in range(0, len(common), SLICE):  # a message is copied several times
-            self._send_to_training(common=common[start : start + SLICE].data, start=start)
+        for start, values in self._continuous_averaging.common_pieces():
+            self._send_to_training(common=values.data, start=start)
 
     def _checkpoint(self) -> None:
         """Take a checkpoint. Training waits between two steps, but only for the copy in memory."""

@@ -23,10 +23,11 @@ merge is cheap (`Limits.merges_whole`), it takes the exact mean of all x_i inste
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
+import numpy as np
 from msgspec.structs import replace
 
 from decent.errors import ProtocolError
@@ -484,12 +485,14 @@ class ContinuousMeans:
 
     def common_model(self) -> Array:
         """Return a copy of the common model, or of the worker's parameters while it has none."""
+        return np.concatenate([values for _, values in self.common_pieces()])
+
+    def common_pieces(self) -> Iterator[tuple[int, Array]]:
+        """Yield the pieces of `common_model`, each with its start, without a copy of the whole."""
         replica = self.replica
-        vector: Array = replica.slots.array[0].copy()
-        if replica.complete:
-            for piece, span in enumerate(replica.common.spans):
-                vector[span] = replica.common.values(piece)
-        return vector
+        for piece, span in enumerate(replica.common.spans):
+            own = replica.slots.array[0, span]
+            yield span.start, replica.common.values(piece) if replica.complete else own
 
     # checkpoints
 
