@@ -22,6 +22,8 @@ from race.checkout import Checkout
 from race.ledger import Ledger, Result
 
 HERE = Path(__file__).resolve().parent
+LEAST_MBPS = 0.2
+"""for each peer. On a slower link, heartbeats alone would queue up, so decent limits itself"""
 POLL_S = 0.2
 START_S = 180
 """A run fails after this time plus twice that of one machine."""
@@ -57,9 +59,15 @@ class Entrant:
 
     def _run(self, cell: Cell, trial: Trial) -> Result:
         environment = self._environment(cell)
+        link = cell.emulated_link
+        settings = []
+        least_mbps = LEAST_MBPS * (cell.machines - 1)
+        if link.mbps < least_mbps:
+            settings = ["--set", f"exchange.bandwidth={link.mbps}Mbit"]
+            link = replace(link, mbps=least_mbps)
         with (
             TemporaryDirectory() as temporary,
-            uplinks.emulate(cell.machines, cell.emulated_link) as bed,
+            uplinks.emulate(cell.machines, link) as bed,
         ):
             home = Path(temporary)
             if self.logs:
@@ -71,7 +79,7 @@ class Entrant:
             for me in range(cell.machines):
                 with (home / f"{me}.log").open("w") as log:
                     options = {"env": environment | {"TMPDIR": temporary}, "cwd": home}
-                    command = _command(trial)
+                    command = _command(trial, settings)
                     workers.append(bed.start(me, command, stdout=log, stderr=log, **options))
             limit_s = START_S + 2 * trial.steps * trial.step_s
             result = _await_result(workers, home, limit_s, self.stopped)
@@ -100,11 +108,11 @@ class Entrant:
         return environment
 
 
-def _command(trial: Trial) -> list[str]:
+def _command(trial: Trial, settings: list[str]) -> list[str]:
     worker = [sys.executable, "-m", "decent", "worker", "--place", "{me}", "-n", "{n}"]
     options = ["--rendezvous", f"{{first}}:{uplinks.RENDEZVOUS_PORT}", "-o", "run{me}"]
     arguments = trial.width, trial.depth, trial.steps, trial.lr, trial.seed, trial.step_s
-    return [*worker, *options, str(HERE / "script.py"), *map(str, arguments)]
+    return [*worker, *options, *settings, str(HERE / "script.py"), *map(str, arguments)]
 
 
 def _await_result(
