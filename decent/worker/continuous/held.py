@@ -3,6 +3,8 @@
 Of a change q that it has sent, a worker keeps only its share w·q. If it gave up the rest at once,
 it would fall back until its peers' updates arrive, and make the same steps again. So it *holds* the
 rest until half of its peers' updates from about the same time have come, or are overdue.
+
+Workers with different data hold nothing: their own changes are no estimate of their peers'.
 """
 
 from __future__ import annotations

@@ -73,6 +73,8 @@ class Replica:
         self.drift = ClientDriftDetector(self.workers, slots.values)
         self.is_large = context.limits.has_collectors and self.workers >= LEAST_COLLECTORS
         """whether the run has enough workers for collectors"""
+        self.data_differ = False
+        """whether the workers are known to have different data"""
         self.complete = False
         """whether there is a common model, and this worker has all of it"""
         self.read_s = -math.inf
@@ -347,7 +349,7 @@ class Replica:
     def _hold(self, entry: StoredUpdate, update: SparseVector | DenseVector, factor: float) -> bool:
         """Hold this worker's own `update` if those of peers are to come. Return whether it does."""
         context = self.context
-        if not context.limits.holds_own_part or factor >= 0:
+        if not context.limits.holds_own_part or self.data_differ or factor >= 0:
             return False
         delays_s = [
             other.round_trip_s / 2 + other.meter.receipt.delay_s

@@ -502,9 +502,10 @@ class Sender:
     def _watch_drift(self, round: SendRound) -> None:
         """Decide after a round whether the next one corrects drift."""
         replica = self._replica
+        replica.data_differ = self._progress.data_differ
         is_sgd = 0 < replica.step_size.power < 1
         is_allowed = self._context.limits.corrects_drift and not self._has_script_written
-        if is_sgd and is_allowed and self._progress.data_differ:
+        if is_sgd and is_allowed and replica.data_differ:
             replica.drift.on_round(self._staleness() + bool(round.collectors) * self._planned_steps)
         else:
             replica.drift.stop()
