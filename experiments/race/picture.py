@@ -54,9 +54,10 @@ def plot(figures: Figures, folder: Path) -> None:
 def _draw_bars(axes: Any, cells: list[Figures]) -> None:
     for position, cell in enumerate(cells):
         for offset, name in enumerate(NAMES, start=-(len(NAMES) // 2)):
-            if name not in cell:
-                continue
             x = position + offset * BAR_WIDTH
+            if name not in cell:
+                axes.text(x, 0.05, "not run", rotation=90, ha="center", color=COLOURS[name], size=7)
+                continue
             bar = axes.bar(x, cell[name]["sooner"], BAR_WIDTH, color=COLOURS[name])
             if name == "decent":
                 axes.bar_label(bar, fmt="%.1f", color=COLOURS[name], fontweight="bold", padding=1)
