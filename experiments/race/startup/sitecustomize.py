@@ -9,9 +9,8 @@ import os
 
 
 def scale_measured_costs(scale: float, full: list[float]) -> None:
-    from decent.worker.costs import Costs
-
     from decent.runtime.communicator import calibration
+    from decent.worker.costs import Costs
 
     costs = Costs(*(scale * each for each in full))
     calibration.measure_costs = lambda *arguments, **options: costs
