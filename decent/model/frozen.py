@@ -56,8 +56,13 @@ def quantised_or_offloaded_names(model: nn.Module) -> list[str]:
     return [
         without_wrapper_prefix(model, name)
         for name, each in model.named_parameters(remove_duplicate=False)
-        if not each.requires_grad and (each.itemsize == 1 or not has_storage(local_shard(each)))
+        if not each.requires_grad and (_is_quantised(each) or not has_storage(local_shard(each)))
     ]
+
+
+def _is_quantised(parameter: Tensor) -> bool:
+    # bitsandbytes can pack its 4-bit values into any dtype, such as bfloat16.
+    return parameter.itemsize == 1 or getattr(parameter, "quant_state", None) is not None
 
 
 def is_name_under(name: str, of: Collection[str]) -> bool:
@@ -68,8 +73,9 @@ def is_name_under(name: str, of: Collection[str]) -> bool:
 
 
 def _sample_values(parameter: Tensor) -> Tensor:
-    """Return a copy of some values, spread over the whole parameter."""
+    """Return some values from all over the parameter, as bytes, so that a NaN equals itself."""
     if not has_storage(parameter):
         return torch.empty(0)
     flat = parameter.detach().flatten()  # a view, unless it is transposed or the like
-    return flat[:: max(1, flat.numel() // SAMPLE)].cpu().clone()
+    sample = flat[:: max(1, flat.numel() // SAMPLE)].cpu()
+    return sample.clone(memory_format=torch.contiguous_format).view(torch.uint8)
