@@ -2,7 +2,7 @@
 
 Worker 0 publishes a description of its initial model, which the other workers compare with theirs:
 
-- Names and shapes must be equal, and the dtypes of learnable parameters.
+- Names and shapes must be equal. Scripts may differ between bfloat16, float16 and float32.
 - Learnable parameters that differ are replaced by a neighbour's before anything is exchanged, and
   so by those of worker 0 (unless `init = "own"`). Those from a later checkpoint of the script's own
   stay, and replace the others'.
@@ -10,6 +10,7 @@ Worker 0 publishes a description of its initial model, which the other workers c
   such as random features, are published too, and replace those that differ. If a large one differs,
   such as the frozen base of an adapter, the workers have loaded different files: that is an error.
   In another precision, such as float16 for bfloat16, a sample of its values has to be nearly equal.
+  That includes values that were loaded in another precision, and then widened to float32.
   Weights that one of the two has quantised or offloaded are not compared.
 """
 
@@ -46,6 +47,8 @@ SAMPLE = 16
 """values of each tensor that are published for workers that have it in another precision"""
 ROUNDING, LEAST = 2**-7, 2**-20
 """by how much those may differ: relatively, and where float16 underflows"""
+BLOCK = 1 << 18
+"""values that are converted to another precision at a time"""
 
 
 class FixedTensor(TypedDict):
@@ -54,6 +57,8 @@ class FixedTensor(TypedDict):
     digest: str
     values: str | None
     sample: NotRequired[list[float]]
+    exact_in: NotRequired[list[str]]
+    """see `_exact_half_precisions`"""
 
 
 class FirstModel(TypedDict):
@@ -115,7 +120,7 @@ def compare_with_first_worker(
         return InitialModelComparison()
     packed = {*quantised_or_offloaded_names(model), *first.get("packed", ())}
     own_model = _without_packed(own_model, packed)
-    _check_same_model(own_model, _without_packed(first["model"], packed), world.me)
+    _check_same_model(own_model, _without_packed(first["model"], packed), world.me, is_script)
     rounded = {name for name, kind in own_model.items() if kind != first["model"][name]}
     _copy_fixed_tensors(model, world, first["fixed"], rounded)
     keeps = first["parameters"] == own_parameters or world.first_step > first.get("step", 0)
@@ -162,6 +167,7 @@ def _describe_fixed_tensors(model: nn.Module, world: World) -> dict[str, FixedTe
             "digest": digest,
             "values": values,
             "sample": _sample_elements(tensor).tolist(),
+            "exact_in": _exact_half_precisions(tensor),
         }
     return found
 
@@ -170,6 +176,22 @@ def _sample_elements(tensor: Tensor) -> Tensor:
     """Return evenly spaced elements of `tensor` as finite float32 values on the CPU."""
     flat = tensor.detach().flatten()
     return flat[:: max(1, len(flat) // SAMPLE)].cpu().real.float().nan_to_num()
+
+
+def _exact_half_precisions(tensor: Tensor) -> list[str]:
+    """Return the 16-bit dtypes that hold all values of a float32 tensor without rounding."""
+    if tensor.dtype != torch.float32:
+        return []
+    blocks = torch.split(tensor.detach().flatten(), BLOCK)
+    return [
+        name
+        for name in ("bfloat16", "float16")
+        if all(each.to("cpu", getattr(torch, name)).float().equal(each.cpu()) for each in blocks)
+    ]
+
+
+def _was_loaded_in_other_precision(tensor: Tensor, first: FixedTensor) -> bool:
+    return "exact_in" in first and first["exact_in"] != _exact_half_precisions(tensor)
 
 
 def _is_rounded_copy(tensor: Tensor, first: FixedTensor) -> bool:
@@ -195,7 +217,8 @@ def _copy_fixed_tensors(
     for name, tensor in _fixed_tensors(model, world).items():
         if name not in first or digest_tensors(tensor).hex() == first[name]["digest"]:
             continue
-        if name in rounded and _is_rounded_copy(tensor, first[name]):
+        may_differ = name in rounded or _was_loaded_in_other_precision(tensor, first[name])
+        if may_differ and _is_rounded_copy(tensor, first[name]):
             continue
         values = None if name in rounded else first[name]["values"]
         if values is None:
@@ -212,12 +235,20 @@ def _copy_fixed_tensors(
         print(f"worker {world.me}: {listed} differed from worker 0's, which replace them")
 
 
-def _check_same_model(own: dict[str, str], first: dict[str, str], me: int) -> None:
-    """Raise ModelError unless worker `me` has the model of worker 0; both are described by name."""
+def _check_same_model(own: dict[str, str], first: dict[str, str], me: int, is_script: bool) -> None:
+    """Raise ModelError unless worker `me` has the model of worker 0; both are described by name.
+
+    Only a script adopts worker 0's learnable parameters, so only it may round them differently.
+    """
+
+    def comparable(description: str) -> list[str]:
+        parts = description.split(", ", 1) if is_script else [description]
+        return [*map(buffers.without_precision, parts)]
+
     for name in {**own, **first}:
         here = own.get(name, "missing")
         there = first.get(name, "missing")
-        if buffers.without_precision(here) != buffers.without_precision(there):
+        if comparable(here) != comparable(there):
             raise ModelError(
                 f"the models of the workers differ: {name} is {here} at worker {me}, and {there} "
                 "at worker 0",
