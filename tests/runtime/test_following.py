@@ -62,12 +62,29 @@ def test_a_scheduler_has_the_rate_of_the_run(kind: str, advances: list[int]) -> 
         assert optimizer.param_groups[0]["lr"] == pytest.approx(expected[min(step, STEPS - 1)])
 
 
-def test_a_scheduler_of_epochs_is_left_to_the_script() -> None:
+@pytest.mark.parametrize("epoch", [3, 5])
+def test_a_scheduler_of_epochs_is_left_to_the_script(epoch: int) -> None:
     optimizer = sgd()
     scheduler = lr_scheduler.StepLR(optimizer, 1, 0.5)
     schedulers = Schedulers(None, 0, [optimizer])
     for own in range(1, 21):
         schedulers.move_to_step(3 * own, 2)
-        if own % 5 == 0:
+        if own % epoch == 0:
             scheduler.step()
-    assert scheduler.last_epoch == 4
+    assert scheduler.last_epoch == 20 // epoch
+
+
+@pytest.mark.parametrize("overflows", [2, 6, 16])
+@pytest.mark.parametrize("skips_apart", [False, True])
+def test_early_overflows_do_not_hold_a_scheduler_back(overflows: int, skips_apart: bool) -> None:
+    """It lacks only the steps that overflowed, as it does without decent."""
+    optimizer = sgd()
+    scheduler = lr_scheduler.ExponentialLR(optimizer, 0.99)
+    schedulers = Schedulers(None, 0, [optimizer])
+    for own in range(1, 25):
+        if own > overflows:
+            scheduler.step()
+        if skips_apart:
+            schedulers.move_to_step(3 * own - 2, 0)
+        schedulers.move_to_step(3 * own, 2)
+    assert scheduler.last_epoch == 3 * 24 - overflows

@@ -27,6 +27,10 @@ from decent.files.writing import read_json, write_stored
 
 MISSED = 0.05
 """the share of the steps in which a scheduler may not have advanced, as after an overflow"""
+EARLY_OVERFLOWS = 32
+"""further steps that it may have missed while float16 training searched for its loss scale"""
+IN_A_ROW = 4
+"""Those are allowed once it has advanced in so many steps in a row, unlike one for epochs."""
 
 
 class SchedulerStepCounts(msgspec.Struct, frozen=True):
@@ -43,6 +47,9 @@ class SyncedScheduler:
         self.scheduler = scheduler
         self._owed = 0  # advances that it lacks; negative if it has too many
         self._before: tuple[dict[str, Any], list[Any], int] | None = None  # state, rates, advances
+        self._step = 0  # at the latest move
+        self._in_a_row = 0
+        self._recent = 0  # advances since the script's latest step
 
     def move_to_step(self, step: int, by: int) -> None:
         """Move the scheduler to `step`; the run has gained `by` steps on the script's own count."""
@@ -50,7 +57,13 @@ class SyncedScheduler:
         groups = scheduler.optimizer.param_groups
         self._owed += by
         advances = _count_scheduler_steps(scheduler)
-        if advances and abs(advances + self._owed - step) <= 1 + MISSED * advances:
+        has_stepped = step - by > self._step
+        self._step = step
+        if self._before is not None and self._in_a_row < IN_A_ROW:
+            self._count_advances_in_a_row(advances - self._before[2], has_stepped)
+        slack = 1 + MISSED * advances
+        overflows = EARLY_OVERFLOWS if self._in_a_row >= IN_A_ROW else 0
+        if advances and -slack <= step - advances - self._owed <= slack + overflows:
             if self._owed < 0 and self._before is not None:
                 state, rates, then = self._before
                 scheduler.load_state_dict(state)
@@ -61,6 +74,12 @@ class SyncedScheduler:
             self._owed = min(0, self._owed)
         rates = [float(group["lr"]) for group in groups]
         self._before = scheduler.state_dict(), rates, _count_scheduler_steps(scheduler)
+
+    def _count_advances_in_a_row(self, advances: int, has_stepped: bool) -> None:
+        self._recent += advances
+        if has_stepped:
+            self._in_a_row = self._in_a_row + 1 if self._recent == 1 else 0
+            self._recent = 0
 
 
 class Schedulers:
