@@ -11,6 +11,7 @@ gc.disable()  # while modules are loaded, nothing can be freed, and looking for 
 
 import torch  # noqa: E402
 
+from decent.runtime.process.compiler_settings import follow_environment  # noqa: E402
 from decent.system.fork_server import SOCKETS  # noqa: E402
 
 
@@ -21,6 +22,7 @@ def _remove(folder: str, server: int) -> None:
 
 
 torch.optim.SGD([torch.zeros(1)], lr=1.0)  # the first optimizer takes a second to import
+follow_environment()
 atexit.register(_remove, os.environ.pop(SOCKETS, ""), os.getpid())
 gc.freeze()  # so that workers neither search these objects nor copy their memory
 gc.enable()
