@@ -26,7 +26,7 @@ from decent.model.devices import AUTO, best_device, describe_accelerators, find_
 from decent.observe.formatting import format_count
 from decent.plan.device_trial import PROBE, TrialResult, try_devices
 from decent.plan.forecast import forecast
-from decent.system import FAST_PATHS, resources
+from decent.system import FAST_PATHS, resources, torch_build
 from decent.topology import Topology
 from decent.transport import configured, curve
 from decent.transport.shared import Arena
@@ -133,7 +133,9 @@ def _check_devices(config: Config) -> MachineFinding:
     except ConfigError as error:
         return MachineFinding("GPUs", found, str(error), True)
     remedy = ""
-    if resources.has_nvidia_device() and not names:
+    if problem := torch_build.try_gpus().problem:
+        remedy = problem
+    elif resources.has_nvidia_device() and not names:
         remedy = "torch cannot use the GPU: install torch for CUDA, or the driver of the GPU"
     elif names and config.runtime.device == "cpu" and not config.script.is_set:
         remedy = "to train on the GPU, add --set runtime.device=auto"

@@ -18,6 +18,8 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 VISIBLE_FOR_AMD = "HIP_VISIBLE_DEVICES"
 """overrides CUDA_VISIBLE_DEVICES if it is set"""
 AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
+WSL_PROGRAMS = "/usr/lib/wsl/lib"
+"""has nvidia-smi under WSL, and is not on the PATH of every shell"""
 ANSWER_S = 20.0
 """A driver that has to wake several GPUs takes some seconds."""
 
@@ -55,7 +57,7 @@ def set_visible_gpus(worker: int, count: int = 1) -> bool:
 
 @cache
 def _count_nvidia() -> int:
-    program = shutil.which("nvidia-smi")
+    program = shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=WSL_PROGRAMS)
     if program is not None:
         with suppress(OSError, subprocess.SubprocessError):
             answer = subprocess.run([program, "-L"], capture_output=True, timeout=ANSWER_S)

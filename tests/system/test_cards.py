@@ -9,8 +9,11 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+import torch
 from cli.conftest import decent
 
+from decent.config import Config
+from decent.plan import machine
 from decent.runtime.process.environment import show_own_gpu
 from decent.system import cards
 
@@ -73,6 +76,17 @@ def test_cards_of_amd_are_counted_without_the_processor(install: Install) -> Non
         text = f"cpu_cores_count {0 if units else 16}\nsimd_count {units}\n"
         (cards.AMD_NODES / str(node) / "properties").write_text(text)
     assert cards.visible_gpus() == ["0", "1"]
+
+
+@pytest.mark.skipif(bool(torch.version.cuda or torch.version.hip), reason="needs a CPU build")
+def test_a_torch_without_cuda_is_named_under_wsl(
+    install: Install, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There is no /dev/nvidia0, and nvidia-smi need not be on the PATH."""
+    install(1)
+    os.environ["PATH"] = "nowhere"
+    monkeypatch.setattr(cards, "WSL_PROGRAMS", str(Path.cwd()))
+    assert "is built without CUDA" in machine._check_devices(Config()).remedy
 
 
 SCRIPT = """
