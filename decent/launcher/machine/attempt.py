@@ -80,7 +80,11 @@ class StartAttempt:
         own = now.own
         setup = now.setup
         ready = [each for each in peers if each.state == "ready"]
-        if not self._start.spans and len(ready) < setup.wait_for and not setup.apart:
+        is_full = (
+            len({worker for each in (own, *ready) for worker in each.workers}) >= setup.workers
+        )
+        lacks_machines = len(ready) < setup.wait_for and not is_full
+        if not self._start.spans and lacks_machines and not setup.apart:
             noun = "machine has" if setup.wait_for == 1 else "machines have"
             return WaitDecision(
                 f"training begins when {setup.wait_for} other {noun} joined", quiet_s=0.0

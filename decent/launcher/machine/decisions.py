@@ -167,8 +167,17 @@ class MachineLifecycle:
         if not is_granted:
             self._search.on_refusal(workers, self._now_s)
             return
-        if own.workers and own.workers != [*workers]:
-            self._actions.append(SetAside(own.workers[0]))
+        wanted = self.setup.wanted_places
+        if len(workers) < wanted:
+            text = (
+                f"this machine can run {wanted} workers, but the run has room for {len(workers)}. "
+                "To use all GPUs, ask for a run with a higher --invite: each GPU counts as one"
+            )
+            self._actions.append(PrintNotice(text))
+        elif wanted > 1:
+            self._actions.append(PrintNotice(f"this machine runs {wanted} workers"))
+        if lost := {*own.workers} - {*workers}:
+            self._actions += map(SetAside, sorted(lost))
             self._mark_waiting(StoredCheckpoints(self._now.stored.run))
         own.workers = [*workers]
         own.name = places.unique_name(own.name, self.roster.others)

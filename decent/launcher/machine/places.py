@@ -1,4 +1,4 @@
-"""Chooses a free worker number (a *place*) and a unique name for a machine that joins a run."""
+"""Chooses free worker numbers (*places*) and a unique name for a machine that joins a run."""
 
 from __future__ import annotations
 
@@ -37,33 +37,55 @@ class FreeSlotSearch:
             return None
         now = self._now
         former = tuple(now.own.workers)
-        choices = [former]
-        if now.setup.places:
-            free = free_worker_slots(
-                now.setup.places, now.own, now.roster.others, now.roster.present
-            )
-            choices = [(place,) for place in free]
+        choices = self._choices() if now.setup.places else [former]
         workers = next((each for each in choices if each not in self._refused), None)
-        if former and workers != former:
-            self._check_may_change_worker()
+        if lost := {*former} - {*(workers or ())}:
+            self._check_may_change_worker(min(lost))
         if workers is None:
+            remedy = "try again when someone has left, or ask for a run with a higher --invite"
+            for each in self._other_guests():
+                if len(each.workers) > 1:
+                    remedy = f"ask {each.name} to join again with -n {len(each.workers) - 1}"
             raise ConfigError(
-                "this run is full: all places for other machines are taken",
-                remedy="try again when someone has left, or ask for a run with a higher --invite",
+                "this run is full: all places for other machines are taken", remedy=remedy
             )
         return workers
 
+    def _other_guests(self) -> list[MembershipRecord]:
+        return [each for each in self._now.roster.present if min(each.workers, default=0) > 0]
+
+    def _choices(self) -> list[tuple[int, ...]]:
+        """Return the sets of places that this machine could take, the best first.
+
+        A second worker never gets the place of a machine that takes a break, or is still expected.
+        """
+        now = self._now
+        others = now.roster.others
+        free = free_worker_slots(now.setup.places, now.own, others, now.roster.present)
+        may_return = [each for each in others if each.step and each.state != "removed"]
+        kept = {place for each in may_return for place in each.workers} - {*now.own.workers}
+        guests = self._other_guests()
+        unclaimed = {*free} - {place for each in guests for place in each.workers}
+        expected = max(0, now.setup.expected_guests - 1 - len(guests))
+        allowed = max(1, len(now.own.workers), len(unclaimed) - expected)
+        choices = []
+        for count in range(min(now.setup.wanted_places, allowed), 0, -1):
+            for position, first in enumerate(free):
+                further = [place for place in free[position + 1 :] if place not in kept]
+                if len(further) >= count - 1:
+                    choices.append(tuple(sorted([first, *further[: count - 1]])))
+        return sorted(choices, key=lambda each: len({*now.own.workers} - {*each}))
+
     def on_refusal(self, workers: Sequence[int], now_s: float) -> None:
         """Record that the servers have reserved these worker numbers for another machine."""
-        if [*workers] == self._now.own.workers and now_s < self._patient_until_s:
+        if {*workers} & {*self._now.own.workers} and now_s < self._patient_until_s:
             self._next_s = now_s + AGAIN_S
         else:
             self._refused.add(tuple(workers))
 
-    def _check_may_change_worker(self) -> None:
-        """Raise ConfigError if this machine cannot switch to another worker number."""
+    def _check_may_change_worker(self, place: int) -> None:
+        """Raise ConfigError if this machine cannot give up its worker number `place`."""
         now = self._now
-        place = now.own.workers[0]
         if not now.setup.places:
             raise ConfigError(
                 f"worker {place} of this run has been started again elsewhere",
@@ -73,6 +95,13 @@ class FreeSlotSearch:
             map(trained_steps_of, machines_serving_a_model(now.roster.present)), default=-1
         )
         if now.stored.spans and is_trained_further(trained_steps_of(now.own), newest):
+            count = len(now.own.workers)
+            if now.setup.wanted_places < count:
+                raise ConfigError(
+                    f"this machine has the newest model (step {now.stored.step}), and needs its "
+                    f"{count} workers to continue from it",
+                    remedy=f"add -n {count} until another machine has the model",
+                )
             raise ConfigError(
                 f"this machine has the newest model (step {now.stored.step}), but another one has "
                 f"taken over its worker {place}",

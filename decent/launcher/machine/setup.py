@@ -16,7 +16,7 @@ class MachineSetup:
     """Whether each machine was told its workers, as by `decent worker --place`. Such machines start
     at about the same time, so they resume together. In an invited run they come and go."""
     places: range = range(0)
-    """the workers among which this machine takes one; empty if it has its own"""
+    """the workers among which this machine chooses; empty if it has its own"""
     may_start_over: bool = False
     """whether this machine may start from scratch if no machine has a model"""
     least: int = 1
@@ -26,3 +26,7 @@ class MachineSetup:
     start_s: float = 60.0
     apart: bool = False
     """whether workers neither exchange nor merge"""
+    wanted_places: int = 1
+    """how many of the `places` it takes if they are free"""
+    expected_guests: int = 0
+    """the number of machines that have to find one of the `places`, including this one"""
