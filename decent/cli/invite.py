@@ -102,7 +102,7 @@ class InviteOptions:
     """The options of `decent launch` that belong to --invite."""
 
     places: int
-    """how many other machines can join"""
+    """how many workers of other machines can join"""
     rendezvous: str | None = None
     """the address of a relay, if this machine is not where they meet"""
     wait_for: int = 0
@@ -128,6 +128,7 @@ def launch_with_invitation(
     terms = OfferedRun(
         min_workers=own.min_workers or 1,
         workers=workers,
+        wait_for=invite.wait_for,
         has_relay=bool(invite.rendezvous),
         maps_port=invite.maps_port is not False and not invite.rendezvous,
     )
@@ -174,6 +175,7 @@ def _run_as_inviter(
     folder of the run that this one replaces."""
     from decent.cli import run
     from decent.launcher.friends.entrance import local_hosts
+    from decent.launcher.friends.invitation import with_forward_slashes
     from decent.launcher.friends.invited import Participant
     from decent.runtime.shared.processes import stop_signals_as_interrupts
     from decent.transport.local_network import LocalNetwork
@@ -199,7 +201,7 @@ def _run_as_inviter(
             offering.offer,
             entrance,
             stack.enter_context(closing(LocalNetwork(local_hosts()))),
-            plan.config.script.arguments,
+            with_forward_slashes(plan.config.script.arguments),
             invites=True,
             wait_for=invite.wait_for,
             offering=offering,

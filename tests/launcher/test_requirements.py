@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import subprocess
 import sys
@@ -17,6 +18,8 @@ from packaging.requirements import Requirement
 
 from decent import config as configs
 from decent.errors import ConfigError, RuntimeFault
+from decent.launcher.friends import invitation
+from decent.launcher.friends.data import OutgoingFiles
 from decent.launcher.friends.environment import VirtualEnvironment
 from decent.launcher.friends.invitation import OfferedRun
 from decent.launcher.friends.requirements import RequiredDataPath, RequiredLibrary, Requirements
@@ -179,3 +182,64 @@ def test_a_friend_has_to_name_the_model_and_the_data_to_finetune() -> None:
     with pytest.raises(ConfigError, match=r"model = 'gpt2'.*--set model=PATH$"):
         needs.check([], ["data=mine.jsonl"])
     assert needs.check([], ["data=mine.jsonl", "task.options.model=gpt2"]) == []
+
+
+@pytest.mark.parametrize(
+    ("installer", "channel", "pin"),
+    [
+        ("conda", "https://conda.anaconda.org/conda-forge", "some_ops==0.8"),
+        ("conda\n", "https://repo.anaconda.com/pkgs/main", "some_ops==0.8"),
+        ("conda", "file:///home/me/conda-bld", ""),
+        ("pip", "https://conda.anaconda.org/conda-forge", ""),
+    ],
+)
+def test_public_packages_of_conda_can_be_installed(
+    monkeypatch: pytest.MonkeyPatch, installer: str, channel: str, pin: str
+) -> None:
+    site = "lib/python3.11/site-packages"
+    info = f"{site}/some_ops-0.8.dist-info"
+    files = {
+        f"{site}/some_ops.py": "",
+        f"{info}/METADATA": "Name: some-ops\nVersion: 0.8",
+        f"{info}/INSTALLER": installer,
+        f"{info}/direct_url.json": '{"dir_info": {}, "url": "file:///build/work"}',
+    }
+    record = {"url": f"{channel}/noarch/py-ops-0.8-0.conda", "files": [*files]}
+    write(Path("env"), {**files, "conda-meta/py-ops-0.8-0.json": json.dumps(record)})
+    monkeypatch.syspath_prepend(Path("env", site).resolve())
+    assert requirements_of({"train.py": "import some_ops"}).libraries[0].pin == pin
+
+
+@pytest.mark.parametrize(
+    ("typed", "sent"),
+    [
+        (r".\data\a.txt", "./data/a.txt"),
+        (r"--data=data\a.txt", "--data=data/a.txt"),
+        ("data\\", "data/"),
+        (r"data\*.txt", "data/*.txt"),
+        (r"--out=.\new\model", "--out=./new/model"),
+        (r"layers\.\d+", r"layers\.\d+"),
+        (r"\n", r"\n"),
+        (r"C:\data", r"C:\data"),
+    ],
+)
+@pytest.mark.parametrize("is_windows", [False, True])
+def test_paths_of_windows_are_sent_with_slashes(
+    monkeypatch: pytest.MonkeyPatch, typed: str, sent: str, is_windows: bool
+) -> None:
+    monkeypatch.setattr(invitation, "WINDOWS", is_windows)
+    Path("data").mkdir()
+    assert invitation.with_forward_slashes([typed]) == (sent if is_windows else typed,)
+
+
+def test_an_offer_from_windows_fits_the_arguments_that_are_sent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(invitation, "WINDOWS", True)
+    write(Path(), {"train.py": "", "data/a.txt": "a", "own/b.txt": "b", "conf/c.yaml": "c: 1"})
+    words = [r".\data\a.txt", r"own\b.txt", r"conf\c.yaml"]
+    config = configs.load({"script": {"file": "train.py", "arguments": words}})
+    offer = OfferedRun.of(config, OutgoingFiles([Path("data")], words))
+    received = offer.arguments_for_folder(Path("there"), invitation.with_forward_slashes(words))
+    assert received == ["./data/a.txt", "own/b.txt", str(Path("there/conf/c.yaml"))]
+    assert offer.requirements.data == [RequiredDataPath("own/b.txt")]

@@ -43,6 +43,7 @@ from decent.launcher.friends.data import (
 from decent.launcher.friends.project import MAX_BYTES, START_EACH, ProjectFiles, settings_files
 from decent.launcher.friends.requirements import Requirements
 from decent.runtime.shared.project import find_references
+from decent.system import WINDOWS
 
 ALPHABET = string.digits + string.ascii_letters
 """characters of a code: neither a shell nor a chat changes them, and one click selects them all"""
@@ -145,6 +146,8 @@ class OfferedRun(msgspec.Struct, frozen=True):
     """the digest of the list of data files"""
     data_of_task: dict[str, str] = {}
     """options of the task that name these data"""
+    wait_for: int = 0
+    """how many machines are expected; one with several GPUs leaves a slot for each of them"""
 
     @classmethod
     def of(
@@ -165,9 +168,10 @@ class OfferedRun(msgspec.Struct, frozen=True):
                 remedy=f"remove the keys, or {START_EACH}",
             )
         _check_no_secret_settings(config)
+        words = with_forward_slashes(config.script.arguments)
+        config = replace(config, script=replace(config.script, arguments=words))
         project = ProjectFiles(config)
         names = _add_named_files(config, project)
-        words = config.script.arguments
         arguments = {path: project.add(Path(path)) for path in settings_files(words)}
         project.add_opened(opened)
         for file in data.code if data else ():
@@ -290,6 +294,19 @@ class OfferedRun(msgspec.Struct, frozen=True):
             sys.path[:0] = places
             places.append(os.environ.get("PYTHONPATH", ""))
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, places))
+
+
+def with_forward_slashes(arguments: Sequence[str]) -> tuple[str, ...]:
+    """Return a script's `arguments`, with relative paths of Windows as all systems read them.
+
+    A value counts as a path if it begins with a folder that exists.
+    """
+    paths = {}
+    for _, value in option_values(arguments):
+        path = value.replace("\\", "/")
+        if WINDOWS and ":" not in path and os.path.isdir(path.partition("/")[0]):
+            paths[value] = path
+    return tuple(replace_argument_values(arguments, paths))
 
 
 def _add_named_files(config: Config, project: ProjectFiles) -> dict[str, str]:

@@ -35,6 +35,8 @@ PIN = re.compile(r"[A-Za-z0-9][\w.-]*==[0-9][\w.!]*", re.ASCII)
 SETTING = re.compile(r"""[:=] *["']?([^\s"',#]+)""")
 """a value in a file of YAML, TOML or JSON"""
 NOT_DATA = {"", ".", "..", "runs"}
+PUBLIC_CHANNEL = re.compile(r"/(conda-forge|pkgs/main|pytorch|nvidia|huggingface)/[^/]+/[^/]+$")
+"""matches the URL of a conda package that anybody can install"""
 
 
 class RequiredLibrary(msgspec.Struct, frozen=True):
@@ -241,7 +243,25 @@ def _dependencies_of(distribution: str) -> list[str] | None:
 
 
 def _is_from_package_index(distribution: str) -> bool:
-    return not metadata.distribution(distribution).read_text("direct_url.json")
+    found = metadata.distribution(distribution)
+    return not found.read_text("direct_url.json") or _is_from_public_channel(found)
+
+
+def _is_from_public_channel(package: metadata.Distribution) -> bool:
+    """Return whether conda has installed `package` from a public channel.
+
+    Its direct_url.json then only names the folder in which it was built.
+    """
+    if (package.read_text("INSTALLER") or "").strip() != "conda":
+        return False
+    folder = canonicalize_name(f"/{package.name}-{package.version}.dist-info/")
+    for prefix in Path(str(package.locate_file(""))).parents:
+        for file in prefix.glob(f"conda-meta/*-{package.version}-*.json"):
+            with suppress(OSError, KeyError, msgspec.DecodeError):
+                record = msgspec.json.decode(file.read_bytes())
+                if folder in canonicalize_name(" ".join(record["files"]).replace("\\", "/")):
+                    return bool(PUBLIC_CHANNEL.search(record["url"]))
+    return False
 
 
 def is_version_pin(text: str) -> bool:
