@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from decent.launcher.friends.environment import VirtualEnvironment
     from decent.launcher.friends.invitation import InvitationCode, OfferedRun
     from decent.launcher.friends.join import FoundRun
+    from decent.launcher.friends.readiness import Readiness
     from decent.launcher.friends.workplace import GuestFolders
     from decent.transport.local_network import Announcement, LocalNetwork
 
@@ -59,6 +60,13 @@ class JoinCommand(click.Command):
 @click.argument("arguments", nargs=-1, metavar="[-- ARGS...]")
 @click.option("-y", "--yes", is_flag=True, help="Accept code, libraries and data without asking.")
 @click.option("--no-install", is_flag=True, help="Do not install the libraries that are missing.")
+@click.option(
+    "-n",
+    "--workers",
+    type=options.COUNT,
+    metavar="N",
+    help="Workers on this machine, if the run has room for them.  [one for each GPU]",
+)
 @options.folder
 @options.settings
 @options.option_for_setting("batch_size", metavar="N")
@@ -75,6 +83,7 @@ def join(
     arguments: tuple[str, ...],
     yes: bool,
     no_install: bool,
+    workers: int | None,
     maps_port: bool | None,
     interface: str | None,
     **given: Any,
@@ -99,6 +108,7 @@ def join(
     from decent.launcher.friends.entrance import ReachableRendezvous, local_hosts
     from decent.launcher.friends.invitation import InvitationCode
     from decent.launcher.friends.invited import Participant
+    from decent.launcher.friends.readiness import Readiness
     from decent.launcher.friends.workplace import GuestFolders
     from decent.launcher.servers import parse_valid_addresses
     from decent.runtime.shared.processes import stop_signals_as_interrupts
@@ -114,7 +124,10 @@ def join(
         if arguments and not found.offer.has_script:
             raise click.UsageError("this run has no script that takes arguments")
         workplace = GuestFolders(parsed, found, arguments)
-        environment = _ask_for_consent(found, workplace, own, arguments, yes, not no_install)
+        readiness = Readiness(found.offer, [*found.terms.arguments, *arguments])
+        environment = _ask_for_consent(
+            found, workplace, readiness, own, arguments, yes, not no_install
+        )
         if environment is not None:
             stack.close()
             _restart_in_environment(environment, again, _digest_of_received_code(found))
@@ -142,10 +155,12 @@ def join(
             machines=found.machines,
             servers=found.servers,
             earlier=None if plan.resumes or earlier is None else earlier.absolute(),
+            workers=workers or readiness.workers(plan.config),
         )
         if workplace.working_folder is not None:
             plan = replace(plan, out=(plan.out or new_name(plan.name)).absolute())
             stack.enter_context(chdir(workplace.working_folder))
+        own = replace(own, workers=participant.workers)
         ctx.exit(run.execute_plan(plan, participant.launch, own, lambda folder: again))
 
 
@@ -313,6 +328,7 @@ def _find_run(
 def _ask_for_consent(
     found: FoundRun,
     workplace: GuestFolders,
+    readiness: Readiness,
     own: RunOptions,
     arguments: Sequence[str],
     yes: bool,
@@ -337,7 +353,7 @@ def _ask_for_consent(
     if environment is not None:
         needs = structs.replace(needs, libraries=[each for each in needs.libraries if not each.pin])
     _warn_of_version(found)
-    for warning in needs.check(arguments, own.settings):
+    for warning in (*needs.check(arguments, own.settings), *readiness.warnings()):
         click.echo(f"decent: warning: {make_printable(warning)}", err=True)
     workplace.download.check_disk_space()
     if not yes and (offer.has_code or offer.data or environment):

@@ -100,7 +100,8 @@ def _is_program(word: str, later: Sequence[str] = ()) -> bool:
     "places",
     type=options.COUNT,
     metavar="N",
-    help="Let up to N other machines join, with the invitation that this prints.",
+    help="Let up to N other machines join, with the invitation that this prints. Each of "
+    "their GPUs counts as one.",
 )
 @click.option(
     "--rendezvous",

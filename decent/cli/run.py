@@ -204,7 +204,8 @@ def show_live_run(plan: Plan, options: RunOptions, folder: Path) -> Iterator[Cal
     console = make_console(stderr=True)
     names = [plan.topology.name(me) for me in workers]
     view = observe.LiveView(console, plan.title, names, folder=folder)
-    output = observe.WorkerOutput(console, folder, printed, numbered=not options.joins)
+    is_single_guest = options.joins and options.workers == 1
+    output = observe.WorkerOutput(console, folder, printed, numbered=not is_single_guest)
     title = RunTitle(plan, view, console)
     with observe.serve_metrics(options.metrics_port) as update_metrics, view, output:
 

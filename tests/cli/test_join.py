@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
+from system.imitated_cards import imitate_cards
 
 from decent import config as configs
 from decent.cli import main
@@ -86,3 +87,32 @@ def test_without_a_code_the_local_network_is_searched(run: Mock, words: list[str
     done = CliRunner().invoke(main, ["join", "--yes", *words])
     assert done.exit_code == 2
     assert "local network" in done.output
+
+
+NO_BFLOAT16 = "torch.cuda.is_bf16_supported.return_value = False"
+
+
+@pytest.mark.parametrize(
+    ("change", "words", "warning", "workers"),
+    [
+        ("", "-- --bf16", "", 2),
+        ("", "-n 1", "", 1),
+        ("", "--set runtime.gpus_per_worker=2", "", 1),
+        ("torch.version.cuda = torch.version.hip = None", "", "built without CUDA", 1),
+        ("torch.cuda.init.side_effect = RuntimeError('old driver')", "", "(old driver)", 1),
+        ("torch.ones.side_effect = RuntimeError('no kernel\\nadvice')", "", "(no kernel)", 1),
+        (NO_BFLOAT16, "-- --bf16", "may use bfloat16", 2),
+        (NO_BFLOAT16, "-- --bf16 false", "", 2),
+    ],
+)
+def test_the_cards_are_tried_before_the_user_is_asked(
+    run: Mock, monkeypatch: pytest.MonkeyPatch, change: str, words: str, warning: str, workers: int
+) -> None:
+    variables = imitate_cards(Path("cards").resolve(), 2, change) | {"CUDA_VISIBLE_DEVICES": "0,1"}
+    monkeypatch.setattr(sys.modules["decent.cli.join"], "sys", Mock())  # has a terminal
+    monkeypatch.setattr(Participant, "launch", lambda self, *_, **__: run(self.workers))
+    done = CliRunner().invoke(main, ["join", CODE, *words.split()], input="y\n", env=variables)
+    before = done.output.partition("Run it?")[0]
+    assert warning in before
+    assert ("warning" in before) == bool(warning)
+    run.assert_called_once_with(workers)

@@ -19,11 +19,26 @@ from decent.errors import RuntimeFault
 from decent.launcher.friends.requirements import RequiredLibrary, Requirements, is_version_pin
 from decent.launcher.worker_process import last_line
 from decent.runtime.shared.project import SITE_FOLDERS
-from decent.system import WINDOWS
+from decent.system import WINDOWS, torch_build
 
 ENVIRONMENTS = Path("runs/environments")
 BUILT_FOR_TORCH = ("torchvision", "torchaudio", "torchcodec", "torchao", "xformers")
 """Their version has to fit this machine's torch, so pip chooses it."""
+
+
+def libraries_built_for_torch(requirements: Requirements) -> list[str]:
+    """Return those of BUILT_FOR_TORCH that a run uses, directly or through another library."""
+    used = {each.module for each in requirements.libraries}
+    used.update(each.partition("==")[0] for each in requirements.versions)
+    return [name for name in BUILT_FOR_TORCH if name in used]
+
+
+def describe_misfit(name: str, reason: str) -> str:
+    """Say that the library `name` does not fit this machine's torch, and what to do."""
+    return (
+        f"{name} does not fit torch {metadata.version('torch')} ({reason}). "
+        f"Install both with one command: {torch_build.INSTRUCTIONS}"
+    )
 
 
 class VirtualEnvironment:
@@ -33,7 +48,9 @@ class VirtualEnvironment:
         self._wanted = requirements.missing_from_index()
         self._others = requirements.other_versions()
         self._versions = [each for each in requirements.versions if is_version_pin(each)]
-        identity = sys.executable, self.pins, [each.pin for each in self._others], self._versions
+        self._build = torch_build.build_name() if libraries_built_for_torch(requirements) else ""
+        others = [each.pin for each in self._others]
+        identity = sys.executable, metadata.version("torch"), self.pins, others, self._versions
         digest = hashlib.sha256(repr(identity).encode()).hexdigest()
         self.folder = (ENVIRONMENTS / digest[:12]).resolve()
         self.python = self.folder / ("Scripts/python.exe" if WINDOWS else "bin/python")
@@ -70,17 +87,46 @@ class VirtualEnvironment:
                 if library.required:
                     raise RuntimeFault(f"{text}. Install it yourself, and repeat this command")
                 warnings.append(f"{text}. The script may not need it")
+        warnings += self._check_builds(tell)
         if not warnings:
             self._complete.touch()
         return warnings
 
+    def _check_builds(self, tell: Callable[[str], None]) -> list[str]:
+        """Return warnings about new libraries that do not fit torch.
+
+        One that cannot be imported is removed, because others import it whenever it is there.
+        Raises RuntimeFault if the run needs it.
+        """
+        python = str(self.python)
+        found = metadata.distributions(path=[str(self._site_packages())])
+        versions = {each.name: each.version for each in found if each.name in BUILT_FOR_TORCH}
+        warnings = []
+        for name, version in versions.items():
+            tell(f"trying {name}")
+            if error := torch_build.import_error(name, python):
+                self._run_pip(["uninstall", "--yes", name], tell)
+                required = (each.module for each in self._wanted if each.required)
+                if any(torch_build.import_error(module, python) for module in required):
+                    raise RuntimeFault(describe_misfit(name, error))
+                warnings.append(describe_misfit(name, f"{error}; the script runs without it"))
+            elif name == "torchvision" and self._build not in (
+                "",
+                "cpu",
+                version.partition("+")[2],
+            ):
+                warnings.append(describe_misfit(name, f"{version} may lack operators for the GPU"))
+        return warnings
+
+    def _site_packages(self) -> Path:
+        return next(self.folder.glob("Lib/site-packages" if WINDOWS else "lib/*/site-packages"))
+
     def _create_venv(self) -> None:
         builder = venv.EnvBuilder(symlinks=not WINDOWS, with_pip=find_spec("pip") is None)
         builder.create(self.folder)
-        own = next(self.folder.glob("Lib/site-packages" if WINDOWS else "lib/*/site-packages"))
         shared = [each for each in sys.path if Path(each).name in SITE_FOLDERS]
         lines = [f"import site; site.addsitedir({each!a})\n" for each in shared]
-        (own / "decent.pth").write_text("".join(lines), "ascii")
+        (self._site_packages() / "decent.pth").write_text("".join(lines), "ascii")
 
     def _install(
         self,
@@ -96,8 +142,13 @@ class VirtualEnvironment:
             each.distribution if each.distribution in BUILT_FOR_TORCH else each.pin
             for each in libraries
         ]
-        options = "--prefer-binary", "--no-input", "--no-compile", "--constraint", str(constraints)
-        command = [str(self.python), "-P", "-m", "pip", "install", *options, *names]
+        options = ["--prefer-binary", "--no-input", "--no-compile", "-c", str(constraints)]
+        if self._build:  # pip prefers its 1.0+cu128 to the 1.0 of PyPI
+            options += ["--extra-index-url", f"{torch_build.INDEXES}/{self._build}"]
+        return self._run_pip(["install", *options, *names], tell)
+
+    def _run_pip(self, words: Sequence[str], tell: Callable[[str], None]) -> bool:
+        command = [str(self.python), "-P", "-m", "pip", *words]
         with (
             self._log.open("ab") as log,
             subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as pip,

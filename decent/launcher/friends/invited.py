@@ -71,6 +71,8 @@ class Participant:
     """another folder in which this machine took part before"""
     offering: OfferedRunBuilder | None = None
     """completes the offer, on the machine that invites"""
+    workers: int = 1
+    """how many workers a guest runs if the run has room for them"""
 
     @property
     def invitation_code(self) -> InvitationCode:
@@ -126,6 +128,8 @@ class Participant:
             wait_for=self.wait_for,
             start_s=config.runtime.start_s,
             apart=config.apart,
+            wanted_places=self.workers,
+            expected_guests=self.offer.wait_for,
         )
 
 
