@@ -1,4 +1,4 @@
-"""What continuous means cost a processor, and how a driver lends them threads."""
+"""The processor time of continuous means, and the threads that a driver lends them."""
 
 from __future__ import annotations
 

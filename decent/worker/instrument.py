@@ -14,7 +14,11 @@ Array = np.ndarray[Any, Any]
 
 
 class DenseUpdate(Protocol):
-    """What an instrument needs of a `continuous.dense.DenseVector`."""
+    """The part of `continuous.dense.DenseVector` that instruments and drivers need."""
+
+    bits: int
+    scales: Array
+    codes: Array
 
     def part(self, start: int, stop: int, factor: float) -> Array:
         """Return the values from `start` to `stop`, times `factor`."""

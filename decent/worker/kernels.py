@@ -96,6 +96,18 @@ def subtract(
     return squared
 
 
+@_compiled((_read(float32), int64, float64, int32[::1]))
+def scale_signs(first: int, end: int, sums: Array, size: int, unit: float, scales: Array) -> float:
+    """Fill the `scales` of one bit from the groups' `sums`. Return ‖values‖² − ‖error‖²."""
+    removed = 0.0
+    for group in range(first, end):
+        count = min(GROUP, size - group * GROUP)
+        scales[group] = min(sums[group] / (count * unit), 2**31 - 1)
+        scale = scales[group] * unit
+        removed += scale * (2 * sums[group] - count * scale)
+    return removed
+
+
 @_compiled((_read(float32), float64, int32[::1], int32[::1]))
 def encode_two_bits(
     first: int, end: int, values: Array, unit: float, scales: Array, codes: Array
@@ -145,18 +157,25 @@ def add(first: int, end: int, target: Array, bits: int, scales: Array, codes: Ar
     return 0.0
 
 
-@_compiled(*[(kind[::1], FLOATS, FLOATS, SCALED, SCALED) for kind in (int32, int64)])
+@_compiled(
+    *[(kind[::1], FLOATS, FLOATS, SCALED, SCALED) for kind in (int32, int64)], may_reorder=False
+)
 def receive(
     first: int, end: int, common: Array, own: Array, earlier: Array, update: Scaled, held: Scaled
 ) -> float:
-    """Add `update` to `common`. Copy `own` to `earlier`, and add both scaled vectors. Return 0."""
+    """Add `update` to `common`. Copy `own` to `earlier`, and add both scaled vectors. Return 0.
+
+    `earlier` may be empty. The sums are rounded as in `add` and `repeat`.
+    """
     bits, scales, codes, factor = update
     held_bits, held_scales, held_codes, held_factor = held
     unit = np.float32(factor)
     for group in range(first, end):
         part = own[group * GROUP : (group + 1) * GROUP]
         integers = common[group * GROUP :]
-        copy = earlier[group * GROUP :]
+        copy = earlier[group * GROUP : (group + 1) * GROUP]
+        for k in range(len(copy)):
+            copy[k] = part[k]
         row = codes[group * bits // 32 * GROUP :]
         is_negative = np.int32(1 << (group * bits % 32))
         is_zero = np.int32(2 * is_negative * (bits - 1))
@@ -164,29 +183,89 @@ def receive(
         held_row = held_codes[group * held_bits // 32 * GROUP :]
         is_held_negative = np.int32(1 << (group * held_bits % 32))
         is_held_zero = np.int32(2 * is_held_negative * (held_bits - 1))
-        held_scale = np.float32(held_scales[group] * held_factor)
+        held_scale = np.float32(held_scales[group]) * np.float32(held_factor)
+        if bits == held_bits == 1:
+            step = np.float32(scale) * unit
+            for k in range(len(part)):
+                is_down = np.int32(row[k] & is_negative)
+                value = -held_scale if np.int32(held_row[k] & is_negative) else held_scale
+                integers[k] += np.int32(-scale) if is_down else scale
+                part[k] = part[k] + (-step if is_down else step) + value
+            continue
         for k in range(len(part)):
             integer = np.int32(-scale) if np.int32(row[k] & is_negative) else scale
             integer = np.int32(0) if np.int32(row[k] & is_zero) else integer
             value = -held_scale if np.int32(held_row[k] & is_held_negative) else held_scale
             value = np.float32(0) if np.int32(held_row[k] & is_held_zero) else value
-            before = part[k]
             integers[k] += integer
-            copy[k] = before
-            part[k] = before + (np.float32(integer) * unit + value)
+            part[k] = part[k] + np.float32(integer) * unit + value
     return 0.0
 
 
-@_compiled((FLOATS, _read(float32), FLOATS), may_reorder=False)
-def synchronise(first: int, end: int, own: Array, earlier: Array, model: Array) -> None:
-    """Set both `own` and `model` to model + (own − earlier)."""
-    own = own[first * GROUP : end * GROUP]
-    earlier = earlier[first * GROUP :]
-    model = model[first * GROUP :]
-    for k in range(len(own)):
-        value = model[k] + (own[k] - earlier[k])
-        model[k] = value
-        own[k] = value
+@_compiled((_read(int64), int32[::1], SCALED))
+def keep(chunk: int, stride: int, counts: Array, kept: Array, update: Scaled) -> None:
+    """Store each chunk c of `update` as the last of `counts[c]` entries in that chunk of `kept`.
+
+    Entries are `stride` words apart. Each has the bits, the scales as float32, and the codes.
+    """
+    bits, scales, codes, factor = update
+    groups = chunk // GROUP
+    width = chunk * bits // 32
+    for number in range(len(counts)):
+        if counts[number]:
+            entry = kept[number * chunk + (counts[number] - 1) * stride :]
+            entry[0] = bits
+            for k in range(groups):
+                scale = np.float32(scales[number * groups + k]) * np.float32(factor)
+                entry[1 + k] = np.float32(scale).view(np.int32)
+            source = codes[number * width :]
+            target = entry[1 + groups :]
+            for k in range(width):
+                target[k] = source[k]
+
+
+@_compiled((_read(int64), _read(int32), int64, FLOATS, FLOATS), may_reorder=False)
+def repeat(
+    chunk: int, stride: int, counts: Array, kept: Array, start: int, model: Array, copy: Array
+) -> None:
+    """Add the entries of `keep` to `model`, and write the result to `copy` too, unless it is empty.
+
+    Both have the values of the vector from `start` on.
+    """
+    groups = chunk // GROUP
+    for position in range(start - start % GROUP, start + len(model), GROUP):
+        number, group = divmod(position // GROUP, groups)
+        skipped = max(0, start - position)
+        part = model[position + skipped - start : position + GROUP - start]
+        target = copy[position + skipped - start :]
+        first = number * chunk
+        if counts[number] == 2 and kept[first] == kept[first + stride] == 1 and len(copy):
+            # the usual round with one peer: its update, and the own part that was given up
+            signs = first + 1 + groups + group // 32 * GROUP + skipped
+            row = kept[signs:]
+            next_row = kept[signs + stride :]
+            scale = np.int32(kept[first + 1 + group]).view(np.float32)
+            next_scale = np.int32(kept[first + stride + 1 + group]).view(np.float32)
+            is_negative = np.int32(1 << (group % 32))
+            for k in range(len(part)):
+                value = part[k] + (-scale if np.int32(row[k] & is_negative) else scale)
+                value += -next_scale if np.int32(next_row[k] & is_negative) else next_scale
+                part[k] = value
+                target[k] = value
+            continue
+        for index in range(counts[number]):
+            entry = first + index * stride
+            bits = kept[entry]
+            scale = np.int32(kept[entry + 1 + group]).view(np.float32)
+            row = kept[entry + 1 + groups + group * bits // 32 * GROUP + skipped :]
+            is_negative = np.int32(1 << (group * bits % 32))
+            is_zero = np.int32(2 * is_negative * (bits - 1))
+            for k in range(len(part)):
+                value = -scale if np.int32(row[k] & is_negative) else scale
+                value = part[k] + (np.float32(0) if np.int32(row[k] & is_zero) else value)
+                part[k] = value
+                if len(copy):
+                    target[k] = value
 
 
 @_compiled((FLOATS, int64, _read(int32), _read(int32)))

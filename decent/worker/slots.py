@@ -12,16 +12,18 @@ cache.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from decent.dynamics import System
 from decent.errors import DynamicsError, ModelError
-from decent.worker.instrument import Instrument
+from decent.worker.instrument import DenseUpdate, Instrument
 
 Array = np.ndarray[Any, Any]
+DenseChange = Sequence[tuple[DenseUpdate, float]]
+"""updates that are added one after the other, each with its factor"""
 
 SAFE_SCALE = 1e-3
 """coefficients from this to its inverse may scale a difference without overflow in float32"""
@@ -74,7 +76,7 @@ class Slots:
         `mixed` is false if the chunk only drifts"""
         self.before_sparse_change: Callable[[int, Array], None] = lambda chunk, positions: None
         """is called in its place if only these positions of row 0 change"""
-        self.before_dense_change: Callable[[range], Array | None] = lambda chunks: None
+        self.before_dense_change: Callable[[range, DenseChange], Array | None] = lambda *_: None
         """is called in its place for a range of chunks. If it returns an array, the caller copies
         their values there"""
         self._max_norm = math.sqrt(np.finfo(array.dtype).max)  # its square is still finite

@@ -8,14 +8,21 @@ from contextlib import closing
 import numpy as np
 import pytest
 import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from decent.model.inventory import inspect_model
 from decent.model.vector import to_vector
 from decent.runtime.communicator.calibration import measure_costs
 from decent.runtime.communicator.threads import LoopThreads
 from decent.runtime.communicator.trial import ONE_BIT, TWO_BITS, TrialPair
+from decent.runtime.shared.earlier_values import MIXED, MOST_CODED
+from decent.runtime.shared.shared_state import PRIVATE, SharedState
 from decent.runtime.training_process import model_sync
 from decent.runtime.training_process.model_sync import ModelSync
+from decent.worker.continuous import dense
+from decent.worker.continuous.common import UNIT
+from decent.worker.costs import run_here
 
 SIZES = 100_001, 7, 99_000
 
@@ -56,6 +63,86 @@ def test_both_models_approach_the_mean_of_their_steps(
     np.testing.assert_allclose(first + second, steps.sum((0, 1)), atol=1e-6)
     assert np.std(first - second) < 0.1 * np.std(first + second)
     assert pair.workers[0].context.stats.dense_rounds >= 10
+
+
+EVENTS = st.tuples(
+    st.sampled_from(["dense", "dense", "sparse", "whole", "step"]),
+    st.sampled_from([range(4), range(2), range(1, 2), range(2, 4)]),
+    st.sampled_from([[1], [2], [1, 1], [2, 1], [2] * MOST_CODED]),
+)
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(EVENTS, max_size=10), st.sampled_from([8192, 8000]))
+def test_a_model_gets_all_changes_in_whatever_form_they_are_kept(
+    events: list[tuple[str, range, list[int]]], chunk: int
+) -> None:
+    """An event has its kind, its chunks, and the bits of each dense update."""
+    model = torch.nn.ParameterList(
+        [torch.zeros(9001), torch.zeros(14)[::2], torch.zeros(90, 200).T]
+    )
+    expected = to_vector(model)
+    shared = SharedState(1, len(expected), "float32", PRIVATE, chunk=chunk)
+    shared.begin(0)
+    sync = ModelSync(inspect_model(model), shared)
+    sync.max_share = math.inf
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(model_sync, "COMPILED_FROM", 0)
+        sync.use_one_pass()
+    random = np.random.default_rng(0)
+    for kind, chunks, codes in events:
+        span = shared.slice_of_chunks(chunks.start, chunks.stop)
+        x = shared.state[0, span]
+        before = x.copy()
+        if kind == "step":
+            for parameter in model:
+                parameter.data += 1
+            expected += 1
+            shared.wanted[chunks] = shared.steps + 1
+            sync.step()
+            shared.count_step(0.0)
+            continue
+        if kind == "dense":
+            noise = [dense.Changes.of(random.standard_normal(len(x), np.float32)) for _ in codes]
+            change = [
+                (dense.encode(*each, UNIT)[0], -UNIT) for each in zip(noise, codes, strict=True)
+            ]
+            if (earlier := shared.earlier.before_dense_change(chunks, change)) is not None:
+                earlier[:] = x
+            for update, factor in change:
+                update.add_to(x, factor)
+        elif kind == "sparse":
+            shared.earlier.before_sparse_change(chunks.start, np.array([span.start + 5]))
+            x[5] += 1
+        else:
+            shared.earlier.before_change(chunks.start, MIXED)
+            x[:chunk] += 1
+        expected[span] += x - before
+    sync.sync()
+    np.testing.assert_allclose(to_vector(model), expected, atol=1e-4)
+    np.testing.assert_array_equal(to_vector(model), shared.state[0])
+
+
+@pytest.mark.parametrize("bits", [ONE_BIT, TWO_BITS])
+def test_kept_codes_need_little_memory_and_do_not_pass_for_training(
+    bits: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(model_sync, "COMPILED_FROM", 0)
+    values = 1 << 18
+    pair = TrialPair(values, bits, run_here)
+    models = [torch.nn.ParameterList([torch.zeros(values)]) for _ in range(2)]
+    syncs = list(map(ModelSync, map(inspect_model, models), pair.states))
+    for sync in syncs:
+        sync.max_share = math.inf
+        sync.use_one_pass()
+    for _ in range(8):
+        models[0][0].data += 1e-3 * torch.randn(values)
+        for sync in syncs:
+            sync.step()
+        pair.round()
+    assert models[1][0].any()
+    assert [sync.model_changed for sync in syncs] == [True, False]
+    assert all(np.count_nonzero(shared.base) < values / 4 for shared in pair.states)
 
 
 @pytest.mark.parametrize("values", [1 << 17, 10**10])

@@ -1,12 +1,14 @@
 """Keep the values that the shared parameter vector had before the communicator changed it.
 
 Training needs these values b to find the changes x − b that its model lacks (see `model_sync`).
-They are kept by chunk, in one of two forms:
+They are kept by chunk, in one of three forms:
 
     whole     `base` has all values of the chunk
     listed    the chunk's part of `base` has the positions that were changed, and their values
               before each change. The system provides only the pages that such a list reaches, so
               sparse changes need no copy of the model
+    coded     it has the dense updates that were added, which are far smaller than the values too.
+              Training adds them to its model in a compiled loop
 """
 
 from __future__ import annotations
@@ -16,14 +18,20 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from decent.worker.continuous import dense
+from decent.worker.slots import DenseChange
+from decent.worker.wire.messages import GROUP
+
 Array = np.ndarray[Any, Any]
 
 DRIFTED, MIXED = 1, 2
 """how the communicator has changed a chunk: only by drift, or by values of a peer too"""
-WHOLE, LISTED, NOTHING = range(3)
-"""what is kept: whole chunks, lists where they are short enough, or nothing"""
+WHOLE, LISTED, NOTHING, CODED = range(4)
+"""what is kept: whole chunks, lists where they are short enough, nothing, or lists and codes"""
 LIST_SHARE = 4
 """a list has at most one entry for so many values of its chunk"""
+MOST_CODED = 15
+"""So many updates of two bits fit into a chunk."""
 
 
 class SparseChanges(NamedTuple):
@@ -44,8 +52,8 @@ class EarlierValues:
     A chunk has `chunk` values. Callers must hold the lock of the shared state.
 
     The other arrays are in shared memory too. `changed` has DRIFTED or MIXED for each chunk whose
-    changes the model lacks, and training sets it to 0. `lengths` has the entries of each list, or 0
-    for a whole chunk. `form[0]` is WHOLE, LISTED or NOTHING.
+    changes the model lacks, and training sets it to 0. `lengths` has the entries of each list,
+    minus the number of coded updates, or 0 for a whole chunk. `form[0]` says what is kept.
     """
 
     def __init__(
@@ -59,7 +67,7 @@ class EarlierValues:
         self._form = form
 
     def set_storage_mode(self, form: int) -> None:
-        """Choose how old values are stored: as WHOLE chunks, LISTED sparsely, or NOTHING at all."""
+        """Choose how old values are stored: as WHOLE chunks, LISTED, also CODED, or NOTHING."""
         self._form[0] = form
 
     @property
@@ -68,9 +76,15 @@ class EarlierValues:
         found: Array = (self._changed != 0) & (self._lengths > 0)
         return found
 
+    @property
+    def coded_chunk_mask(self) -> Array:
+        """A mask of the chunks whose pending changes are stored as dense updates."""
+        found: Array = (self._changed != 0) & (self._lengths < 0)
+        return found
+
     def is_stored_sparsely(self, chunk: int) -> bool:
         """Return whether the pending changes of `chunk` are stored sparsely."""
-        return bool(self._changed[chunk] and self._lengths[chunk])
+        return bool(self._changed[chunk] and self._lengths[chunk] > 0)
 
     # before the communicator changes the vector
 
@@ -81,6 +95,10 @@ class EarlierValues:
         span = self._chunk_span(chunk)
         if not self._changed[chunk]:
             self._base[span] = self._vector[span]
+        elif self._lengths[chunk] < 0:
+            added = np.zeros(self._chunk, np.float32)
+            self.add_coded_changes(span, added, copies_back=False)
+            np.subtract(self._vector[span], added, out=self._base[span])
         elif self._lengths[chunk]:
             positions, before = (
                 each[: self._lengths[chunk]].copy() for each in self._sparse_buffers(chunk)
@@ -90,14 +108,17 @@ class EarlierValues:
         self._lengths[chunk] = 0
         self._changed[chunk] = max(self._changed[chunk], kind)
 
-    def before_dense_change(self, chunks: range) -> Array | None:
-        """Save all values of `chunks`, or return the array to which the caller has to copy them.
+    def before_dense_change(self, chunks: range, change: DenseChange) -> Array | None:
+        """Save the `change` or the values of `chunks`, or return where the caller has to copy them.
 
         The caller reads them anyway, so that saves a pass over memory.
         """
         part = slice(chunks.start, chunks.stop)
         changed = np.count_nonzero(self._changed[part])
         if self._form[0] == NOTHING:
+            return None
+        if self._form[0] == CODED and not self._chunk % (32 * GROUP):  # no word has two chunks
+            self._keep_codes(chunks, change)
             return None
         if changed and (changed < len(chunks) or np.count_nonzero(self._lengths[part])):
             for chunk in chunks:
@@ -106,13 +127,39 @@ class EarlierValues:
         self._changed[part] = MIXED
         return None if changed else self._base[part.start * self._chunk : part.stop * self._chunk]
 
+    def _keep_codes(self, chunks: range, change: DenseChange) -> None:
+        """Append a dense change to the coded chunks. Save the values of those without room."""
+        part = slice(chunks.start, chunks.stop)
+        is_changed = self._changed[part] != 0
+        counts = -self._lengths[part] * is_changed
+        fits = ((counts > 0) | ~is_changed) & (counts + len(change) <= MOST_CODED)
+        fits[-1] &= chunks.stop * self._chunk <= len(self._base)  # the last chunk may be short
+        for index in np.flatnonzero(~fits):
+            self.before_change(chunks[index], MIXED)
+        kept = self._base[chunks.start * self._chunk :].view(np.int32)
+        for update, factor in change:
+            counts = (counts + 1) * fits
+            scaled = update.bits, update.scales, update.codes, factor
+            dense.loops().keep(self._chunk, self._chunk // MOST_CODED, counts, kept, scaled)
+        self._lengths[part] = -counts
+        self._changed[part] = MIXED
+
+    def add_coded_changes(self, part: slice, v: Array, copies_back: bool) -> None:
+        """Add the updates of a `part` whose chunks are coded to its contiguous values `v`.
+
+        With `copies_back`, the vector gets the result.
+        """
+        copy = self._vector[part] if copies_back else v[:0]
+        kept = self._chunk, self._chunk // MOST_CODED, -self._lengths, self._base.view(np.int32)
+        dense.loops().repeat(*kept, part.start, v, copy)
+
     def before_sparse_change(self, chunk: int, positions: Array) -> None:
         """Save the old values at `positions` of one chunk, before a sparse update changes them."""
         listed_positions, before = self._sparse_buffers(chunk)
         length = int(self._lengths[chunk]) if self._changed[chunk] else 0
-        is_whole = self._changed[chunk] and not length
+        is_dense = self._changed[chunk] and length <= 0
         end = length + len(positions)
-        if self._form[0] != LISTED or is_whole or end > len(before):
+        if self._form[0] not in (LISTED, CODED) or is_dense or end > len(before):
             self.before_change(chunk, MIXED)
             return
         listed_positions[length:end] = positions - chunk * self._chunk

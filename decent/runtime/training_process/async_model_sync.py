@@ -113,6 +113,8 @@ class AsyncModelSync(ModelSync):
     `synchronise_next` in its place.
     """
 
+    _can_add_codes = False
+
     def __init__(
         self,
         inventory: ParameterInventory,

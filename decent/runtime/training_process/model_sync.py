@@ -32,6 +32,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -42,7 +43,7 @@ from torch import Tensor, nn
 from decent.errors import ModelError
 from decent.model.inventory import ParameterInventory
 from decent.model.vector import check_finite
-from decent.runtime.shared.earlier_values import LISTED, MIXED, NOTHING
+from decent.runtime.shared.earlier_values import CODED, LISTED, MIXED, NOTHING
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.training_process.script_writes import ScriptWrites
 from decent.worker.continuous import dense
@@ -100,6 +101,8 @@ class ModelSync:
     whole model, however long it takes.
     """
 
+    _can_add_codes = True
+
     def __init__(
         self,
         inventory: ParameterInventory,
@@ -115,7 +118,6 @@ class ModelSync:
         self._every_step = every_step
         self.max_share = MAX_SHARE
         self._is_one_pass = False
-        self._compiled_loop: Callable[..., None] | None = None
         self.layout = inventory.layout
         self.parameters = inventory.learnable
         self._ordered = list(self.parameters.values())
@@ -160,8 +162,9 @@ class ModelSync:
         """Do both halves in one pass, because `step` follows the optimizer directly."""
         self._is_one_pass = True
         is_large = self._vector.size >= COMPILED_FROM and self._vector.dtype == np.float32
-        if is_large and not self._rounds and all(each.is_cpu for each in self._ordered):
-            self._compiled_loop = dense.loops().synchronise
+        if is_large and self._can_add_codes and not (self._rounds or self._every_step):
+            dense.loops()
+            self._shared.earlier.set_storage_mode(CODED)
 
     def watch_writes(self) -> None:
         """Start reporting parameter writes outside of optimizer steps to the communicator."""
@@ -333,8 +336,14 @@ class ModelSync:
                 taken = changed & copied if self._rounds else changed
                 self._synchronise_chunks(taken & listed, self._apply_sparse_changes)
                 both_ways = taken & ~listed & wanted
-                self._synchronise_chunks(both_ways, self._swap_dense_changes)
-                self._synchronise_chunks(taken & ~listed & ~wanted, self._apply_dense_changes)
+                coded = shared.earlier.coded_chunk_mask
+                for chosen, apply in (
+                    (coded, self._apply_coded_changes),
+                    (taken & ~listed & ~coded, self._apply_dense_changes),
+                ):
+                    if chosen.any():
+                        self._synchronise_chunks(chosen & wanted, partial(apply, copies_back=True))
+                        self._synchronise_chunks(chosen & ~wanted, apply)
                 shared.changed[taken] = 0
                 self._synchronise_chunks(wanted & ~both_ways, self._copy_to_vector)
             else:
@@ -381,9 +390,15 @@ class ModelSync:
         """Add the communicator's sparse changes, x − b, to the model's values `v`."""
         self._shared.earlier.add_changes(part, v.numpy())
 
-    def _swap_dense_changes(self, part: slice, v: Tensor) -> None:
-        """Add x − b to the model's values `v`, and copy the result to the vector."""
-        self._apply_dense_changes(part, v, copies_back=True)
+    def _apply_coded_changes(self, part: slice, v: Tensor, copies_back: bool = False) -> None:
+        """Add the communicator's updates to the model's values `v`, and perhaps copy them to x."""
+        values = v.contiguous()
+        is_fused = copies_back and self.model_changed
+        self._shared.earlier.add_coded_changes(part, values.numpy(), is_fused)
+        if values is not v:
+            v.copy_(values)
+        if copies_back and not is_fused:
+            self._copy_to_vector(part, v)
 
     def _apply_dense_changes(self, part: slice, v: Tensor, copies_back: bool = False) -> None:
         """Add the communicator's changes, x − b, to the model's values `v`."""
@@ -394,9 +409,6 @@ class ModelSync:
         self.model_changed = self.model_changed or not torch.equal(b, v)
         if not self.model_changed:
             v.copy_(x)  # exactly, so that a change of the script will be noticed
-            return
-        if copies_back and self._compiled_loop is not None and v.is_contiguous():
-            self._compiled_loop(0, dense.groups_in(len(v)), x.numpy(), b.numpy(), v.numpy())
             return
         scratch = self._buffer.numpy()
         with np.errstate(all="ignore"):  # the communicator reports values that are not finite

@@ -106,17 +106,19 @@ def _check_sizes(*sizes: int) -> None:
 def receive(
     common: Array,
     own: Array,
-    earlier: Array,
+    earlier: Array | None,
     update: tuple[DenseVector, float],
     held: tuple[DenseVector, float],
     run: RunLoop = run_here,
 ) -> None:
     """Apply a peer's `update` in one pass over memory.
 
-    It is added to the integers `common`. The parameters `own` are copied to `earlier`, and get both
-    `update` and `held`, each a vector with its factor.
+    It is added to the integers `common`. The parameters `own` are copied to `earlier`, if any, and
+    get both `update` and `held`, each a vector with its factor.
     """
-    _check_sizes(common.size, own.size, earlier.size, update[0].size, held[0].size)
+    if earlier is None:
+        earlier = own[:0]
+    _check_sizes(common.size, own.size, earlier.size or own.size, update[0].size, held[0].size)
     scaled = [(each.bits, each.scales, each.codes, factor) for each, factor in (update, held)]
     run(loops().receive, groups_in(own.size), common, own, earlier, *scaled)
 
@@ -173,11 +175,7 @@ def encode(
     signs = changes.signs or Changes.between(values, values.view(np.int32), 0.0, run).signs
     assert signs is not None
     vector, sums = signs
-    counts = np.full(groups, float(GROUP))
-    counts[-1] = values.size - GROUP * (groups - 1)
-    vector.scales[:] = np.minimum(sums / (counts * unit), 2**31 - 1)
-    scales = vector.scales * unit
-    return vector, float(scales @ (2 * sums - counts * scales))
+    return vector, loops().scale_signs(0, groups, sums, values.size, unit, vector.scales)
 
 
 def encode_if_suited(

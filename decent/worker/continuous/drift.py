@@ -79,7 +79,7 @@ class ClientDriftDetector:
         """The factor that scales updates up, to compensate for the reduced learning rate."""
         return GAIN if self.has_short_steps else 1.0
 
-    def on_update(self, origin: int, positions: Array, values: Array) -> None:
+    def on_update(self, origin: int, positions: Array | range, values: Array) -> None:
         """Record a sparse update from worker `origin`, to estimate client drift."""
         if self._watched_rounds and not self.is_strong:
             self._updates.add(origin, positions, values)

@@ -158,7 +158,7 @@ class Replica:
         positions = proposal.positions + self.blocks.start(block)
         self._note_changes(origin, positions, proposal.integers * UNIT)
 
-    def _note_changes(self, origin: int, positions: Array, values: Array) -> None:
+    def _note_changes(self, origin: int, positions: Array | range, values: Array) -> None:
         self.step_size.on_update(origin, positions, values)
         self.drift.on_update(origin, positions, values)
 
@@ -289,15 +289,15 @@ class Replica:
         held, factor = (part.vector, part.factor) if part else (update, 0.0)
         chunks = self.common.chunks[piece]
         if isinstance(update, DenseVector) and isinstance(held, DenseVector):
-            earlier = self.slots.before_dense_change(chunks)
-            if earlier is not None:
-                common = self.common.make_room(piece, update)
-                own = self.slots.array[0, self.common.spans[piece]]
-                both = (update, UNIT), (held, factor * UNIT)
-                dense.receive(common, own, earlier, *both, self.context.run_loop)
-                for scaled in both:
-                    self.slots.instrument.on_dense(chunks, *scaled)
-                return
+            both = (update, UNIT), (held, factor * UNIT)
+            change = both if part else both[:1]
+            earlier = self.slots.before_dense_change(chunks, change)
+            common = self.common.make_room(piece, update)
+            own = self.slots.array[0, self.common.spans[piece]]
+            dense.receive(common, own, earlier, *both, self.context.run_loop)
+            for scaled in change:
+                self.slots.instrument.on_dense(chunks, *scaled)
+            return
         self.common.add(piece, update)
         self._add_to_parameters(piece, update, 1.0)
         if part:
@@ -313,7 +313,7 @@ class Replica:
             instrument.on_dense_update(content, check, self.common.chunks[piece], update, UNIT)
             stride = sample_stride(self.slots.values)
             first = -span.start % stride
-            positions = np.arange(span.start + first, span.stop, stride)
+            positions: Array | range = range(span.start + first, span.stop, stride)
             values = update.sample(first, stride, UNIT)
         else:
             positions = update.positions + span.start
@@ -338,7 +338,7 @@ class Replica:
             slots.add_sparse(update.positions + span.start, values)
             return
         chunks = self.common.chunks[piece]
-        earlier = slots.before_dense_change(chunks)
+        earlier = slots.before_dense_change(chunks, [(update, factor * UNIT)])
         if earlier is not None:
             earlier[:] = slots.array[0, span]
         update.add_to(slots.array[0, span], factor * UNIT, self.context.run_loop)

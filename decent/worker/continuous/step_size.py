@@ -78,8 +78,12 @@ class RecentUpdates:
         self._stride = sample_stride(values)
         self._sums = np.zeros((workers, -(-values // self._stride)), np.float32)
 
-    def add(self, origin: int, positions: Array, values: Array) -> None:
-        """Add an update of the worker `origin`."""
+    def add(self, origin: int, positions: Array | range, values: Array) -> None:
+        """Add an update of the worker `origin`. A range has only the sampled positions."""
+        if isinstance(positions, range):
+            first = positions.start // self._stride
+            self._sums[origin, first : first + len(values)] += values
+            return
         places = positions // self._stride  # NumPy divides much faster than it takes remainders
         sampled = np.flatnonzero(places * self._stride == positions)
         self._sums[origin][places[sampled]] += values[sampled]
@@ -107,7 +111,7 @@ class StepSize:
         self.gain = 1.0
         self._recent = RecentUpdates(workers, values)
 
-    def on_update(self, origin: int, positions: Array, values: Array) -> None:
+    def on_update(self, origin: int, positions: Array | range, values: Array) -> None:
         """Record a sparse update from worker `origin`, to measure how well workers agree."""
         if self.power:
             self._recent.add(origin, positions, values)

@@ -189,10 +189,10 @@ class ChunkAccounts(Checkpointed):
         This comes before any other change of the chunk.
         """
         step = self._stepped[row] - self._now.seen[row]
-        if step.any():
+        if np.count_nonzero(step):
             self._now.seen[row] += step
             self._now.expected[row, 0] += step
-            self._now.steps[row] += np.outer(self._slots.systems[chunk].inverse[:, 0], step)
+            self._now.steps[row] += self._slots.systems[chunk].inverse[:, :1] * step
 
 
 def _time_invariant_projection(system: System, *among: Sums) -> Sums:
