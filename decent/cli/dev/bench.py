@@ -125,6 +125,13 @@ measurement(
     rounds(5),
 )
 measurement(
+    "memory",
+    "Compare the memory of a script under decent and alone. An unchanged script trains an MLP with "
+    "`python` and with two workers of `decent launch`.",
+    params(25_000_000),
+    option("steps", 10, "Steps, each way."),
+)
+measurement(
     "simulate",
     "Compare the ideal simulation with simpler programs. DADAO is compared with a loop over single "
     "events, and a thousand models with plain training.",

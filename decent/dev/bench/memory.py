@@ -1,0 +1,57 @@
+"""Measure the memory of an unchanged script, alone and as one of two workers.
+
+All processes of a command count, also the launcher. A page that several processes share is divided
+among them (PSS).
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from statistics import median
+
+import psutil
+
+from decent.dev.bench.overhead import SCRIPT
+from decent.errors import RuntimeFault
+
+BATCH_SIZE = 8
+POLL_S = 0.5
+
+
+def bench_memory(params: int, steps: int) -> dict[str, dict[str, float]]:
+    """Return the megabytes for each worker: the median during the steps, and the peak."""
+    script = [SCRIPT.name, str(params), str(BATCH_SIZE), str(steps)]
+    return {
+        "alone": _measure(script, 1),
+        "decent": _measure(["-m", "decent", "launch", "-n", "2", *script], 2),
+    }
+
+
+def _measure(arguments: list[str], workers: int) -> dict[str, float]:
+    samples = {}
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
+        shutil.copy(SCRIPT, folder)
+        file = Path(folder, "times.json")
+        command = [sys.executable, *arguments, file.name]
+        process = psutil.Popen(command, stdout=log, stderr=log, cwd=folder)
+        while process.poll() is None:
+            with suppress(psutil.Error):  # a process has just ended
+                family = [process, *process.children(recursive=True)]
+                total = sum(each.memory_full_info().pss for each in family)
+                samples[time.perf_counter()] = total / workers / 1e6
+            time.sleep(POLL_S)
+        if process.returncode:
+            log.seek(0)
+            raise RuntimeFault(f"the run has failed: {log.read().strip()[-400:]}")
+        ends_s = json.loads(file.read_text())["ends_s"]
+    nearest = [min(samples, key=lambda at_s: abs(at_s - end_s)) for end_s in ends_s]
+    return {
+        "training_mb": median(samples[at_s] for at_s in nearest),
+        "peak_mb": max(samples.values()),
+    }

@@ -1,0 +1,14 @@
+"""The measurement of a worker's memory."""
+
+from __future__ import annotations
+
+import pytest
+
+from decent.dev.bench.memory import bench_memory
+
+pytestmark = pytest.mark.real
+
+
+def test_the_processes_that_train_are_counted() -> None:
+    figures = bench_memory(params=100, steps=2)
+    assert figures["decent"]["training_mb"] > figures["alone"]["training_mb"] / 2 > 0
