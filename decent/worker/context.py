@@ -86,6 +86,8 @@ class Limits:
     """Such a model has about so many pieces or more, so that each arrives soon after it is read."""
     holds_own_part: bool = True
     """whether a worker keeps what it has sent until its peers' updates arrive (see `held`)"""
+    overtime: float = 1.0
+    """the fraction of the training's time by which flushes may go on while much of it is unsent"""
     costs: Costs = field(default_factory=Costs)
     effort: float = 1.0
     """the fraction of their usual processor time that continuous means take"""
@@ -128,6 +130,8 @@ class Stats(Checkpointed):
     proposals: int = 0  # that they have sent to collectors
     dense_rounds: int = 0  # rounds that they have sent in the dense code
     drift_rounds: int = 0  # rounds in which they have set unsent changes aside
+    sent_squared: float = 0.0  # the sum of the squared norms of the changes that they have sent
+    unsent_share: float = 0.0  # the squared norm of the rest, as a share of both
     speed: float = 1.0  # its samples in a second, divided by those of the fastest worker
     models_sent: float = 0.0
     bytes_sent: int = 0

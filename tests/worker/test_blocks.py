@@ -21,7 +21,18 @@ from decent.worker.wire import messages as m
 
 from .common import examples
 from .ledgers import Ledgers, as_written
-from .test_continuous import LIMITS, START, STEP_S, STEPS, descend, make, means, merged, step_of
+from .test_continuous import (
+    LIMITS,
+    START,
+    STEP_S,
+    STEPS,
+    common_model,
+    descend,
+    make,
+    means,
+    merged,
+    step_of,
+)
 from .test_drift import error_of
 
 
@@ -89,14 +100,14 @@ class TestWithFewWorkers:
             means(worker).sender.flush(0.5)
         c.run(19.0, until=lambda c: means(c.workers[0]).synchronised_step == 3)
         assert means(c.workers[0]).synchronised_step == 3
-        taken = means(c.workers[0]).common_model()
+        taken = common_model(c.workers[0])
         for worker in c.run(19.9).workers.values():
-            np.testing.assert_array_equal(means(worker).common_model(), taken)
+            np.testing.assert_array_equal(common_model(worker), taken)
 
     def test_a_slow_collector_does_not_delay_its_block(self) -> None:
         c = make(4, descend, paces=[Pace(STEP_S)] * 3 + [Pace(100 * STEP_S)])
         c.run(25.0)
-        assert np.abs(means(c.workers[0]).common_model() - 1).max() < 0.3
+        assert np.abs(common_model(c.workers[0]) - 1).max() < 0.3
 
     def test_a_proposal_counts_once_and_only_if_it_is_valid(self) -> None:
         c = make(3)

@@ -104,6 +104,10 @@ def means(worker: Worker) -> ContinuousMeans:
     return worker.means
 
 
+def common_model(worker: Worker) -> Array:
+    return np.concatenate([values for _, values in means(worker).common_pieces()])
+
+
 def merged(c: Cluster) -> Array:
     """Run to the end, and return the one model that all survivors have."""
     c.run(600.0)
@@ -326,7 +330,7 @@ def test_updates_reach_a_worker_through_a_third_one_if_a_link_is_cut() -> None:
 def test_huge_changes_stay_out_and_all_workers_name_their_origin(steps: int) -> None:
     c = make(learner=descend, faults=[magnify(1, 15, 200.0, steps)])
     c.run(until=lambda c: c.now_s > 20)
-    assert np.abs(means(c.workers[0]).common_model() - 1).mean() < 0.1
+    assert np.abs(common_model(c.workers[0]) - 1).mean() < 0.1
     for worker in c.workers.values():
         assert list(worker.context.stats.left_out) == ["1"]
 
@@ -394,8 +398,7 @@ def test_a_worker_that_diverges_slowly_is_left_out_when_the_others_have_calmed_d
         learner=learner, steps=310, paces=[Pace(0.1)] * 3, limits=replace(LIMITS, chunk=VALUES)
     )
     errors = [
-        np.abs(means(c.run(at_s).workers[0]).common_model() - 1).mean()
-        for at_s in np.arange(27, 31, 0.1)
+        np.abs(common_model(c.run(at_s).workers[0]) - 1).mean() for at_s in np.arange(27, 31, 0.1)
     ]
     assert max(errors) < 0.3
 

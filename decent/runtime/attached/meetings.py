@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from decent.model.modules import unfrozen
 from decent.runtime.attached.model import ScriptModel
 from decent.runtime.training_process.session import PeerSession, Vector
+from decent.worker import Limits
 from decent.worker.continuous.sender import end_s
 
 CREDIT_S = 2.0
@@ -53,6 +54,7 @@ class ModelSyncPoints:
         self._meanwhile = meanwhile
         self._began_s = time.perf_counter()
         self._spent_s = 0.0
+        self._spent_overtime_s = 0.0
         self._step = 0
         self._saved_at = -RARE_STEPS
         self._is_flushed = False  # after this step
@@ -101,11 +103,17 @@ class ModelSyncPoints:
     def _flush_timeout_s(self) -> float:
         return end_s(time.perf_counter() - self._began_s)
 
+    @property
+    def _overtime_s(self) -> float:
+        """The time that is left for flushes with much to send. All meetings share it."""
+        training_s = time.perf_counter() - self._began_s - self._spent_overtime_s
+        return max(0.0, Limits.overtime * training_s - self._spent_overtime_s)
+
     def flush(self) -> None:
         """Start sending this worker's unsent changes to the peers, without waiting."""
         if not self._is_flushed and self._is_model_unchanged():
             self._is_flushed = True
-            self._session.flush(self._flush_timeout_s)
+            self._session.flush(self._flush_timeout_s, self._overtime_s)
             self._values = self._sample_parameters()
 
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
@@ -122,31 +130,46 @@ class ModelSyncPoints:
         if self.has_common_model or not (has_credit or is_rare) or not self._is_model_unchanged():
             return
         self.flush()
-        for_peers_s = self._wait_for_peer_updates()
+        excused_s = self._wait_for_peer_updates(self._overtime_s if saves or is_likely else 0.0)
+        is_cut_short = not (saves or is_likely) and self._session.met_step != self._step
+        if is_cut_short and self._session.has_much_unsent:
+            self._has_waited = False  # a test or a save may follow, and gets overtime
+            self._spent_s += time.perf_counter() - start_s - excused_s
+            return
         with unfrozen(self._learnable):
             self._rest = self._session.take_common_model()
         self._anchors = pin_schedule_free_weights(self._optimizers)
-        self._spent_s += time.perf_counter() - start_s - for_peers_s
+        self._spent_s += time.perf_counter() - start_s - excused_s
 
-    def _wait_for_peer_updates(self) -> float:
-        """Wait for the peers' changes. Return for how long some had not reached this step."""
-        start_s = reached_s = time.perf_counter()
+    def _wait_for_peer_updates(self, overtime_s: float) -> float:
+        """Wait for the peers' changes, and up to `overtime_s` longer while updates still flow.
+
+        Return the time that needs no credit: until all had reached this step, and the overtime.
+        """
+        start_s = reached_s = flowed_s = time.perf_counter()
+        patience_s = self._flush_timeout_s + ANSWER_S
+        exchanged = self._session.exchanged_bytes
         while not self._has_waited and self._session.met_step != self._step:
             now_s = time.perf_counter()
             if self._meanwhile():
                 reached_s = now_s
-            if now_s > reached_s + self._flush_timeout_s + ANSWER_S:
+            if self._session.exchanged_bytes != exchanged:
+                exchanged = self._session.exchanged_bytes
+                flowed_s = min(now_s, reached_s + overtime_s)
+            if now_s > max(reached_s, flowed_s) + patience_s:
                 break
             time.sleep(POLL_S)
         self._has_waited = True
-        return reached_s - start_s
+        late_s = max(0.0, time.perf_counter() - reached_s - patience_s)
+        self._spent_overtime_s += late_s
+        return reached_s - start_s + late_s
 
     def end(self) -> None:
         """Flush the last changes before the merge, and ignore later writes to the model."""
         if not self.has_common_model:
             self.flush()
         if self._is_flushed:
-            self._wait_for_peer_updates()
+            self._wait_for_peer_updates(self._overtime_s)
         self._session.end_without_model(drops_rest=self._is_flushed)
 
 

@@ -240,7 +240,7 @@ class Communicator:
                 self.worker.deferred.run("common", self._send_common_model, self.now())
             elif message["do"] == "flush":
                 self._note_new_steps()
-                self._continuous_averaging.sender.flush(message["within_s"])
+                self._continuous_averaging.sender.flush(message["within_s"], message["overtime_s"])
             elif message["do"] == "drop":
                 self._continuous_averaging.drop_unsent_changes()
             elif message["do"] == "leave":

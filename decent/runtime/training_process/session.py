@@ -49,6 +49,7 @@ from decent.system.resources import cores
 from decent.topology import Topology
 from decent.transport import configured
 from decent.worker import CheckpointSpan
+from decent.worker.continuous.sender import MUCH_UNSENT
 from decent.worker.ledger.probes import RandomProjections, StepMeter
 from decent.worker.wire import messages as m
 
@@ -498,10 +499,21 @@ class PeerSession(Session):
         """Whether workers can agree on one model in mid-training (see `attached.meetings`)."""
         return self._is_continuous and not self._spec.record
 
-    def flush(self, within_s: float) -> None:
-        """Start sending the peers all changes that are still unsent, for at most `within_s`."""
+    def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
+        """Start sending the peers all changes that are still unsent (see `Sender.flush`)."""
         self._model_sync.sync()
-        self._communicator.send(do="flush", within_s=within_s)
+        self._communicator.send(do="flush", within_s=within_s, overtime_s=overtime_s)
+
+    @property
+    def has_much_unsent(self) -> bool:
+        """Whether the common model lacks much of what this worker has learned."""
+        return self._shared.counters()["unsent_share"] > MUCH_UNSENT
+
+    @property
+    def exchanged_bytes(self) -> float:
+        """The payload that this worker has sent and received so far."""
+        counters = self._shared.counters()
+        return counters["bytes_sent"] + counters["bytes_received"]
 
     @property
     def met_step(self) -> int:

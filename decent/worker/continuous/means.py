@@ -27,7 +27,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
-import numpy as np
 from msgspec.structs import replace
 
 from decent.errors import ProtocolError
@@ -248,7 +247,8 @@ class ContinuousMeans:
         queued_s = other.meter.on_message(status.sent_s, self.context.now_s)
         other.status_s = self.context.now_s - queued_s
         if status.receipt is not None:
-            other.link.on_receipt(status.receipt, other.round_trip_s)
+            is_damped = self.context.stats.dense_rounds > 0
+            other.link.on_receipt(status.receipt, other.round_trip_s, is_damped)
         if status.dropped > (before.dropped if before else 0):
             self.context.count_outlier_update(status.src, left_out=True)
         history = self.replica.history
@@ -397,8 +397,7 @@ class ContinuousMeans:
 
         def drop() -> None:
             if self.replica.complete:
-                self.replica.load_common_model()
-                self.sender.passes_sums_on = False
+                self.sender.drop_rest()
 
         self.context.deferred.run("drop", drop, self.context.now_s)
 
@@ -428,7 +427,7 @@ class ContinuousMeans:
         """Note that training is over, and the final merge follows."""
         if not self._merges:
             self._merges = True
-            self.sender.end(sends_rest=not self._merges_whole_models)
+            self.sender.end(sends_rest=not self._merges_whole_models, has_overtime=True)
 
     @property
     def open(self) -> bool:
@@ -483,12 +482,8 @@ class ContinuousMeans:
         if self._report is None:
             merge.encoding = Encoding(reference=merge.vector, is_result=True)
 
-    def common_model(self) -> Array:
-        """Return a copy of the common model, or of the worker's parameters while it has none."""
-        return np.concatenate([values for _, values in self.common_pieces()])
-
     def common_pieces(self) -> Iterator[tuple[int, Array]]:
-        """Yield the pieces of `common_model`, each with its start, without a copy of the whole."""
+        """Yield each piece of the common model with its start; without one, of the parameters."""
         replica = self.replica
         for piece, span in enumerate(replica.common.spans):
             own = replica.slots.array[0, span]

@@ -5,7 +5,7 @@ a local step, and is planned to take as long as a step. If steps are too short f
 model is too large, or a GPU copies its values only every few steps, a round takes several steps.
 
 After the last step, further rounds send what is left, for a limited time. A *flush* does the same
-after any step.
+after any step. Both get *overtime* while much of what this worker has learned is unsent.
 """
 
 from __future__ import annotations
@@ -46,6 +46,8 @@ END_ROUND_S = 3.0
 """the longest round after training, unless the model is too large for that"""
 FLUSH_ROUNDS = 4
 """the maximum length of a flush, in sparse rounds that send all that they can, or in dense bits"""
+MUCH_UNSENT = 0.25
+"""With a larger `Stats.unsent_share`, the common model is far worse than the workers' own."""
 
 
 def end_s(training_s: float) -> float:
@@ -66,6 +68,7 @@ class SendRound:
     bits: int = 0  # for each value in the dense code; 0 in a sparse round
     piece: int = 0
     share: float = 1.0  # of the values that it sends, or that the sparse code would in its bits
+    found: float = 0.0  # the squared norm of the changes from which it has sent
     left: float = 0.0  # the squared norm of what it has not sent
     norm: float = 0.0  # the squared norm of the common model
 
@@ -76,6 +79,7 @@ class FlushRequest:
 
     step: int
     end_s: float
+    overtime_s: float
     rounds: float = FLUSH_ROUNDS
 
 
@@ -94,8 +98,6 @@ class Sender:
         """whether the rounds after the training are over too"""
         self.flushed = 0
         """the run's step of the latest flush that is complete"""
-        self.passes_sums_on = True
-        """whether what was proposed to this worker may still change the common model"""
         self._sends_sum = False  # in the latest turn
         self._flush: FlushRequest | None = None
         self._replica = replica
@@ -110,6 +112,8 @@ class Sender:
         )
         self._began_s: float | None = None  # when the first round began
         self._end_s: float | None = None  # when the last round has to begin
+        self._overtime_s = 0.0  # after that
+        self._has_dropped_rest = False
         self._planned_steps = 1  # of the latest round
         self._was_timed = False  # whether the time of a step was known when that was planned
         self._round_step = 0  # the local step at which the latest round began
@@ -127,16 +131,25 @@ class Sender:
         statuses = [other.status for other in self._replica.peers_not_dead]
         return [self.weight, *(each.weight for each in statuses if each is not None)]
 
-    def end(self, sends_rest: bool) -> None:
-        """Note that training is over. Without `sends_rest`, unsent changes are never sent."""
+    def end(self, sends_rest: bool, has_overtime: bool = False) -> None:
+        """Note that training is over. Without `sends_rest`, the merge sends unsent changes."""
         self.ending = True
+        if has_overtime and self._began_s is not None and not self._has_dropped_rest:
+            self._overtime_s = self._context.limits.overtime * (self._context.now_s - self._began_s)
         self.done = not sends_rest
+        if self.done and not self._has_dropped_rest:  # the merge takes all that is left
+            self._context.stats.unsent_share = 0.0
         self._round = None
         self._difference = None
 
-    def flush(self, within_s: float) -> None:
-        """Start to send all unsent changes, for at most `within_s` or until the next step."""
-        self._flush = FlushRequest(self._progress.step, self._context.now_s + within_s)
+    def flush(self, within_s: float, overtime_s: float = 0.0) -> None:
+        """Start to send all unsent changes, for at most these times or until the next step."""
+        self._flush = FlushRequest(self._progress.step, self._context.now_s + within_s, overtime_s)
+
+    def drop_rest(self) -> None:
+        """Give up the unsent changes, and what was proposed to this worker."""
+        self._replica.load_common_model()
+        self._has_dropped_rest = True
 
     @property
     def _is_flushing(self) -> bool:
@@ -364,6 +377,8 @@ class Sender:
             else:
                 self._replica.screen.note_unsent(round.piece, difference)
                 round.left += float(difference @ difference)
+            if send_selected or send_dense:
+                round.found += changes.norm**2
             round.piece += 1
             if round.piece == len(self._replica.common.spans):
                 self._end_round(round)
@@ -462,7 +477,7 @@ class Sender:
     @property
     def _sum_due_s(self) -> float:
         """The time at which the next block's aggregated updates are to be broadcast."""
-        if not self.passes_sums_on or (self._has_flushed and not self.ending):
+        if self._has_dropped_rest or (self._has_flushed and not self.ending):
             return math.inf
         return self._replica.sums.due_s
 
@@ -556,10 +571,14 @@ class Sender:
             self._planned_steps = min(self._planned_steps, max(1, int(plan.seconds / step_s)))
             self.next_step = round.steps + self._planned_steps
 
+    def _is_late(self, deadline_s: float, overtime_s: float) -> bool:
+        if self._context.stats.unsent_share > MUCH_UNSENT:
+            deadline_s += overtime_s
+        return max(self._context.now_s, self._outbox.free_s) >= deadline_s
+
     def _count_flush_round(self, flush: FlushRequest, round: SendRound, is_all_sent: bool) -> None:
         flush.rounds -= round.bits or round.share / sparse.density_for_bits(MOST_BITS)
-        is_late = max(self._context.now_s, self._outbox.free_s) >= flush.end_s
-        if is_all_sent or is_late or flush.rounds <= 0:
+        if is_all_sent or self._is_late(flush.end_s, flush.overtime_s) or flush.rounds <= 0:
             self.flushed = flush.step
             self._flush = None
 
@@ -568,11 +587,16 @@ class Sender:
         stats = context.stats
         self._round = None
         is_all_sent = round.left <= ROUNDING**2 * round.norm or not self.weight
+        if not self._has_dropped_rest:
+            stats.sent_squared += max(0.0, round.found - round.left)
+            stats.unsent_share = 0.0
+            if round.found and not is_all_sent:  # else more time would not help
+                stats.unsent_share = round.left / (round.left + stats.sent_squared)
         is_all_sent &= self._sum_due_s == math.inf
         if self._flush is not None and self._is_flushing and round.steps == context.clock.steps:
             self._count_flush_round(self._flush, round, is_all_sent)
         if self._end_s is not None:
-            self.done = is_all_sent or max(context.now_s, self._outbox.free_s) >= self._end_s
+            self.done = is_all_sent or self._is_late(self._end_s, self._overtime_s)
             self._outbox.free_s = max(self._outbox.free_s, context.now_s + round.seconds / 8)
         self._budget.on_round(round.seconds, 0.0 if round.bits else context.now_s - round.began_s)
         stats.dense_rounds += bool(round.bits)

@@ -5,6 +5,10 @@ its sender. The clocks of the two need not agree for that, and a queue in the ot
 not count. An update that was planned to fill the link for p seconds should be delayed by p, plus a
 margin for jitter. The sender scales its rate by that over the real delay. So it yields to other
 traffic, as LEDBAT does (RFC 6817), and a message arrives before the next one leaves.
+
+The sparse code has a bound on its bits, but dense rounds follow each other as fast as the rate
+allows. A rate that is too high then builds a long queue, which looks like jitter and widens the
+margin. So for them the rate is *damped*: after a queue it rises slowly at first.
 """
 
 from __future__ import annotations
@@ -20,6 +24,8 @@ MARGIN_S = 0.025
 MAX_MARGIN_S = 0.25
 LAG_S = 0.05
 """time that a receipt takes in addition to the round trip"""
+FIRST_RISE, RISE_GROWTH = 0.05, 1.1
+"""the largest relative rise of a damped rate after a queue, and its factor for each receipt"""
 
 
 @dataclass
@@ -60,8 +66,9 @@ class LinkRate:
     excess_s: float = 0.0  # by so much the update in the latest receipt was later than planned
     _sent_s: float = -math.inf  # of that update
     _jitter_s: float = 0.0
+    _most_rise: float = math.inf
 
-    def on_receipt(self, receipt: m.Receipt, round_trip_s: float) -> None:
+    def on_receipt(self, receipt: m.Receipt, round_trip_s: float, is_damped: bool = False) -> None:
         """Adjust the sending rate to the delay that the peer reports. Ignore old reports."""
         timing = receipt.timing
         if timing.sent_s <= self._sent_s:
@@ -70,7 +77,11 @@ class LinkRate:
         excess_s = max(0.0, receipt.delay_s - timing.planned_s)
         margin_s = min(MAX_MARGIN_S, MARGIN_S + 2 * self._jitter_s)
         self._jitter_s += (abs(excess_s - self.excess_s) - self._jitter_s) / 16
+        self._most_rise *= RISE_GROWTH
+        if is_damped and min(excess_s, self.excess_s) > margin_s:  # one late update is no queue
+            self._most_rise = FIRST_RISE
         self.excess_s = excess_s
         # Small updates show the effect of a rate only after a while, which has to damp the change.
         lag_s = round_trip_s + LAG_S
-        self.rate = timing.rate * (timing.planned_s + margin_s + lag_s) / (receipt.delay_s + lag_s)
+        rate = timing.rate * (timing.planned_s + margin_s + lag_s) / (receipt.delay_s + lag_s)
+        self.rate = min(rate, timing.rate * (1 + self._most_rise))

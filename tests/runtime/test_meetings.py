@@ -1,0 +1,56 @@
+"""How long a script waits for a slow flush before it gets the common model, in virtual time."""
+
+from __future__ import annotations
+
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from decent.runtime.attached import meetings
+
+
+class SlowSession:
+    """A clock, and a session whose updates flow until `flows_s` and are complete at `met_s`."""
+
+    has_much_unsent = True
+
+    def __init__(self, flows_s: float, met_s: float) -> None:
+        self.now_s = 0.0
+        self._flows_s = flows_s
+        self._met_s = met_s
+
+    def perf_counter(self) -> float:
+        return self.now_s
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+        self.exchanged_bytes = int(min(self.now_s, self._flows_s))
+        self.met_step = int(self.now_s >= self._met_s)
+
+    def flush(self, within_s: float, overtime_s: float) -> None: ...
+
+    def take_common_model(self) -> float:
+        return self.now_s
+
+
+@pytest.mark.parametrize("after_pass", [False, True])
+@pytest.mark.parametrize(
+    ("flows_s", "met_s", "ends_s"), [(80, 80, 80), (70, math.inf, 72), (math.inf, math.inf, 124)]
+)
+def test_a_test_waits_while_updates_flow_but_no_longer_than_training_took(
+    flows_s: float, met_s: float, ends_s: float, after_pass: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    session = SlowSession(flows_s, met_s)
+    monkeypatch.setattr(meetings, "time", session)
+    model = SimpleNamespace(learnable=[torch.nn.Parameter(torch.zeros(3))])
+    points = meetings.ModelSyncPoints(session, model, [], lambda: False)
+    session.sleep(60)
+    points.after_step(1)
+    if after_pass:
+        points.sync_with_peers(saves=False, is_likely=False)
+        assert session.now_s < 63
+    points.sync_with_peers(saves=False, is_likely=True)
+    assert points.has_common_model
+    assert session.now_s == pytest.approx(ends_s, abs=2.1)
