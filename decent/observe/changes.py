@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from decent.files.records import WorkerResult
 from decent.observe.formatting import format_workers
+from decent.worker.continuous.sender import MUCH_UNSENT
 
 CHECK = "Check its learning rate and its data"
 OFTEN = 3
@@ -42,6 +43,12 @@ def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
         "the others lacked what it learned later"
         for each in results
         if each.get("stale_since")
+    ]
+    found += [
+        f"worker {each['id']} could not send {share:.0%} of its changes in time, so the merged "
+        "model is worse than it could be. Use fewer workers or a faster link, or train an adapter"
+        for each in results
+        if (share := (each.get("stats") or {}).get("unsent_share", 0)) > MUCH_UNSENT
     ]
     unchanged = [each["id"] for each in results if each.get("unchanged")]
     if unchanged:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from decent.observe.changes import warn_of_changes
 from decent.testing import Cluster
 from decent.worker.continuous.sender import MUCH_UNSENT
 from decent.worker.continuous.uplink import LinkRate
@@ -75,3 +76,11 @@ def test_a_merge_of_whole_models_lacks_only_what_was_dropped(drops: bool) -> Non
     c.run(1.5 * STEPS * STEP_S)
     assert not means(c.workers[0]).open
     assert (c.workers[0].context.stats.unsent_share > MUCH_UNSENT) == drops
+
+
+@pytest.mark.parametrize(("share", "warnings"), [(0.1, 0), (0.5, 1)])
+def test_the_summary_says_if_much_was_never_sent(share: float, warnings: int) -> None:
+    found = warn_of_changes([{"id": 0, "stats": {"unsent_share": share}}])
+    assert (
+        sum("could not send 50% of its changes" in each for each in found) == len(found) == warnings
+    )
