@@ -106,6 +106,11 @@ class Cell(Frozen):
         return self.model.step_s[str(self.machines)]
 
     @property
+    def is_duel(self) -> bool:
+        """Whether DDP with fp16 is the rival to beat here, and so makes complete runs too."""
+        return not self.job.original and self.machines == 2 and self.link.mbps >= 1000
+
+    @property
     def part_s(self) -> float:
         """The pace of one machine's part of a step."""
         return self.step_s / self.machines

@@ -51,6 +51,8 @@ class Contest:
         for rival in rivals:
             for setting in cell.model.grid(rival):
                 self.times.of_rival(cell, rival, setting)
+        if "fp16" in rivals and cell.is_duel:
+            self.times.of_whole_run(cell, "fp16")
 
     def tune(self, cell: Cell, rival: str) -> int:
         """Return the setting with which a rival is soonest in this cell, on the tuning seed."""

@@ -9,6 +9,7 @@ import secrets
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
@@ -28,7 +29,7 @@ POLL_S = 0.2
 START_S = 180
 """A run fails after this time plus twice that of one machine."""
 END_S = 60
-"""Workers whose folders are kept get this time to write them."""
+"""Workers get this time to write their folders."""
 
 
 @dataclass
@@ -88,9 +89,10 @@ class Entrant:
             result["commit"] = self.checkout.commit
             if cell.job.original:
                 result["costs"] = self.costs()
-            if self.logs:
-                psutil.wait_procs(
-                    [psutil.Process(w.pid) for w in workers if w.poll() is None], END_S
+            psutil.wait_procs([psutil.Process(w.pid) for w in workers if w.poll() is None], END_S)
+            with suppress(OSError):
+                result["sooner"] = json.loads((home / "run0/summary.json").read_text()).get(
+                    "sooner"
                 )
         return result
 

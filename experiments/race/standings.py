@@ -12,7 +12,7 @@ from race.cells import NAMES, RIVALS, Cell, Settings
 from race.checkout import OWN, Checkout
 from race.contest import Contest, Score
 from race.entrant import Entrant
-from race.ledger import Ledger, NotMeasured
+from race.ledger import Ledger, NotMeasured, Result
 from race.losses import Curve
 from race.ranks import Ranks
 
@@ -29,6 +29,10 @@ class Standing:
     curve: Curve
     scores: dict[str, Score] = field(default_factory=dict)
     code: str | None = None
+    reported: list[float | None] = field(default_factory=list)
+    """for each seed, the speed-up in decent's summary divided by the measured one"""
+    fp16_time: float | None = None
+    """of complete runs"""
 
     @property
     def lead(self) -> float | None:
@@ -45,7 +49,9 @@ def collect(settings: Settings, path: Path, codes: Sequence[str]) -> Figures:
     entrants = [Entrant(ledger, Checkout(OWN, code, commit="")) for code in codes]
     standings = [_find_standing(contest, entrants, cell) for cell in settings.cells()]
     slow = [each for each in standings if each.cell.link.mbps == SLOW_MBPS]
+    errors = [abs(ratio - 1) for each in standings for ratio in each.reported if ratio]
     return {
+        "error of the reported speed-up": max(errors, default=None),
         "table": _make_table(standings),
         "cells": {str(each.cell): _describe(each) for each in standings},
         "lost": [str(each.cell) for each in standings if each.lead is not None and each.lead < 1],
@@ -60,11 +66,24 @@ def _find_standing(contest: Contest, entrants: list[Entrant], cell: Cell) -> Sta
             results = contest.run_decent(cell, entrant, cell.seeds)
             standing.scores["decent"] = contest.score_decent(cell, results)
             standing.code = f"{entrant.checkout.digest}, commit {results[cell.seeds[0]]['commit']}"
+            alone_s = contest.times.alone(cell)
+            standing.reported = [
+                _reported_over_measured(each, alone_s) for each in results.values()
+            ]
             break
+    if cell.is_duel:
+        with suppress(NotMeasured):
+            step_s = contest.times.of_whole_run(cell, "fp16")
+            standing.fp16_time = step_s / contest.times.alone(cell)
     for rival in RIVALS:
         with suppress(NotMeasured):
             standing.scores[rival] = contest.score_rival(cell, rival)
     return standing
+
+
+def _reported_over_measured(result: Result, alone_s: float) -> float | None:
+    sooner = result.get("sooner")
+    return sooner["alone_s"] / sooner["took_s"] * result["step_s"] / alone_s if sooner else None
 
 
 def _least_lead(standings: list[Standing]) -> float | None:
@@ -86,8 +105,9 @@ def _describe(standing: Standing) -> Figures:
     }
     if "decent" in scores:
         figures["excess loss"] = scores["decent"].loss - standing.curve[0.9]
-        if "fp16" in scores:
-            figures["time over fp16"] = scores["decent"].time / scores["fp16"].time
+        figures["reported over measured"] = standing.reported
+        if standing.fp16_time:
+            figures["time over fp16"] = scores["decent"].time / standing.fp16_time
     return figures
 
 

@@ -46,6 +46,12 @@ class Times:
         seconds = share * exchanging.seconds + (1 - share) * self._computing_s(cell)
         return StepTime(seconds, exchanging.is_calculated)
 
+    def of_whole_run(self, cell: Cell, rival: str) -> float:
+        """Return the mean step of a rival's complete runs, which are timed like those of decent."""
+        trial = cell.model.trial(cell.model.lr, seed=0)
+        trial = replace(trial, contender=rival, machines=cell.machines, step_s=cell.step_s)
+        return float(np.mean(self._steps_s(trial, cell.emulated_link)))
+
     def _computing_s(self, cell: Cell) -> float:
         """Return a machine's part of the pace, plus what is not paced, such as the optimizer."""
         return cell.part_s + self.alone(cell) - cell.step_s
@@ -69,6 +75,10 @@ class Times:
 
     def _fastest_step(self, trial: Trial, link: Uplink | None) -> float:
         """Return the fastest step of all repetitions, because other load only adds time."""
+        return min(map(min, self._steps_s(trial, link)))
+
+    def _steps_s(self, trial: Trial, link: Uplink | None) -> list[list[float]]:
+        """Return the times of the steps in each repetition."""
 
         def measure() -> Result:
             ends_s = [each["ends_s"] for each in self.losses.ranks.run(trial, link)]
@@ -77,7 +87,7 @@ class Times:
         given = {"trial": trial, "link": link}
         ledger = self.losses.ledger
         ledger.get("times", given, measure)
-        return min(min(each["steps_s"]) for each in ledger.repetitions("times", given))
+        return [each["steps_s"] for each in ledger.repetitions("times", given)]
 
 
 def all_reduce_s(size: int, machines: int, link: Uplink) -> float:
