@@ -61,6 +61,21 @@ class SpeedupEstimate(TypedDict):
     alone_s: float
 
 
+class PartLimits(TypedDict, total=False):
+    """The parts of a batch that a script can bear, as far as its failures have shown."""
+
+    most: int
+    """the samples of its first part, if memory is lacking"""
+    ceiling: int
+    """the most samples of any part"""
+    first_pass: int
+    """the number of the first pass over a loader that trains, counted from 1"""
+    multiple: int
+    """Each size has to be a multiple of this."""
+    whole_because: str
+    """why it can bear no part at all"""
+
+
 class Status(TypedDict, total=False):
     """The state of a worker while it runs. Any key may be missing."""
 
@@ -117,8 +132,8 @@ class Status(TypedDict, total=False):
     error: tuple[str, str]
     """type and text of the error that has ended it"""
     sooner: SpeedupEstimate
-    whole_because: str
-    """why it has to start again with whole batches"""
+    limits: PartLimits
+    """with which it has to start again"""
     result: WorkerResult
     what: str
     """why the training of an expert has failed"""

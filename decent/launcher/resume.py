@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PureWindowsPath
 from typing import Annotated, Any
@@ -155,7 +154,6 @@ class RunRecord(Strict, frozen=True):
         for worker in workers:
             files.worker(worker).prepared.unlink(missing_ok=True)
             files.worker(worker).barrier.unlink(missing_ok=True)
-            shutil.rmtree(files.worker(worker).hidden, ignore_errors=True)
         for worker in {*workers} - {*self.returning}:
             own = files.worker(worker)
             own.path.mkdir(parents=True, exist_ok=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -17,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from decent.config import Config
-from decent.files import digests
+from decent.files import digests, hidden
 from decent.files.records import Fault, Outcome, Status, WorkerResult
 from decent.files.run_folder import MERGED, RunFolder
 from decent.files.writing import folder_lock, remove_incomplete_files, write_stored
@@ -122,6 +123,7 @@ def launch(
             supervisor.kill()
             raise
         remove_incomplete_files(out)
+        supervisor.keep_one_set_of_files()
     return supervisor.outcome() | {
         "wall_s": time.perf_counter() - origin_s,
         "interrupted": interrupted,
@@ -196,8 +198,9 @@ class Supervisor:
             "here": self._here,
             "rejoins": rejoins,
             "returns": process.restarts_left > 0,
-            "whole_because": process.whole_because,
+            "limits": process.limits,
         }
+        hidden.clear(process.folder.hidden)
         process.child = Child(entry.main, assignment, self._environment)
         process.reported_s = time.perf_counter()
         process.status |= {"state": "starting", "pid": process.child.pid}
@@ -386,10 +389,12 @@ class Supervisor:
             if result:
                 self._merged.update(result["merged_among"])
             return
-        if process.status.get("whole_because") and not process.whole_because:
-            self._start_with_whole_batches(process)
+        if "limits" in process.status:
+            self._start_with_other_parts(process)
             return
         reason = process.exit_reason(code)
+        if process.limited_because and process.state in STARTING:
+            reason = reason._replace(text=f"{process.limited_because}. Then: {reason.text}")
         secrets = credentials.secrets_in_arguments(self._assigned.script.arguments)
         reason = reason._replace(text=credentials.hide_secrets(reason.text, secrets))
         process.status["state"] = "dead"
@@ -405,15 +410,19 @@ class Supervisor:
             self.faults.append(event)
             Endpoints(self.out).publish(process.worker, Endpoint(gone=reason.text))
 
-    def _start_with_whole_batches(self, process: WorkerProcess) -> None:
-        """Restart a worker with full batches, after its script has failed on split batches."""
+    def _start_with_other_parts(self, process: WorkerProcess) -> None:
+        """Restart a worker whose script has failed on its part of a batch."""
         worker = process.worker
-        process.whole_because = process.status["whole_because"]
-        for key in ("error", "own_steps", "steps_before"):
+        process.limits |= process.status["limits"]
+        process.limited_because = process.status["error"][1]
+        for key in ("limits", "error", "own_steps", "steps_before"):
             process.status.pop(key, None)  # type: ignore[misc]
-        self._start_worker(
-            process, self._run.spans.get(worker), self._run.rejoins_without_checkpoint(worker)
-        )
+        span = self._run.spans.get(worker)
+        if process.state not in STARTING or process.rejoining:
+            span = self._run.checkpoints(self.out, worker).newest()
+            process.rejoining = True
+        rejoins = process.rejoining or self._run.rejoins_without_checkpoint(worker)
+        self._start_worker(process, span, rejoins)
 
     def _is_past_first_phase(self, process: WorkerProcess) -> bool:
         """Return whether a worker or any of its peers has begun a second training phase."""
@@ -445,6 +454,19 @@ class Supervisor:
         process.rejoining = not apart
         self._start_worker(process, span, rejoins=not apart)
         return True
+
+    def keep_one_set_of_files(self) -> None:
+        """Delete the script's files of further workers, unless the first one did not finish."""
+        if self._files.baseline.exists():  # its files stay hidden
+            return
+        done = [each for each in self.processes if each.state == "done"]
+        first = self.processes[0]
+        if done and first.state in ("dead", "left") and hidden.reveal(done[0].folder.hidden):
+            for fault in self.faults:
+                if fault["worker"] == first.worker:
+                    fault["what"] += f". The script's files are those of worker {done[0].worker}"
+        for process in done:
+            shutil.rmtree(process.folder.hidden, ignore_errors=True)
 
     def outcome(self) -> Outcome:
         """Return the outcome of the run: the workers' results, faults and restarts."""

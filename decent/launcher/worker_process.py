@@ -10,7 +10,7 @@ from typing import NamedTuple, cast
 
 from decent import errors
 from decent.errors import ConfigError, InputError
-from decent.files.records import Status
+from decent.files.records import PartLimits, Status
 from decent.files.run_folder import WorkerFolder
 from decent.runtime.shared.processes import INTERRUPTED
 from decent.system.children import Child
@@ -51,8 +51,10 @@ class WorkerProcess:
     """whether it was restarted while the other workers run"""
     ended_because: str = ""
     """why the supervisor has ended it; empty if it has not"""
-    whole_because: str = ""
-    """see `World.whole_because`"""
+    limits: PartLimits = field(default_factory=lambda: PartLimits())
+    """see `World.limits`"""
+    limited_because: str = ""
+    """why it was last started again with other limits"""
     kept_s: float = 0.0
     """when it had saved its state after a signal; 0 if there was none"""
 

@@ -12,8 +12,9 @@ WORTH = 1.05
 
 
 def first_speedup_estimate(records: Iterable[Status | WorkerResult]) -> SpeedupEstimate | None:
-    """Return the speed-up measurement of the first worker that has one, or None."""
-    return next((each["sooner"] for each in records if each.get("sooner")), None)
+    """Return the speed-up measurement of the worker that is fastest alone, or None."""
+    found = [each["sooner"] for each in records if "sooner" in each and each["sooner"]["took_s"]]
+    return min(found, key=lambda each: each["alone_s"] / each["took_s"], default=None)
 
 
 def describe_speedup(sooner: SpeedupEstimate | None, workers_here: int) -> str:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from decent.config import Config
 from decent.errors import ConfigError
-from decent.files.records import Status
+from decent.files.records import PartLimits, Status
 from decent.files.run_folder import RunFolder
 from decent.merge import Merge, are_workers_independent
 from decent.runtime.data.readers import Readers
@@ -83,11 +83,15 @@ class World:
     asked_for_rank: list[str] = field(default_factory=list)
     """the ways in which a script without a Gossip has asked which worker it is"""
     whole_because: str = ""
-    """why such a script gets whole batches, if an earlier process of this worker has found that"""
+    """a reason to give such a script whole batches"""
     is_attached: bool = False
     """whether this belongs to the Gossip that decent has created for such a script"""
     first_step: int = 0
     """then the step of a checkpoint that the script has loaded by itself"""
+    limits: PartLimits = field(default_factory=lambda: PartLimits())
+    """of such a script's parts, as earlier processes of this worker have found them"""
+    shared_devices: set[str] = field(default_factory=set)
+    """the types of device of which this worker would have more if it were alone"""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "n", self.n or self.config.workers or 1)

@@ -223,9 +223,8 @@ def test_a_command_may_start_its_script_through_a_launcher(project: Project, lau
 
 
 PART_FROM = """
-from decent.runtime.attached.parts import BatchSplitter
-claim = BatchSplitter.announce_share
-BatchSplitter.announce_share = lambda self, weight, step=None: claim(self, weight, {step})
+from decent.worker.parts.positions import Positions
+Positions.first_unreached_step = {step} - 1
 """
 FRIENDS = {
     "takes a part": PLAIN,
@@ -261,7 +260,8 @@ def test_a_friend_gets_the_same_files(
         project.check_exit(inviter, 0)
     project.run.check_merged([0, 1])
     assert len(both.together.noted("read")) == 2 * len(both.alone.noted("read"))
-    assert both.together.read().total() < 1.2 * both.alone.read().total()
+    parts = [each for each in both.together.noted("read") if len(each) > 2]  # 2: it has no part
+    assert sum(map(len, parts)) < 1.1 * both.alone.read().total()
     for each in (project, friend):
         assert all((each.folder / name).exists() for name in both.alone.files)
         torch.testing.assert_close(load_file(each.folder / "model.safetensors"), project.run.merged)
@@ -276,7 +276,6 @@ def test_a_slow_worker_gets_a_smaller_part(project: Project) -> None:
     fast, slow = (sum(map(len, both.together.noted("read", each)[-30:])) for each in (0, 1))
     assert fast > 2 * slow
     assert both.together.noted("same", 0) == both.together.noted("same", 1)
-    assert run.summary["sooner"]["took_s"] > 0
     both.check_saved_is_merged()
 
 

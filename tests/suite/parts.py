@@ -168,7 +168,12 @@ SEPARATE = (
         only_real=True,
     ),
     Part("manual", tests=("test_manual.py",), sources=("README.md", "docs/*.md"), only_real=True),
-    Part("scripts", tests=("attached/*",), sources=("decent/runtime/attached",), only_real=True),
+    Part(
+        "scripts",
+        tests=("attached/*",),
+        sources=("decent/runtime/attached", "decent/worker/parts"),
+        only_real=True,
+    ),
     Part("launcher", tests=("launcher/*",), sources=("decent/launcher",), only_real=True),
     Part(
         "runtime",

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, proxy
 
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.state import PartialState
 
-from decent.runtime.attached.choice import SplitMode
+from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.hooks import override_unless_main, wrap_attribute
 from decent.runtime.attached.script import ScriptObserver
-from decent.runtime.attached.training import FrameworkInfo
 
 NAME = "Accelerate"
 
@@ -53,7 +52,7 @@ class _Hooks:
     def accumulate(self, original: Any, accelerator: Any, *models: Any) -> Any:
         if self._script.framework.name == NAME and accelerator.gradient_state.in_dataloader:
             self._script.framework.accumulated = accelerator.gradient_accumulation_steps
-            self._accumulating = accelerator
+            self._accumulating = proxy(accelerator)
         return original(accelerator, *models)
 
     def wait_for_everyone(self, original: Callable[[Any], None], accelerator: Any) -> None:

@@ -11,10 +11,10 @@ from typing import Any
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from decent.integrations import lightning_callbacks as callbacks
+from decent.runtime.attached.choice import FrameworkInfo
 from decent.runtime.attached.hooks import override_unless_main, patched_method, wrap_attribute
 from decent.runtime.attached.main_process import is_main
 from decent.runtime.attached.script import ScriptObserver
-from decent.runtime.attached.training import FrameworkInfo
 
 ONE_PROCESS = {"strategy": "auto", "devices": 1, "num_nodes": 1, "sync_batchnorm": False}
 """arguments with which Lightning starts no further processes"""

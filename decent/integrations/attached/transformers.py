@@ -8,15 +8,16 @@ from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from weakref import proxy
 
 import torch
 from transformers.trainer_utils import get_last_checkpoint
 
 from decent.integrations import transformers as callbacks
+from decent.runtime.attached.choice import FrameworkInfo
 from decent.runtime.attached.hooks import override_unless_main, patched_method, wrap_attribute
-from decent.runtime.attached.main_process import is_main
+from decent.runtime.attached.main_process import has_main_died, is_main
 from decent.runtime.attached.script import ScriptObserver
-from decent.runtime.attached.training import FrameworkInfo
 from decent.runtime.world import here
 
 
@@ -26,7 +27,7 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
     wrap_attribute(module.Trainer, "save_model", partial(_save_model, script))
     for name in ("is_world_process_zero", "is_local_process_zero"):
         override_unless_main(script, module.Trainer, name, False)
-    override_unless_main(script, module.TrainingArguments, "should_save", False)
+    override_unless_main(script, module.TrainingArguments, "should_save", False, has_main_died)
 
 
 def _train(
@@ -85,13 +86,13 @@ class _StepCallback(callbacks.EvaluationRecorder):
 
     def __init__(self, script: ScriptObserver, trainer: Any) -> None:
         self._script = script
-        self._trainer = trainer
+        self._trainer = proxy(trainer)
         self._count = 1  # batches in this step
         self._number = 0  # of the next one
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         framework = FrameworkInfo(
-            name=type(self._trainer).__name__,
+            name=self._trainer.__class__.__name__,
             models=[given["model"]],
             planned=state.max_steps,
             first_step=state.global_step,

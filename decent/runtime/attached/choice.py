@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from torch import nn
 
 from decent.runtime.attached.loaders import LoaderUsage
 
@@ -14,6 +17,25 @@ FINE = 4
 """With so many accumulated batches for each worker, these are divided in any case."""
 SMALLER = "give each of the {workers} workers a smaller batch, such as 1/{workers} of it"
 FEWER_STEPS = "train for fewer steps: each one now has {workers} times the samples"
+
+
+@dataclass
+class FrameworkInfo:
+    """The models and step counts that a framework, such as Lightning, reports before training."""
+
+    name: str = "the script's optimizer"
+    models: list[nn.Module] = field(default_factory=list)
+    planned: int | None = None
+    first_step: int | None = None
+    """that of a checkpoint which it has loaded"""
+    accumulated: int = 1
+    """the batches of a step, if it can leave some out (see `ScriptTraining.own_batches`)"""
+    prefers_batch: bool = False
+    """whether the script can notice that"""
+    can_skip: bool = False
+    """whether it can leave all of them out, and can stop the training"""
+    kept: dict[str, Any] = field(default_factory=dict)
+    """objects for decent's checkpoints"""
 
 
 class SplitMode(Enum):
@@ -88,7 +110,8 @@ def _choose_batch_split(
         return whole_batches("a step has only one sample", f"{FEWER_STEPS}, or use a larger batch")
     if any(each.has_groups for each in sources):
         return whole_batches("a batch has groups of equal samples")
-    if size in compared or 2 * size in compared:
+    given = min(each.latest.size for each in sources)
+    if given in compared or 2 * given in compared:
         return whole_batches("the loss compares the samples of a batch with each other")
     if has_batch_norm and size < 2 * LEAST_FOR_NORM:
         return whole_batches(f"a part of a batch of {size} samples is too small for batch norm")

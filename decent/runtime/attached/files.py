@@ -18,13 +18,15 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Any
 
 import safetensors.torch
 import torch
+
+from decent.files.hidden import hidden_path, reveal
 
 SYSTEM = ("/dev", "/proc", "/sys", sys.prefix, sys.base_prefix)
 SHARED = re.compile(r"cache[^/\\]*[/\\]|torchinductor|\.(lock|arrow|pyc)$", re.IGNORECASE)
@@ -50,6 +52,12 @@ def _exists(path: str) -> bool:
 
 def _is_in_folders(path: str, folders: Any) -> bool:
     return any(path == each or path.startswith(each + os.sep) for each in folders)
+
+
+def _is_named_after_rank(me: int, real: Path) -> bool:
+    has_number = re.search(rf"(?<![\dv.=]){me}(?!\d)", real.name) and real.parent.exists()
+    has_folder = re.search(rf"(rank|worker)\D?{me}(?!\d)", str(real.parent))
+    return bool(has_number or has_folder) and not real.exists()
 
 
 class OwnFiles:
@@ -85,7 +93,7 @@ class OwnFiles:
             self._is_on = is_replaying
 
     def end(self, me: int | None) -> None:
-        """Stop redirecting, and delete the redirected files.
+        """Stop redirecting. The supervisor deletes the redirected files.
 
         If the script knows its rank `me`, files with that number in their name move to the path
         that it asked for, unless that exists.
@@ -95,15 +103,8 @@ class OwnFiles:
         self._is_on = False
         root = Path(self._root)
         self._root = ""
-        for file in [*root.rglob("*")] if me is not None and not self._is_main else ():
-            parts = file.relative_to(root).parts
-            real = Path(f"{parts[0]}:\\", *parts[1:]) if os.name == "nt" else Path("/", *parts)
-            has_number = re.search(rf"(?<![\dv.=]){me}(?!\d)", real.name) and real.parent.exists()
-            has_folder = re.search(rf"(rank|worker)\D?{me}(?!\d)", str(real.parent))
-            if (has_number or has_folder) and file.is_file() and not real.exists():
-                real.parent.mkdir(parents=True, exist_ok=True)
-                shutil.move(file, real)
-        shutil.rmtree(root, ignore_errors=True)
+        if me is not None and not self._is_main:
+            reveal(root, partial(_is_named_after_rank, me))
 
     # where a path leads
 
@@ -124,7 +125,7 @@ class OwnFiles:
         return None if is_setting or SHARED.search(name) else real
 
     def _hidden_path(self, real: str) -> str:
-        return os.path.join(self._root, real.replace(":", "", os.name == "nt").lstrip(os.sep))
+        return hidden_path(self._root, real)
 
     def path_for_reading(self, path: Any) -> Any:
         """Return the path to read: the redirected copy of `path` if there is one, else `path`."""
@@ -222,7 +223,7 @@ class OwnFiles:
             if {*"wax+"}.isdisjoint(mode):
                 file = self.path_for_reading(file)
             else:
-                file = self.path_for_writing(file, keeps="r" in mode)
+                file = self.path_for_writing(file, keeps="r" in mode or "a" in mode)
         return original(file, mode, *more, **options)
 
     def _open_descriptor(

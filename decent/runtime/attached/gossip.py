@@ -12,11 +12,11 @@ from torch.optim import Optimizer
 
 from decent.files.records import SpeedupEstimate
 from decent.learning.scaled_rates import lr_scaling_power
-from decent.runtime.attached.parts import PeerProgress
 from decent.runtime.training_process.gossip import REPORT_S, Gossip
 from decent.runtime.training_process.session import PeerSession
 from decent.runtime.world import World
-from decent.worker.wire.messages import Part
+from decent.worker.parts.positions import PeerProgress
+from decent.worker.wire.messages import Job, Part
 
 KEPT = "attached"
 """the name under which checkpoints have what a `ScriptTraining` keeps"""
@@ -90,6 +90,10 @@ class AttachedGossip(Gossip):
                 found["kept"].setdefault(name, each.state_dict())
             self.keep(**{name: each})
 
+    def take_checkpoint(self) -> None:
+        """Write a checkpoint now, if that is possible."""
+        self._state.checkpointer.take(self._state.progress.own_steps)
+
     # between two steps
 
     def count_step(self, step: int, loss: Any, lr_factor: float) -> None:
@@ -148,10 +152,23 @@ class AttachedGossip(Gossip):
             if report is None or is_dead or report.training.part is None:
                 continue
             if report.training.data in (0, own) or not own:
-                found[worker] = PeerProgress(
-                    report.step, report.step_s, report.training.part, report.ended
-                )
+                found[worker] = PeerProgress(report.step, report.training.part, report.ended)
         return found
+
+    def jobs_to_match(self) -> dict[int, Job]:
+        """Return the jobs of the peers with the same data that this worker has to agree with.
+
+        Those are all that began the run with it, even if they have stopped. If it came later, they
+        are those that train.
+        """
+        own = self._state.progress.announced_data_fingerprint
+        jobs = {}
+        for worker, (is_dead, _, report) in self._state.progress.neighbours.items():
+            if report and report.training.data == own and (part := report.training.part):
+                trains = part.share > 0 and not is_dead
+                if trains if self.world.rejoins else not report.since:
+                    jobs[worker] = part.job
+        return jobs
 
     def is_peer_past(self, worker: int, step: int) -> bool:
         """Return whether the peer `worker` is beyond `step`, has ended, or is dead."""
@@ -170,9 +187,11 @@ class AttachedGossip(Gossip):
 
     # what the user is told
 
-    def show_speedup(self, sooner: SpeedupEstimate | None) -> None:
-        """Show the estimated speed-up over a single worker in the live view and the summary."""
-        if sooner is not None:
+    def show_speedup(self, times_s: tuple[float, float] | None) -> None:
+        """Show the training's time and the time alone; None withdraws what was shown."""
+        if times_s or "sooner" in self._reporter.status:
+            took_s, alone_s = times_s or (0.0, 0.0)
+            sooner: SpeedupEstimate = {"took_s": round(took_s, 2), "alone_s": round(alone_s, 2)}
             self._reporter.status["sooner"] = sooner
             self.note(sooner=sooner)
 

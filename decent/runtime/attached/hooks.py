@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+import os
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
@@ -10,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, distributed, nn
 from torch.amp import GradScaler
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -41,8 +45,14 @@ def patched_method(owner: Any, name: str, replacement: Callable[..., Any]) -> It
             setattr(owner, name, own)
 
 
-def override_unless_main(script: ScriptObserver, kind: type, name: str, value: Any) -> None:
-    """Let a method or property return `value`, unless this worker is the main process."""
+def override_unless_main(
+    script: ScriptObserver,
+    kind: type,
+    name: str,
+    value: Any,
+    unless: Callable[[], bool] = lambda: False,
+) -> None:
+    """Let a method or property return `value`, except in the main process, and `unless`."""
     if is_main():
         return
     original = getattr(kind, name)
@@ -51,7 +61,7 @@ def override_unless_main(script: ScriptObserver, kind: type, name: str, value: A
 
     @wraps(function)
     def answer(*arguments: Any, **options: Any) -> Any:
-        return function(*arguments, **options) if script.has_own_gossip else value
+        return function(*arguments, **options) if script.has_own_gossip or unless() else value
 
     setattr(kind, name, property(answer) if is_property else answer)
 
@@ -94,8 +104,8 @@ def _observe_optimizers(script: ScriptObserver) -> None:
     def scaled_step(original: Any, scaler: Any, optimizer: Any, *more: Any, **options: Any) -> Any:
         before = script.steps_made
         result = original(scaler, optimizer, *more, **options)
-        if script.steps_made == before:  # after an overflow, at this worker only
-            script.after_step(optimizer)
+        if script.steps_made == before:
+            script.on_skipped_step(optimizer)
         return result
 
     wrap_attribute(Optimizer, "__init__", create)
@@ -130,6 +140,13 @@ def _observe_models(script: ScriptObserver) -> None:
             script.before_eval_or_save(obj, saves=True)
         return original(obj, *arguments, **options)
 
+    def collect(original: Any, *arguments: Any, **options: Any) -> Any:
+        found = original(*arguments, **options)
+        script.free_deleted_model()
+        return found
+
+    register_module_parameter_registration_hook(lambda *_: script.free_deleted_model())
+    wrap_attribute(gc, "collect", collect)
     wrap_attribute(nn.Module, "train", train)
     wrap_attribute(nn.Module, "state_dict", save)
     wrap_attribute(nn.Module, "load_state_dict", save)
@@ -144,7 +161,13 @@ def _init_single_process_group(
 ) -> Any:
     if not script.is_observed:
         return original(backend, *arguments, **options)
-    store = distributed.HashStore()  # type: ignore[attr-defined]
+    stores: Any = distributed
+    if hasattr(stores, "HashStore"):
+        store = stores.HashStore()
+    else:  # Windows
+        descriptor, path = tempfile.mkstemp()
+        os.close(descriptor)
+        store = stores.FileStore(path, 1)  # which deletes the file at its end
     return original(backend, store=store, rank=0, world_size=1)
 
 

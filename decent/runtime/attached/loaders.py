@@ -10,20 +10,22 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import chain, groupby, islice
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from decent.runtime.attached.parts import WHOLE, BatchSlice
 from decent.runtime.attached.random_numbers import RandomStream, draws_only_at_start
+from decent.worker.parts.slices import WHOLE, BatchSlice
 
 REMEMBERED = 16
-"""loaders that have trained"""
+"""loaders that have trained, and parts of each pass"""
+RESTART_S = 2.0
+"""Loader processes that have started within this time start again, to drop their whole batches."""
 DELAY = 8
 """If a stream's batches are whole, each worker reads so many further ahead than the one before."""
 
@@ -31,12 +33,10 @@ DELAY = 8
 class TrainingPosition(Protocol):
     """The interface through which data loaders read the training step and their batch slice."""
 
-    step: int
-
     @property
-    def least(self) -> int: ...
+    def step(self) -> int: ...
     @property
-    def mode(self) -> object: ...
+    def mode(self) -> tuple[bool, ...]: ...
     @property
     def is_over(self) -> bool: ...
     @property
@@ -45,13 +45,31 @@ class TrainingPosition(Protocol):
     def on_batch(self) -> None: ...
 
 
+class Cut(NamedTuple):
+    """The `size` of a part, that of its `whole` batch, and its `share` of a full batch.
+
+    It `is_usual` unless the batch is short, or the first of a pass.
+    """
+
+    size: int = 1
+    whole: int = 1
+    share: float = 1.0
+    is_usual: bool = True
+
+
 @dataclass(eq=False)
 class LoaderUsage:
     """The observed batch size and usage of a DataLoader, kept even if each epoch recreates it."""
 
     dataset: Any
     size: int = 0
-    """the most samples in a batch"""
+    """the samples in its first batch"""
+    batches: int = 0
+    """in a pass; 0 if that is not known"""
+    latest: Cut = field(default_factory=Cut)
+    """of the latest step"""
+    borne: set[int] = field(default_factory=set)
+    """the sizes of the parts of full batches on which the script has made a step"""
     has_groups: bool = False
     """whether its first batch has each of its samples several times"""
     modes: set[object] = field(default_factory=set)
@@ -89,6 +107,13 @@ class LoaderTracker:
         """those on which the latest step with a new batch has trained"""
         self.first_batch_s: float | None = None
         """when the pass that began last had loaded its first batch"""
+        self.begun = 0
+        """the number of passes so far"""
+        self.first_trained: int | None = None
+        """the number of the first pass that has trained"""
+        self.fitting: tuple[int, BatchSlice] | None = None
+        """if whole batches do not fit in memory: that number, and the slice that does"""
+        self._fitted = set[object]()  # the kinds of loaders that get this slice
         self._passes: list[LoaderPass] = []  # that are open, or have ended since the latest step
         self._sources: dict[tuple[object, ...], LoaderUsage] = {}
         self._doubtful: list[LoaderPass] = []  # which the next step has to confirm
@@ -101,9 +126,24 @@ class LoaderTracker:
         source = self._sources.get(key) or LoaderUsage(loader.dataset)
         proxy = self._proxies.setdefault(loader, _SamplerProxy())
         self._passes = [each for each in self._passes if each.is_open or each.is_pending]
+        self.begun += 1
+        if self.fitting and self.first_trained is None and self.begun >= self.fitting[0]:
+            self._fitted.add(key[1:])
         began = LoaderPass(self, loader, key, source, proxy, len(self._passes))
         self._passes.append(began)
         return _LoaderIterator(began)
+
+    def undivided_slice(self, key: tuple[object, ...]) -> BatchSlice:
+        """Return the slice of a batch that is not divided: all of it, unless memory is lacking."""
+        may_train = self.steps is None or any(self.steps.mode) or key in self._sources
+        is_fitted = key[1:] in self._fitted and may_train and torch.is_grad_enabled()
+        return self.fitting[1] if self.fitting and is_fitted else WHOLE
+
+    @property
+    def in_use(self) -> list[LoaderPass]:
+        """The passes whose batches the script trains on now; before its first step, any."""
+        used = [each for each in self._passes if each.unused or each.is_pending]
+        return [each for each in used if each.trains or self.steps is None]
 
     def is_watched(self, loader: DataLoader[Any]) -> bool:
         """Return whether a new iteration over `loader` has to be observed."""
@@ -144,6 +184,8 @@ class LoaderTracker:
         if not used and self._passes and self._passes[-1].is_abandoned:  # next(iter(loader))
             self._doubtful = self._passes[-1:]
             used = [each for each in self._doubtful if each.key in doubted]
+        if used and self.first_trained is None:
+            self.first_trained = used[0].ordinal
         for each in used:
             each.mark_as_training()
             self._sources[each.key] = self._sources.pop(each.key, each.source)
@@ -180,6 +222,7 @@ class LoaderPass:
         steps = loaders.steps
         self.key = key
         self.source = source
+        self.ordinal = loaders.begun
         self.began_at = steps.step if steps else 0
         self._mode = steps.mode if steps else None
         self.trains = self._mode in source.modes and torch.is_grad_enabled()
@@ -203,11 +246,16 @@ class LoaderPass:
         self._chosen: Iterator[Any] | None = None  # the sampler's batches
         self._loading: deque[Any] = deque()  # those that the script has not got yet
         self._latest: Any = None
+        self._cuts: dict[int, Cut] = {}  # of the latest batches, by their numbers
+        self._is_complete = False
+        self._start_s = -time.perf_counter()  # the time until its first batch, once that has come
         self._is_reordered = False
         self._given = 0
         self.steps = 0
         self._loads_again = False
         source.prefetched = loader.num_workers * (loader.prefetch_factor or 0)
+        with suppress(TypeError, NotImplementedError):
+            source.batches = source.batches or len(self._sampler)
         self.inner = self._begin_loading()
 
     def _begin_loading(self) -> Any:
@@ -220,6 +268,7 @@ class LoaderPass:
         if self._is_stream:
             name = "collate_fn"
             stand_in = self._proxy.slicing_collate_fn(loader)
+            self._proxy.set_part(self._batch_slice(0))
         own = vars(loader)[name]
         vars(loader)[name] = stand_in
         try:
@@ -241,10 +290,28 @@ class LoaderPass:
             source.per_step = max(source.per_step, self.unused)
         source.first_step = source.first_step or self.unused
         self.steps += 1
+        source.latest = self.cut
+        if source.latest.whole == source.size:
+            source.borne.add(source.latest.size)
         if not self.trains and steps is not None:
             self.trains = True
-            self._loads_again = bool(self._loading)
+            self._loads_again = bool(self._loading) and self._start_s < RESTART_S
             source.modes.add(steps.mode if self._mode is None else self._mode)
+
+    @property
+    def cut(self) -> Cut:
+        """The part that the script is working on. It may have fetched further ones."""
+        ahead = 0 if self._is_complete else self.source.prefetched_batches
+        return self._cuts.get(max(0, self._given - 1 - ahead), Cut())
+
+    def _cut(self, number: int, count: int) -> slice:
+        """Choose this worker's part of the batch with this `number`, which has `count` samples."""
+        bounds = self._batch_slice(number)
+        size = self.source.size
+        own = bounds.to_indices(count)
+        share = len(range(size)[bounds.to_indices(size)]) / size
+        self._cuts[number] = Cut(own.stop - own.start, count, share, number > 0 and count >= size)
+        return own
 
     # the next batch
 
@@ -265,6 +332,8 @@ class LoaderPass:
             raise
         if not self._given:
             self._loaders.first_batch_s = time.perf_counter()
+            self._start_s += self._loaders.first_batch_s
+        self._cuts.pop(self._given - REMEMBERED, None)
         self._given += 1
         self.unused += torch.is_grad_enabled()
         if self.trains and steps is not None:
@@ -275,7 +344,7 @@ class LoaderPass:
         """Return this worker's part of the batch with this number."""
         steps = self._loaders.steps
         if steps is None or not self.trains:
-            return WHOLE
+            return self._loaders.undivided_slice(self.key)
         per_step = self.source.per_step or self.source.first_step
         return steps.bounds_of_batch(max(steps.step, self.began_at + number // per_step))
 
@@ -293,9 +362,8 @@ class LoaderPass:
         for number, batch in enumerate(
             chain([*self._loading], self._sample_batches()), self._given
         ):
-            steps = self._loaders.steps
-            if steps is not None and _count_indices(batch) > 1:
-                own = self._batch_slice(number).to_indices(len(batch), steps.least)
+            if _count_indices(batch) > 1:
+                own = self._cut(number, len(batch))
                 yield batch if own == slice(0, len(batch)) else batch[own]
             else:
                 yield batch
@@ -319,7 +387,7 @@ class LoaderPass:
                 return
             if not self.source.size:
                 self.source.has_groups = _count_indices(batch) > 1 and _repeats_every_sample(batch)
-            self.source.size = max(self.source.size, _count_indices(batch))
+                self.source.size = max(1, _count_indices(batch))
             self._latest = batch
             self._loading.append(batch)
             yield batch
@@ -333,11 +401,11 @@ class LoaderPass:
         return steps.place
 
     def _next_stream_batch(self) -> Any:
-        steps = self._loaders.steps
         if (place := self._rank_for_reordering()) is not None:
             self.inner = _rotate_batches(self.inner, DELAY * place[0])
         self.source.size = self.loader.batch_size or 1
-        self._proxy.set_part(self._batch_slice(self._given), steps.least if steps else 1)
+        self._proxy.set_part(self._batch_slice(self._given))
+        self._cut(self._given, self.source.size)
         with self._common_random_state():
             return next(self.inner)
 
@@ -346,6 +414,7 @@ class LoaderPass:
         if not self.is_open:
             return
         self.is_open = False
+        self._is_complete = is_complete
         self.inner = None
         if self._proxy.indices == self._indices:
             self._proxy.indices = None
@@ -400,18 +469,17 @@ class _SamplerProxy:
     def slicing_collate_fn(self, loader: Any) -> Callable[[Any], Any]:
         """Return the function that collates this worker's part of a stream's batch."""
         if self._part is None:
-            self._part = torch.zeros(4, dtype=torch.float64, device="cpu")
+            self._part = torch.zeros(len(WHOLE), dtype=torch.float64, device="cpu")
             if loader.num_workers:
                 self._part.share_memory_()  # type: ignore[no-untyped-call]
-        self.set_part(WHOLE, 1)
         if loader.batch_sampler is None:
             return loader.collate_fn  # type: ignore[no-any-return]
         return _CollateBatchSlice(loader.collate_fn, self._part)
 
-    def set_part(self, bounds: BatchSlice, least: int) -> None:
-        """Set the slice of each batch that is collated from now on, and its minimum size."""
+    def set_part(self, bounds: BatchSlice) -> None:
+        """Set the slice of each batch that is collated from now on."""
         assert self._part is not None
-        self._part.numpy()[:] = *bounds, least
+        self._part.numpy()[:] = bounds
 
 
 @dataclass
@@ -420,10 +488,9 @@ class _CollateBatchSlice:
     part: torch.Tensor
 
     def __call__(self, samples: list[Any]) -> Any:
-        low, high, rounding, least = self.part.tolist()
-        return self.collate(
-            samples[BatchSlice(low, high, rounding).to_indices(len(samples), int(least))]
-        )
+        low, high, rounding, least, unit = self.part.tolist()
+        bounds = BatchSlice(low, high, rounding, int(least), int(unit))
+        return self.collate(samples[bounds.to_indices(len(samples))])
 
 
 def _count_indices(batch: Any) -> int:

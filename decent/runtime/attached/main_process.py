@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Any
 
 from decent.files.run_folder import RunFolder
+from decent.runtime.shared.endpoints import Endpoints
 from decent.runtime.shared.imports import after_import
 from decent.runtime.training_process import preparing
 from decent.runtime.world import here
@@ -39,6 +40,12 @@ def first_local_worker() -> int:
 def is_main() -> bool:
     """Return whether this worker is the main process of its machine."""
     return here().me == first_local_worker()
+
+
+def has_main_died() -> bool:
+    """Return whether the main process of this machine has failed, or has left the run."""
+    folder = here().folder
+    return folder is not None and bool(Endpoints(folder).find(first_local_worker()).gone)
 
 
 class LocalBarriers:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 from torch import Tensor, jit, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
@@ -35,23 +35,30 @@ class ScriptModel:
     def __init__(self, learnable: Sequence[Tensor], known: Sequence[nn.Module] = ()) -> None:
         self.learnable = [*learnable]
         self._ids = {id(each) for each in learnable}
-        self.modules, loose = _find_owning_modules(learnable, known)
+        modules, loose = _find_owning_modules(learnable, known)
         if loose:
             found, loose = _find_owning_modules(loose, _outermost_modules(self._ids))
-            self.modules += found
+            modules += found
+        self.references = [*map(ref, modules)]
+        """weak, because the script may delete its model to free the memory"""
         self._main = {
             id(each)
-            for module in self.modules
+            for module in modules
             for each in module.modules()
             if 2 * len(self._learnable_ids_in(each)) >= len(self._learnable_ids_in(module))
         }
         copies: dict[int, Any] = {}
-        outlines = [self._copy_sharing_tensors(each, copies) for each in self.modules]
+        outlines = [self._copy_sharing_tensors(each, copies) for each in modules]
         if loose:
             outlines.append(_module_from_tensors(loose))
         self.outline = outlines[0] if len(outlines) == 1 else nn.ModuleList(outlines)
         if not isinstance(self.outline, jit.ScriptModule):
             _outlines.add(self.outline)
+
+    @property
+    def modules(self) -> list[nn.Module]:
+        """The script's modules that still exist."""
+        return [module for each in self.references if (module := each()) is not None]
 
     def _learnable_ids_in(self, module: nn.Module) -> set[int]:
         return self._ids & {id(each) for each in module.parameters()}

@@ -10,11 +10,12 @@ import gc
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from multiprocessing import util
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import torch
 from torch import Tensor, nn
@@ -22,20 +23,19 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from decent.errors import DecentError
-from decent.runtime.attached import losses
-from decent.runtime.attached.choice import SplitMode
+from decent.files.records import PartLimits
+from decent.runtime.attached import limits, losses
+from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.loaders import LoaderTracker
 from decent.runtime.attached.main_process import LocalBarriers
 from decent.runtime.attached.model import ScriptModel, optimized_parameters
 from decent.runtime.attached.random_numbers import RandomNumbers
-from decent.runtime.attached.training import FrameworkInfo, ScriptTraining
+from decent.runtime.attached.training import ScriptTraining
 from decent.runtime.world import here
 
 PERSISTENT = 20
 """steps after which a further optimizer counts as part of the training"""
-FIRST_PARTS = 4
-"""If a script fails within so many divided steps, it is taken not to bear smaller batches."""
 
 
 class ScriptObserver:
@@ -51,6 +51,7 @@ class ScriptObserver:
         """by any optimizer of the training"""
         self.framework = FrameworkInfo()
         self.training: ScriptTraining | None = None
+        """from its first step until the script ends it"""
         self.loaders = LoaderTracker(DataLoader.__iter__, self._on_pass_end)
         self.turns = LocalBarriers()
         self.files = OwnFiles(self.turns.wait_until_prepared)
@@ -70,7 +71,8 @@ class ScriptObserver:
         self._compared: set[int] = set()
         self._is_scaled = False  # whether `loss` was taken before a GradScaler multiplied it
         self._depth = 0  # of calls into decent, which are not the script's
-        self._thread: threading.Thread | None = None  # that trains
+        self._thread: threading.Thread | None = None  # that trains; None before the first step
+        self._modules: list[ref[nn.Module]] = []  # of the latest training, until they are freed
 
     # optimizers
 
@@ -94,6 +96,10 @@ class ScriptObserver:
         self.after_step(optimizer)
         return result
 
+    def on_skipped_step(self, optimizer: Optimizer) -> None:
+        """Count a step that a GradScaler has left out after an overflow, at this worker only."""
+        self.on_step(optimizer, lambda: None, None)
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(self, optimizer: Optimizer) -> bool:
         """Prepare an optimizer step, and return whether it is part of the distributed training.
@@ -115,7 +121,7 @@ class ScriptObserver:
 
     def _begins_training(self, optimizer: Optimizer) -> bool:
         training = self.training
-        if training is None or (training.is_merged and not training.is_over):
+        if training is None:
             return any(each.requires_grad for each in optimized_parameters([optimizer]))
         if optimizer in training.optimizers:
             count = sum(len(group["params"]) for group in optimizer.param_groups)
@@ -130,16 +136,12 @@ class ScriptObserver:
     def _begin_training(self, stepping: Optimizer) -> None:
         """Start distributed training with all optimizers that the script currently uses."""
         world = here()
-        is_first = self.training is None
+        is_first = self._thread is None
         is_in_pass = self.current_training is not None and not self.loaders.has_begun_pass
         goes_on = stepping in self._past or (is_in_pass and self.loaders.is_in_pass)
         if self.training is not None:
             self.training.merge_without_loading(self._kinds)
-        self.training = None
-        self.loaders.steps = None
-        self.loaders.forget_training_loaders()
-        self._stepped = []
-        self._counts = {}
+        self._release_training()
         gc.collect()
         optimizers = [each for each in self._learnable if goes_on or each not in self._past]
         self._past.update(optimizers)
@@ -157,6 +159,8 @@ class ScriptObserver:
         self.turns.wait_for_all()
         numbers = RandomNumbers(world.me, self._common_seed())
         model = ScriptModel(learnable, self.framework.models)
+        self.framework.models.clear()
+        self._modules = model.references
         first_step = self.framework.first_step
         if first_step is None:
             first_step = _restored_steps(optimizers) if is_first else 0
@@ -165,14 +169,34 @@ class ScriptObserver:
         self.training = ScriptTraining(
             world, model, optimizers, self.loaders, self.framework, numbers, first_step
         )
-        self.training.has_privacy = self.has_privacy
-        self.training.compared = self._compared
+        self.training.division.has_privacy = self.has_privacy
+        self.training.division.compared = self._compared
         self._compared = set()
         self.loaders.steps = self.training
         self.loaders.numbers = numbers.for_sampler
         self.files.hide_writes(self.training.is_replaying)
         atexit.register(self.on_exit)  # which so runs before `Gossip.close`
         util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
+
+    def _release_training(self) -> None:
+        """Drop all references to the model and the optimizers of a training that has merged."""
+        self.training = None
+        self.loaders.steps = None
+        self.loaders.forget_training_loaders()
+        self._stepped = []
+        self._counts = {}
+        self._frozen = []
+
+    def free_deleted_model(self) -> None:
+        """If the script has deleted its model, end the training, so that the memory is freed."""
+        is_deleted = self._modules and all(each() is None for each in self._modules)
+        if is_deleted and self._is_call_from_script:
+            self._modules = []
+            with self._in_decent_code():
+                if self.training is not None:
+                    self.training.merge_without_loading(self._kinds)
+                self._release_training()
+                gc.collect()
 
     def _common_seed(self) -> int:
         """Return the seed that all workers share, even if the script seeds itself by rank.
@@ -218,8 +242,8 @@ class ScriptObserver:
         if not self._is_scaled:
             self._note_loss(loss)
         self._is_scaled = False
-        if training is None or training.choice is None:
-            compared = self._compared if training is None else training.compared
+        if training is None or training.split_mode is None:
+            compared = self._compared if training is None else training.division.compared
             compared |= losses.pairwise_matrix_sizes(loss)
             return 1.0
         return training.gradient_factor * self._factor_of_sum
@@ -230,7 +254,8 @@ class ScriptObserver:
         factor = 1.0
         if training is not None:
             if training.split_mode is SplitMode.BATCH and losses.is_summed_loss(loss):
-                self._factor_of_sum = 1 / (training.batch_fraction or 1.0)
+                for each in self.loaders.in_use[:1]:
+                    self._factor_of_sum = each.cut.whole / each.cut.size
             factor = training.gradient_factor * self._factor_of_sum
         value = loss.detach().reshape(()) * factor
         self.loss = value if self.loss is None else self.loss + value.to(self.loss.device)
@@ -289,14 +314,12 @@ class ScriptObserver:
         self.merge()
         self.framework = framework
         if self.training is not None:
-            self.training.is_over = False
+            self._release_training()
 
     @property
     def current_training(self) -> ScriptTraining | None:
         """The training in progress; None before its first step and after the script ends it."""
-        training = self.training
-        is_past = training is None or (training.is_merged and not training.is_over)
-        return None if is_past or not self.is_observed else training
+        return self.training if self.is_observed else None
 
     def merge(self) -> None:
         """End the training, and give the script the merged model."""
@@ -304,6 +327,8 @@ class ScriptObserver:
             with self._in_decent_code():
                 self.training.merge()
             self.files.hide_writes(False)
+            if not self.training.is_over:
+                self._release_training()
 
     def wait_for_main(self, name: str) -> None:
         """Wait until the machine's main process has reached the barrier `name`."""
@@ -337,23 +362,48 @@ class ScriptObserver:
             self.turns.announce_data_prepared()
             self.files.end(here().me)
 
-    @property
-    def may_fail_from_split_batches(self) -> bool:
-        """True in the first steps with split batches, when a crash may be due to the batch size."""
+    def prepare_restart(self, error: BaseException) -> tuple[PartLimits, str] | None:
+        """If other parts may avoid `error`, write a checkpoint; return their limits, and why."""
+        world = here()
         training = self.training
-        if training is None or training.is_merged or len(here().phases) > 1:
-            return False
-        return training.batch_fraction < 1 and training.divided_steps < FIRST_PARTS
+        passes = self.loaders.in_use
+        if training is None:  # only the first training can be resumed
+            can_restart = not world.phases
+        else:
+            can_restart = len(world.phases) == 1 and not training.is_merged
+            can_restart &= training.split_mode is not SplitMode.NOTHING
+        if not (can_restart and passes and world.n > 1 and self.is_observed):
+            return None
+        size, whole, *_ = passes[-1].cut
+        source = passes[-1].source
+        found = None
+        if limits.is_out_of_memory(error):
+            first_pass = self.loaders.first_trained or passes[0].ordinal
+            found = limits.after_lack_of_memory(size, first_pass)
+        elif size < whole and training is not None:
+            borne = {*source.borne}
+            if size in borne:  # so it may be an error of the script's own
+                traceback.print_exception(error)
+            if training.skips_current_step:  # only the smallest batch may be to blame
+                borne.add(source.size // 2)
+            found = limits.after_error(error, size, source.size, borne)
+        if found is None or found.items() <= world.limits.items():
+            return None
+        if training is not None and not training.is_replaying:
+            with self._in_decent_code(), suppress(DecentError, RuntimeError):
+                training.gossip.take_checkpoint()
+        return found, limits.describe(found, size)
 
     def on_exit(self) -> None:
         """Merge because the script has ended, unless it has failed."""
         error = sys.exception()
         has_failed = bool(error.code) if isinstance(error, SystemExit) else error is not None
-        if self.training is None or has_failed or here().stop.asked or os.getpid() != self._pid:
+        if self._thread is None or has_failed or here().stop.asked or os.getpid() != self._pid:
             return
         self.turns.announce_script_ended()
-        with self._in_decent_code():
-            self.training.merge_without_loading(self._kinds)
+        if self.training is not None:
+            with self._in_decent_code():
+                self.training.merge_without_loading(self._kinds)
         self.files.end(here().me if here().asked_for_rank else None)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from decent.errors import ConfigError, DecentError, describe_exception
+from decent.errors import ConfigError, DecentError
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import LINES_TO_ADD
 from decent.runtime.attached import hooks, main_process
@@ -24,6 +24,7 @@ from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.shared.project import find_modules
 from decent.runtime.world import World
+from decent.worker.parts.slices import BatchSlice
 
 FRAMEWORKS = {
     "transformers.trainer": "transformers",
@@ -75,6 +76,10 @@ def attach(world: World) -> ScriptObserver | None:
         return None
     assert world.folder is not None
     script = ScriptObserver()
+    if "most" in world.limits:
+        most = world.limits["most"]
+        start = world.me / world.n
+        script.loaders.fitting = world.limits["first_pass"], BatchSlice(start, start, least=most)
     if "world" in names:
         world.asked_for_rank.append("decent.world")
     world.on_own_gossip.append(script.on_own_gossip)
@@ -111,22 +116,23 @@ def _refuse_several_processes(world: World, *_: Any) -> None:
 
 
 @contextmanager
-def retrying_with_whole_batches(world: World, script: ScriptObserver | None) -> Iterator[None]:
-    """Ask for a restart with full-size batches if the script crashes on its first split batches.
-
-    Nothing is saved then, and the peers treat this worker as killed.
-    """
+def retrying_with_other_parts(world: World, script: ScriptObserver | None) -> Iterator[None]:
+    """Ask for a restart if the script fails on its part of a batch (see `attached.limits`)."""
     try:
         yield
-    except Exception as error:
-        if (
-            script is None
-            or isinstance(error, DecentError)
-            or not script.may_fail_from_split_batches
-        ):
+    except (Exception, SystemExit) as raised:
+        error: BaseException | None = raised
+        if isinstance(raised, SystemExit):  # as from Hydra, which prints an error and exits
+            error = raised.__context__ if raised.code else None
+        if script is None or error is None or world.stop.asked:
             raise
-        because = f"the script fails on a smaller batch ({describe_exception(error)[:100]})"
-        print(f"worker {world.me}: {because}, so it starts again with whole ones", flush=True)
-        world.report({"error": ("", because), "whole_because": because})
+        if isinstance(error, DecentError | OSError):
+            raise
+        restart = script.prepare_restart(error)
+        if restart is None:
+            raise
+        limits, why = restart
+        print(f"worker {world.me}: {why}", flush=True)
+        world.report({"error": ("", why), "limits": limits})
         sys.stderr.flush()
         os._exit(FAILED)

@@ -192,7 +192,7 @@ def _run_as_main(here: World, threads: WorkerThreads) -> None:
     if script is not None:
         replace_launchers()
         atexit.register(script.turns.announce_script_ended)
-    with _explaining_missing_group(here), attaching.retrying_with_whole_batches(here, script):
+    with _explaining_missing_group(here), attaching.retrying_with_other_parts(here, script):
         threads.update_at_import()
         run_main(here.config.script)
 

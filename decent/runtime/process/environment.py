@@ -38,6 +38,8 @@ def set_environment(world: World, is_attached: bool = False) -> None:
         return
     here = world.here or range(world.n)
     variables = _torchrun_variables(world.me, world.n, here)
+    if is_attached and len(here) > max(1, len(cards.visible_gpus())):
+        world.shared_devices.update({"cuda", "mps", "xpu"})
     if is_attached and show_own_gpu(here.index(world.me), len(here)):
         variables["LOCAL_RANK"] = "0"
     if world.config.runtime.ranks and is_attached:

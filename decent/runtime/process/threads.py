@@ -79,6 +79,7 @@ class WorkerThreads:
             if processes > 1:
                 self._exported = str(max(1, alone // processes))
                 os.environ[THREADS] = self._exported
+                self._world.shared_devices.add("cpu")
         torch.set_num_threads(_threads_in(OF_TORCH) or alone)
         self._torch = torch.get_num_threads()
         blas = _threads_in(OF_BLAS) or resources.cores()

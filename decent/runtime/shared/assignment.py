@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TypedDict
 
 from decent.config import Config
+from decent.files.records import PartLimits
 from decent.worker import CheckpointSpan
 
 
@@ -22,4 +23,4 @@ class WorkerAssignment(TypedDict, total=False):
     here: tuple[int, ...]
     rejoins: bool
     returns: bool
-    whole_because: str
+    limits: PartLimits

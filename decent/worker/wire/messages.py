@@ -77,25 +77,89 @@ class Reading(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Claim(NamedTuple):
-    """A worker's claim to a part of each batch in proportion to `weight`, from `step` on."""
+    """The share of each batch that a worker takes from `step` on."""
 
     step: Count
     weight: OwnWeight
 
 
-class Part(msgspec.Struct, frozen=True, array_like=True):
-    """A worker's part of each batch when it runs an unmodified script (see `runtime.attached`).
+class Division(NamedTuple):
+    """The size of each worker's part of a batch from `step` on, by its id."""
 
-    It trains on this `share` of a step's samples, and on none while it catches up. Its `speed` is
-    in whole steps per second, and 0 until it is known. `rate` is its script's learning rate. If it
-    `is_whole`, steps cannot be divided, and each worker has other samples.
+    step: Count
+    sizes: Counts
+
+
+class Pace(NamedTuple):
+    """The time of a worker's steps, in microseconds: `fixed`, plus `varying` times its share.
+
+    Its first step of a new size takes `new` more, and its tests and checkpoints add a mean `pause`.
+    `error` is the uncertainty of its time, in thousandths.
+    """
+
+    fixed: Count
+    varying: Count
+    new: Count = 0
+    pause: Count = 0
+    error: Count = 0
+
+    def step_s(self, share: float) -> float:
+        """Return the seconds of a step on this `share` of the batch."""
+        return 1e-6 * (self.fixed + self.varying * share)
+
+
+class Offer(NamedTuple):
+    """The parts that a worker can take, of a step with so many `items`.
+
+    A part has at `most` so many, and a `multiple` of that number. `sizes` are those that it has
+    had. `pace` is None until it has timed one.
+    """
+
+    items: Count = 0
+    most: Count = 0
+    multiple: Count = 1
+    sizes: Counts = ()
+    pace: Pace | None = None
+
+
+class Job(NamedTuple):
+    """The numbers in which all workers of a script have to agree; 0 stands for unknown."""
+
+    batch_size: Count = 0
+    accumulated_batches: Count = 0
+    planned_steps: Count = 0
+
+
+class PartStage(IntEnum):
+    """The states of a worker that runs an unmodified script."""
+
+    OBSERVING = 0
+    DIVIDING = 1
+    WHOLE = 2
+    CATCHING_UP = 3
+    ENDED = 4
+
+
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """A worker's part of each batch when it runs an unmodified script (see `worker.parts`).
+
+    It trains on this `share` of a step's samples, and on none while it catches up. Its first step
+    took `first_s`, and `rate` is its script's learning rate. If it `is_whole`, steps cannot be
+    divided, and each worker has other samples. By its peers' reports, it is so many steps `behind`.
+    Only the worker that chooses the parts sends `divisions`, with their `version`.
     """
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
     claims: Annotated[tuple[Claim, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
-    speed: OwnWeight = 0.0
+    first_s: OwnWeight = 0.0
     rate: OwnWeight = 0.0
     is_whole: bool = False
+    stage: PartStage = PartStage.OBSERVING
+    behind: Annotated[int, msgspec.Meta(gt=-(2**53), lt=2**53)] = 0
+    offer: Offer = Offer()
+    job: Job = Job()
+    version: Count = 0
+    divisions: Annotated[tuple[Division, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
 
     def is_due_before(self, step: int) -> bool:
         """Return whether the worker is still catching up, but is due to train before `step`."""

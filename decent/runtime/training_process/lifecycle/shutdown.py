@@ -28,6 +28,7 @@ def save_unfinished_work(
 def release_resources(state: WorkerState, reporter: Reporter) -> None:
     """End the communicator, close the files, and write the final result."""
     state.world.stop.patient = False
+    state.world.readers.before_pass = lambda division: None  # which would keep the model alive
     state.end_first_batch()
     if state.common_numbers is not None:
         seeding.set_cpu_states(state.common_numbers)

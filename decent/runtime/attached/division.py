@@ -1,0 +1,296 @@
+"""Divide the steps of one training: connect a `PartChooser` to the script and the peers."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sized
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec.structs import replace
+
+from decent.errors import ConfigError
+from decent.learning.fingerprint import fingerprint, private_fingerprint
+from decent.runtime.attached import agreement, choice, limits
+from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
+from decent.runtime.attached.gossip import KEPT, AttachedGossip
+from decent.runtime.attached.loaders import LoaderTracker
+from decent.runtime.attached.model import ScriptModel
+from decent.worker.parts.chooser import PartChooser
+from decent.worker.parts.positions import PeerProgress
+from decent.worker.parts.slices import Grid
+from decent.worker.wire.messages import Job
+
+TELL_S = 0.1
+"""between two reports to the peers"""
+POLL_S = 0.02
+LATE_LOADER = 3
+"""steps within which a script may yet show that its batches come from a loader"""
+
+
+@dataclass
+class SavedTrainingState:
+    """The learning rates, and the reason for undivided batches, as stored in a checkpoint."""
+
+    rates: list[float] = field(default_factory=list)
+    whole_because: str = ""
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+
+class StepDivision:
+    """Decides what the workers divide, and keeps this worker's `chooser` up to date."""
+
+    def __init__(
+        self,
+        gossip: AttachedGossip,
+        chooser: PartChooser,
+        model: ScriptModel,
+        loaders: LoaderTracker,
+        framework: FrameworkInfo,
+    ) -> None:
+        self.choice: StepSplit | None = None
+        """None until the first step has shown what can be divided"""
+        self.has_privacy = False
+        """see `ScriptObserver.has_privacy`"""
+        self.compared: set[int] = set()
+        """see `losses.pairwise_matrix_sizes`"""
+        self.stored = SavedTrainingState()
+        self._gossip = gossip
+        self._world = gossip.world
+        self._chooser = chooser
+        self._positions = chooser.positions
+        self._model = model
+        self._loaders = loaders
+        self._framework = framework
+        self._first_step = chooser.positions.step
+        self._job = Job()
+        self._told_s = -math.inf
+        self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
+        gossip.keep_if_stored(**{KEPT: self.stored}, **framework.kept)
+
+    @property
+    def way(self) -> SplitMode | None:
+        """How workers divide a step: by samples, by batches or not at all; None if undecided."""
+        return None if self.choice is None else self.choice.way
+
+    @property
+    def is_divided(self) -> bool:
+        return self.way in (SplitMode.BATCH, SplitMode.ACCUMULATION)
+
+    # what is divided
+
+    def after_step(self) -> None:
+        """Decide how the workers divide each step, or fall back to whole batches if that fails."""
+        sources = self._loaders.training
+        if sources:
+            source = sources[0]
+            per_step = max(1, source.per_step or source.first_step)
+            self._chooser.ahead = 1 + (source.prefetched + source.prefetched_batches) // per_step
+            self._chooser.steps_in_pass = source.batches // per_step
+            if not self._job.accumulated_batches:
+                told = self._framework.accumulated
+                batches = told if told > 1 else source.per_step
+                self._job = Job(source.size, batches, self._chooser.planned)
+        if self.choice is None:
+            is_early = self._positions.step < self._first_step + LATE_LOADER
+            if sources or not is_early or self._framework.accumulated > 1:
+                self._announce_data()
+                self._set_split(self._choose_split())
+        elif self.is_divided:
+            self._review_split()
+
+    def _announce_data(self) -> None:
+        sources = self._loaders.training
+        if self.has_privacy:
+            self._gossip.set_data(private_fingerprint(self._world.me))
+        elif sources and isinstance(sources[0].dataset, Sized):
+            self._gossip.set_data(fingerprint(sources[0].dataset))
+
+    @property
+    def _lacks_memory(self) -> bool:
+        """True if any worker has no room for a whole batch."""
+        offers = [each.part.offer for each in self._positions.peers.values()]
+        return any(each.most for each in [self._chooser.offer, *offers])
+
+    def _choose_split(self) -> StepSplit:
+        world = self._world
+        because = self.stored.whole_because or world.limits.get(
+            "whole_because", world.whole_because
+        )
+        if because or world.config.work.batches == "whole":
+            return choice.whole_batches(because or 'work.batches is "whole"')
+        if world.config.apart and world.n > 1:
+            return choice.whole_batches("the workers are kept apart")
+        if self.has_privacy:
+            return choice.whole_batches(
+                "the noise of differential privacy is made for a whole batch"
+            )
+        return choice.choose_step_split(
+            self._loaders.training,
+            1 if self._lacks_memory else self._framework.accumulated,
+            self.compared,
+            self._model.has_batch_norm,
+            world.n,
+            self._framework.prefers_batch,
+        )
+
+    def _review_split(self) -> None:
+        peers = self._positions.peers
+        if self.way is SplitMode.BATCH and self._loaders.has_skipped_parts:
+            self._set_split(choice.whole_batches("the script skips smaller batches"))
+        elif any(each.part.is_whole for each in peers.values()):
+            self._set_split(choice.whole_batches("another worker cannot divide them"))
+        elif self._gossip.knows_all and not peers and self._gossip.peers_with_other_data():
+            self._set_split(choice.whole_batches("the workers have different data", choice.SMALLER))
+        elif self.way is SplitMode.ACCUMULATION and self._lacks_memory:
+            chosen = self._choose_split()
+            if chosen.way is SplitMode.BATCH:
+                self._set_split(chosen)
+        else:
+            self._explain_parts()
+
+    def _set_split(self, chosen: StepSplit) -> None:
+        world = self._world
+        if chosen.way is SplitMode.NOTHING:
+            self._take_whole_batches(chosen.because)
+        else:
+            self._divide(chosen)
+        text = chosen.describe(world.n) if world.n > 1 else "it is the only worker"
+        if self.choice is None:
+            text = f"attached to {self._framework.name}; {text}"
+        print(f"worker {world.me}: {text}", flush=True)
+        self.choice = chosen
+        if self._loaders.training or self.is_divided or self.has_privacy:
+            self._gossip.ignore_first_batch()
+        self._told_s = -math.inf
+
+    def _take_whole_batches(self, because: str) -> None:
+        world = self._world
+        if "most" in world.limits:
+            raise ConfigError(
+                f"a batch does not fit in the memory of worker {world.me}, and it cannot be "
+                f"divided, because {because}",
+                remedy="use a smaller batch on all machines",
+            )
+        self._chooser.take_whole(time.perf_counter())
+        if self._framework.can_skip and world.rejoins:
+            self._chooser.skips_to = max(self._chooser.skips_to, self._positions.lead)
+        if world.n > 1:
+            self.stored.whole_because = because
+            if world.config.work.batches == "auto" and not (world.config.apart or self.has_privacy):
+                self._gossip.note(whole_because=because)
+
+    def _divide(self, chosen: StepSplit) -> None:
+        world = self._world
+        chooser = self._chooser
+        if chosen.way is SplitMode.BATCH:
+            grid = Grid.of_samples(chosen.items, chosen.least, world.n)
+        else:
+            grid = Grid.of_batches(chosen.items)
+        is_fixed = not self._gossip.knows_all
+        chooser.divide(grid, time.perf_counter(), world.n if is_fixed else 0)
+        if "most" in world.limits:
+            room = limits.largest_part(self._model.outline, world.limits["most"])
+            chooser.offer = chooser.offer._replace(most=min(room, world.limits["ceiling"]))
+
+    # what the user is told
+
+    def _explain_parts(self) -> None:
+        """Say when this worker loses its part, or if samples are left out."""
+        chooser = self._chooser
+        step = self._positions.step
+        sizes = chooser.sizes_at(step)
+        if sizes == self._sizes or not sizes:
+            return
+        self._sizes = sizes
+        me = self._world.me
+        if sum(sizes) < chooser.grid.items and chooser.share_at(step):
+            text = (
+                f"in some steps, the workers had memory for only {sum(sizes)} of the "
+                f"{chooser.grid.items} samples, and left out the others. Use a smaller batch"
+            )
+            self._gossip.warn(text)
+            print(f"worker {me}: {text}", flush=True)
+        elif chooser.share_at(step - 1) and (text := self._why_no_part()):
+            print(f"worker {me}: it takes no part from step {step} on: {text}", flush=True)
+
+    def _why_no_part(self) -> str:
+        """Explain why this worker is better left out; empty if it has a part, or only lags."""
+        chooser = self._chooser
+        grid = chooser.grid
+        pace = chooser.offer.pace
+        sizes = chooser.latest_sizes
+        if self._world.me in sizes or not self._gossip.knows_all:
+            return ""
+        if len(sizes) == grid.items // grid.least:
+            return "a step is too small for so many workers. Use a larger batch"
+        others_s = [
+            each.part.offer.pace.step_s(sizes[worker] / grid.items)
+            for worker, each in self._positions.peers.items()
+            if each.part.offer.pace and worker in sizes
+        ]
+        if not (pace and others_s):
+            return ""
+        own_s = pace.step_s(grid.least / grid.items) + 1e-6 * pace.pause
+        return (
+            f"a step takes {max(others_s):.2g} s without it, and its smallest part about "
+            f"{own_s:.2g} s. It may help with a larger batch"
+        )
+
+    def warn_after_merge(self) -> None:
+        """Warn if this worker did not help, or the scripts ended at different steps."""
+        me = self._world.me
+        if not (self.is_divided and self._gossip.knows_all):
+            return
+        if why := self._why_no_part():
+            self._gossip.warn(f"worker {me} had no part of the last steps: {why}")
+        own = PeerProgress(self._gossip.steps, self._chooser.report())
+        if text := agreement.describe_unequal_ends({**self._gossip.peers(None), me: own}):
+            self._gossip.warn(text)
+
+    # the other workers
+
+    def exchange(self, at_once: bool = False) -> None:
+        """Fetch the peers' reports, and send them this worker's."""
+        now_s = time.perf_counter()
+        gossip = self._gossip
+        if not gossip.peer_session or not (at_once or now_s > self._told_s + TELL_S):
+            return
+        self._told_s = now_s
+        peers = gossip.peers(None if at_once else 0.01 * self._step_s)
+        if gossip.knows_all:
+            self._chooser.hear(peers, now_s)
+        rate = next(iter(self.stored.rates), 0.0)
+        own = replace(self._chooser.report(), rate=max(0.0, rate), job=self._job)
+        samples = sum(each.size * max(1, each.per_step) for each in self._loaders.training)
+        gossip.send_progress(own, samples if own.is_whole else math.ceil(own.share * samples))
+        if self.is_divided:
+            agreement.check_jobs(self._world.me, self._job, gossip.jobs_to_match())
+
+    def exchange_before_meeting(self) -> None:
+        """Exchange reports, unless the peers were told a moment ago of a step that has trained."""
+        is_told = time.perf_counter() < self._told_s + POLL_S
+        self.exchange(at_once=not (is_told and self._chooser.share_at(self._positions.step)))
+
+    @property
+    def _step_s(self) -> float:
+        part = self._chooser.times.of_part
+        return part.value if part else POLL_S
+
+    def follow_peers(self) -> None:
+        """Exchange reports with the peers, and wait or skip ahead to stay at their step."""
+        chooser = self._chooser
+        self.exchange()
+        has_deadline = self._world.config.work.until is not None
+        if self._framework.can_skip and (self.way is SplitMode.NOTHING or has_deadline):
+            chooser.skips_to = max(chooser.skips_to, self._gossip.catch_up_step)
+        while not self._gossip.is_stopped and chooser.must_wait(time.perf_counter()):
+            time.sleep(min(POLL_S, max(0.001, self._step_s / 4)))
+            self._gossip.poll_while_waiting()
+            self.exchange()

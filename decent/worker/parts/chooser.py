@@ -1,0 +1,321 @@
+"""Choose a worker's part of each step, from its own times and the reports of its peers.
+
+Workers begin with equal parts, and tell each other their pace. The first one that keeps up plans
+the parts, and announces a change for a step that nobody has reached. If it is lost, the next one
+takes over. A worker without a part still runs through the steps, on the smallest batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from decent.worker.parts.planner import Planner, Sizes, equal_sizes, fits
+from decent.worker.parts.positions import BEHIND_S, PeerProgress, Positions
+from decent.worker.parts.slices import NOTHING, WHOLE, BatchSlice, Grid
+from decent.worker.parts.speedup import Speedup
+from decent.worker.parts.times import StepTimes
+from decent.worker.wire.messages import MAX_CLAIMS, Claim, Division, Offer, Part, PartStage
+
+UNPLANNED = 500
+"""A training of unknown length is taken to go on for its steps so far, and so many more."""
+EXPIRED = 2000
+"""After so many steps without any work, a worker's times are outdated, and it is tried again."""
+RARELY = 8
+"""steps between two comparisons, once the parts have settled"""
+LISTED_SIZES = 12
+NOBODY = 2**32
+"""ranks after every worker"""
+
+
+class TimedStep(NamedTuple):
+    """A step that has computed on this `share` of the batch; 0 if it was left out.
+
+    It `is_usual` if its batch was not short, and nothing is known to have delayed it.
+    """
+
+    share: float
+    took_s: float
+    is_usual: bool = True
+
+
+class PartChooser:
+    """The parts of worker `me`, from `step` on. That step took `first_s`.
+
+    `main` is the first worker of its machine. A worker that `is_late` has no part at first.
+    """
+
+    def __init__(
+        self, me: int, main: int, step: int, first_s: float, offer: Offer, is_late: bool = False
+    ) -> None:
+        self.positions = Positions(step)
+        self.offer = offer
+        self.grid = Grid()
+        self.skips_to = step + is_late
+        """the step before which this worker does not train"""
+        self.ahead = 1
+        """the steps for which a loader may have chosen the samples already"""
+        self.planned = 0
+        """the steps of the training; 0 if that is not known"""
+        self.steps_in_pass = 0
+        self.times = StepTimes(1, 1)
+        self.speedup = Speedup(self.times, 0.0)
+        self._me = me
+        self._main = main
+        self._first_s = first_s
+        self._is_late = is_late
+        self._stage = PartStage.OBSERVING
+        self._divisions = [Division(step, ())]
+        self._version = 0  # of those
+        self._author = NOBODY
+        self._fixed_among = 0
+        self._planner = Planner()
+        self._compared: tuple[int, dict[int, Offer]] = step, {}  # when the planner was last asked
+        self._trial = -1  # the step of the latest
+        self._timed_step = step
+
+    # the states
+
+    @property
+    def stage(self) -> PartStage:
+        is_skipping = self.positions.step < self.skips_to and self._stage is not PartStage.ENDED
+        return PartStage.CATCHING_UP if is_skipping else self._stage
+
+    def divide(self, grid: Grid, now_s: float, fixed_among: int = 0) -> None:
+        """Begin with equal parts. They stay if they are `fixed_among` so many workers."""
+        self._begin(PartStage.DIVIDING, grid, now_s)
+        self._fixed_among = fixed_among
+        offers = {k: each.part.offer for k, each in self.positions.peers.items() if each.trains}
+        offers[self._me] = self.offer
+        self._coarsen_grid(offers)
+        sizes = {} if self._is_late or fixed_among else equal_sizes(self.grid, offers)
+        self._divisions = [_division(self._divisions[0].step, sizes)]
+        self._version = 0
+        self._author = NOBODY if self._is_late else self._me
+
+    def take_whole(self, now_s: float) -> None:
+        """Take whole batches from now on, because steps cannot be divided."""
+        self._begin(PartStage.WHOLE, Grid(), now_s)
+
+    def end(self) -> None:
+        """Note that the script has made its last step."""
+        if self.stage is PartStage.DIVIDING:
+            self._stage = PartStage.ENDED
+
+    def _begin(self, stage: PartStage, grid: Grid, now_s: float) -> None:
+        self._stage = stage
+        self.grid = grid
+        self.times = StepTimes(grid.items, self.offer.most or grid.items)
+        self.speedup = Speedup(self.times, now_s)
+        self.offer = self.offer._replace(items=grid.items, sizes=self.times.sizes, pace=None)
+
+    # this worker's part
+
+    @property
+    def latest_sizes(self) -> Sizes:
+        """The parts that were announced last."""
+        return {worker: size for worker, size in enumerate(self._divisions[-1].sizes) if size}
+
+    def sizes_at(self, step: int) -> tuple[int, ...]:
+        """Return the sizes of all parts at `step`, which is counted from 0."""
+        for division in reversed(self._divisions):
+            if division.step <= step:
+                break
+        return division.sizes
+
+    def share_at(self, step: int) -> float:
+        """Return this worker's weight in the mean over the workers, at `step`."""
+        if step < self.skips_to or (self._is_late and self._stage is PartStage.OBSERVING):
+            return 0.0
+        if self._stage in (PartStage.OBSERVING, PartStage.WHOLE):
+            return 1.0
+        if self._fixed_among:
+            return 1 / self._fixed_among
+        sizes = self.sizes_at(step)
+        return sizes[self._me] / (sum(sizes) or 1) if self._me < len(sizes) else 0.0
+
+    def slice_at(self, step: int) -> BatchSlice:
+        """Return this worker's slice of the batch at `step`."""
+        share = self.share_at(step)
+        grid = self.grid
+        if self._stage in (PartStage.OBSERVING, PartStage.WHOLE):
+            return WHOLE if share else NOTHING
+        if not share:
+            return grid.cut(0, 0, step)
+        if self._fixed_among:
+            size = share * grid.items
+            start = self._me * size
+        else:
+            sizes = self.sizes_at(step)
+            size = sizes[self._me]
+            start = sum(sizes[: self._me])
+        if step == self._trial:
+            size = max(size, self.times.sizes[0])
+            start = min(start, grid.items - size)
+        return grid.cut(start, min(size, self.offer.most or size), step)
+
+    def on_step(self, timed: TimedStep, now_s: float) -> None:
+        """Count a step, and learn from its time."""
+        step = self.positions.step
+        self.positions.step += 1
+        if self._stage is PartStage.OBSERVING:
+            return
+        size = round(timed.share * self.grid.items)
+        share = self.share_at(step)
+        is_trial = size == self.times.sizes[0] and 0 < share < timed.share - 1e-9
+        if size and (timed.is_usual or not is_trial):
+            self._timed_step = step
+            if self.times.add(size, max(1e-6, timed.took_s), is_part=share > 0 and not is_trial):
+                self._update_offer()
+        elif step > self._timed_step + EXPIRED:
+            self.offer = self.offer._replace(pace=None)
+        if not share and self.offer.pace is None:  # its training has not begun
+            self.speedup = Speedup(self.times, now_s)
+        elif self._stage is PartStage.DIVIDING:
+            self.speedup.on_step(size == self.grid.items, timed.took_s if timed.is_usual else None)
+            self._plan_trial(share, now_s)
+
+    def _update_offer(self) -> None:
+        pace = self.times.pace()
+        main = self.positions.peers.get(self._main)
+        if pace and main and main.part.offer.pace:  # the script ends no sooner than that worker
+            pace = pace._replace(pause=max(pace.pause, main.part.offer.pace.pause))
+        first, *later = self.times.sizes
+        self.offer = self.offer._replace(sizes=(first, *later[-LISTED_SIZES:]), pace=pace)
+
+    def _plan_trial(self, share: float, now_s: float) -> None:
+        """Now and then, take a batch of the first size again: that shows the fixed cost."""
+        pace = self.offer.pace
+        step = self.positions.step
+        whole = self.times.sizes[0] / self.grid.items
+        if pace and 0 < share < whole and step >= max(self._trial + 1, self._divisions[-1].step):
+            cost_s = max(pace.step_s(whole) - pace.step_s(share), pace.step_s(share) / 2)
+            if self.speedup.is_trial_due(cost_s, now_s):
+                self.speedup.trials += 1
+                self._trial = step + self.ahead
+
+    # the other workers
+
+    def report(self) -> Part:
+        """Return what the peers are to know of this worker."""
+        step = self.positions.step
+        share = self.share_at(step)
+        claims = [Claim(self._divisions[0].step, share)]
+        if self._divisions[-1].step > step:
+            claims.append(Claim(self._divisions[-1].step, self.share_at(self._divisions[-1].step)))
+        return Part(
+            share,
+            tuple(claims),
+            self._first_s,
+            is_whole=self._stage is PartStage.WHOLE,
+            stage=self.stage,
+            behind=self.positions.lead - step,
+            offer=self.offer,
+            version=self._version,
+            divisions=tuple(self._divisions[-2:]) if self._author == self._me else (),
+        )
+
+    def hear(self, peers: Mapping[int, PeerProgress], now_s: float) -> None:
+        """Take the latest reports of the living `peers`, and change the parts if that is due."""
+        positions = self.positions
+        share = self.share_at(positions.step)
+        positions.update(peers, Part(share, first_s=self._first_s, offer=self.offer), now_s)
+        if self._stage is not PartStage.DIVIDING:
+            return
+        offers = {self._me: self.offer}
+        front = max(positions.step, positions.lead)
+        for worker, (step, part, has_ended) in peers.items():
+            if part.offer.items not in (0, self.grid.items):
+                continue
+            if part.divisions and (part.version, -worker) > (self._version, -self._author):
+                self._version = part.version
+                self._author = worker
+                self._add_divisions(*part.divisions)
+            is_ready = part.stage in (PartStage.OBSERVING, PartStage.DIVIDING) and not has_ended
+            if is_ready and front - step <= positions.far:
+                offers[worker] = part.offer
+        self._coarsen_grid(offers)
+        has_part = share or self.share_at(max(positions.step, self._divisions[-1].step))
+        if positions.lead - positions.step > (positions.far if has_part else positions.tolerance):
+            self.skips_to = max(self.skips_to, positions.lead)
+        if self.stage is PartStage.DIVIDING and self._me == min(offers) and not self._is_near_end:
+            self._plan(offers)
+
+    @property
+    def _is_near_end(self) -> bool:
+        """True if a peer has ended, and this worker only has to make its own last parts."""
+        return any(
+            (each.has_ended or each.part.stage is PartStage.ENDED)
+            and each.step >= self.positions.step
+            for each in self.positions.peers.values()
+        )
+
+    def _coarsen_grid(self, offers: Mapping[int, Offer]) -> None:
+        for offer in offers.values():
+            if offer.multiple > 1 and self.grid.scale == 1:
+                self.grid = self.grid.in_multiples_of(offer.multiple)
+
+    def _add_divisions(self, *divisions: Division) -> None:
+        earlier = [each for each in self._divisions if each.step < divisions[0].step]
+        self._divisions = [*earlier, *divisions][-MAX_CLAIMS:]
+
+    def _plan(self, offers: dict[int, Offer]) -> None:
+        """Announce other parts if the present ones do not fit the `offers`, or if others pay."""
+        step = self.positions.step
+        latest = self._divisions[-1]
+        compared_at, compared = self._compared
+        sizes = self.latest_sizes
+        is_valid = sum(latest.sizes) == self.grid.items and fits(self.grid, offers, sizes)
+        age = step - latest.step
+        is_due = age > 0 and step >= compared_at + min(RARELY, age // RARELY)
+        if offers == compared or (is_valid and not is_due):
+            return
+        self._compared = step, offers
+        untried = {worker for worker, each in offers.items() if each.pace is None}
+        horizon = max(UNPLANNED + step, self.steps_in_pass - step)
+        horizon = max(1, self.planned - step if self.planned else horizon)
+        start = self.positions.first_unreached_step + self.ahead
+        if not is_valid:
+            chosen = self._planner.choose(self.grid, offers, horizon)
+            start = step  # each further step would leave out samples
+        else:
+            chosen = {}
+            if newcomers := untried - sizes.keys():
+                chosen = self._planner.choose(self.grid, offers, horizon)
+            if not newcomers & chosen.keys():
+                if untried & sizes.keys():
+                    return
+                tried = {k: each for k, each in offers.items() if k not in untried}
+                chosen = self._planner.improve(self.grid, tried, sizes, step - compared_at, horizon)
+        if chosen != sizes:
+            self._version += 1
+            self._author = self._me
+            self._add_divisions(_division(start, chosen))
+
+    def must_wait(self, now_s: float) -> bool:
+        """Return whether this worker is so far ahead of its peers that it has to wait.
+
+        It also waits during pauses of its machine's main process, which writes the files.
+        """
+        positions = self.positions
+        if self.stage is not PartStage.DIVIDING:
+            return False
+        if not self.share_at(positions.step):
+            return positions.is_ahead_of_all
+        return any(
+            worker == self._main or positions.is_worth_waiting_for(worker, now_s)
+            for worker in positions.laggards(positions.tolerance)
+        )
+
+    @property
+    def is_too_late(self) -> bool:
+        """True if the others have ended, and would wait long for this worker."""
+        peers = self.positions.peers.values()
+        if any(each.trains for each in peers) or not any(each.has_ended for each in peers):
+            return False
+        size = round(self.share_at(self.positions.step) * self.grid.items) or self.grid.least
+        return (self.positions.lead - self.positions.step) * self.times.usual_s(size) > BEHIND_S
+
+
+def _division(step: int, sizes: Sizes) -> Division:
+    return Division(step, tuple(sizes.get(each, 0) for each in range(max(sizes, default=-1) + 1)))

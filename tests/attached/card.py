@@ -1,0 +1,66 @@
+"""A script whose steps behave as on a GPU. Its arguments are `name=first,second`, by worker.
+
+The host only queues work, and waits for it when it reads a value.
+"""
+
+import json
+import os
+import sys
+import time
+
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+ME = int(os.environ.get("RANK", 0))
+DEFAULTS = {"sample_s": 0.001, "fixed_s": 0, "new_s": 0, "room": 64, "batch": 64, "epochs": 10}
+DEFAULTS |= {"overflows": 0, "multiple": 1, "shrinks_at": 0, "tells_memory": 0}
+given = (each.split("=") for each in sys.argv[1:])
+card = DEFAULTS | {name: json.loads(f"[{values}]")[: ME + 1][-1] for name, values in given}
+done_s = 0.0
+shapes = set()
+read = torch.Tensor.item
+
+
+def queue_step(size, step):
+    global done_s
+    if size > card["room"] and step >= card["shrinks_at"]:
+        raise torch.OutOfMemoryError("CUDA out of memory")
+    assert not size % card["multiple"], "an unfit size"
+    took_s = card["fixed_s"] + card["sample_s"] * size + card["new_s"] * (size not in shapes)
+    shapes.add(size)
+    done_s = max(done_s, time.monotonic()) + took_s
+
+
+def wait_and_read(tensor):
+    time.sleep(max(0, done_s - time.monotonic()))
+    return read(tensor)
+
+
+torch.Tensor.item = wait_and_read
+if card["tells_memory"]:
+    torch.cpu.mem_get_info = lambda _: (card["room"] * 10**6,) * 2
+    torch.cpu.max_memory_allocated = lambda _: max(shapes) * 10**6
+    torch.cpu.memory_allocated = torch.cpu.memory_reserved = lambda _: 0
+
+torch.manual_seed(0)
+x = torch.randn(640, 4)
+data = TensorDataset(torch.arange(640), x, x.sum(1, keepdim=True))
+loader = DataLoader(data, card["batch"], shuffle=True)
+assert sum(len(each[0]) for each in loader) == 640, "a pass before the training is whole"
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.02)
+scaler = torch.amp.GradScaler("cpu", enabled=card["overflows"] > 0)
+step = 0
+for _ in range(card["epochs"]):
+    for numbers, inputs, targets in loader:
+        queue_step(len(numbers), step)
+        loss = (model(inputs) - targets).square().mean()
+        optimizer.zero_grad()
+        scaler.scale(loss * (torch.inf if step < card["overflows"] else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        note = {"step": step, "loss": loss.item(), "read": numbers.tolist(), "at_s": time.time()}
+        print("NOTE", json.dumps(note))
+        step += 1
+weights = model.state_dict()["weight"].tolist()
+print("NOTE", json.dumps({"saved": weights, "at_s": time.time()}))

@@ -1,0 +1,172 @@
+"""Runs on imitated cards (see `card.py`), and scripts that fail on their parts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from real.runs import Project
+
+from attached.compare import Comparison
+from attached.scripts import Habits
+from attached.test_loops import KILLED, PLAIN, changed
+from attached.time_cards import CARD, covered, notes_in
+
+pytestmark = pytest.mark.real
+Notes = list[dict[str, Any]]
+
+
+def launch(project: Project, arguments: str, **options: Any) -> list[Notes]:
+    script = CARD.read_text().replace("sys.argv[1:]", repr(arguments.split()))
+    run = project.launch(script, 2, **options)
+    return [notes_in(run.log(me)) for me in (0, 1)]
+
+
+def train(project: Project, arguments: str) -> list[Notes]:
+    """Return the notes of each worker's steps, after checking that both have saved one model."""
+    workers = launch(project, arguments)
+    project.run.check_merged([0, 1])
+    assert project.run.summary["restarts"] == []
+    for notes in workers:
+        torch.testing.assert_close(torch.tensor(notes[-1]["saved"]), project.run.merged["weight"])
+    return [notes[:-1] for notes in workers]
+
+
+def sizes(notes: Notes) -> list[int]:
+    return [len(each["read"]) for each in notes]
+
+
+def test_parts_follow_the_time_of_the_card_in_few_even_sizes(project: Project) -> None:
+    fast, slow = train(project, "sample_s=0.003,0.009 new_s=0.6 epochs=7")
+    assert 42 <= sorted(sizes(fast)[-5:])[2] <= 52
+    assert len({*sizes(fast)}) <= 5
+    assert not any(size % 2 for size in sizes(fast + slow))
+    assert covered([fast, slow]) == 1
+
+
+def test_a_machine_that_does_not_help_is_left_out(project: Project) -> None:
+    fast, _ = train(project, "sample_s=0.0002 fixed_s=0.05,0.3 epochs=8")
+    assert {*sizes(fast)[-40:]} == {64}
+    [notice] = project.run.summary["notices"]
+    assert "worker 1 had no part of the last steps: a step takes" in notice
+
+
+@pytest.mark.parametrize("rooms", [(64, 40), (20, 64), (40, 40)])
+def test_a_small_card_takes_a_small_part(project: Project, rooms: tuple[int, int]) -> None:
+    workers = train(project, f"room={rooms[0]},{rooms[1]} epochs=2")
+    assert covered(workers) == 1
+    assert sum(sum(sizes(each[1:])) for each in workers) <= 20 * 64
+    assert project.run.summary["notices"] == []
+
+
+def test_a_small_fast_card_takes_as_much_as_its_memory_allows(project: Project) -> None:
+    fast, _ = train(project, "room=48,64 tells_memory=1 sample_s=0.002,0.006 epochs=5")
+    assert 40 <= max(sizes(fast)) <= 48
+    assert project.run.log(0).count("do not fit in memory") == 1
+
+
+def test_samples_that_no_card_has_room_for_are_named(project: Project) -> None:
+    train(project, "room=20 epochs=1")
+    [notice] = project.run.summary["notices"]
+    assert "memory for only 32 of the 64 samples" in notice
+
+
+def test_a_later_lack_of_memory_lowers_the_part(project: Project) -> None:
+    _, small = train(project, "room=64,24 shrinks_at=12 sample_s=0.003")
+    assert sizes(small)[-1] == 16
+
+
+def test_a_size_that_the_script_cannot_bear_ends_no_run(project: Project) -> None:
+    workers = train(project, "multiple=32 sample_s=0.002,0.0035")
+    assert "starts again with multiples of 32" in project.run.log(0) + project.run.log(1)
+    assert workers[0][-1]["loss"] < 0.01
+
+
+def test_workers_that_all_fail_on_their_parts_keep_their_training(project: Project) -> None:
+    fails = "if step == 30 and len(batch['i']) < 8: toy.time.sleep(1); raise ValueError"
+    script = changed(PLAIN, "optimizer.step()", f"{fails}\n            optimizer.step()")
+    both = Comparison(project, script)
+    both.run_alone()
+    run = both.run_together(2)
+    run.check_merged([0, 1])
+    assert all("starts again with whole ones" in run.log(me) for me in (0, 1))
+    both.check_same_result()
+    both.check_saved_is_merged()
+
+
+def test_different_batch_sizes_stop_the_run(project: Project) -> None:
+    workers = launch(project, "batch=64,32 sample_s=0.004", may_die=[0, 1])
+    assert "the batch size is 64 at worker 0, but 32 at worker 1" in project.run.faults[0]
+    assert "the batch size is 32 at worker 1, but 64 at worker 0" in project.run.faults[1]
+    assert not any("saved" in each[-1] for each in workers if each)
+
+
+@pytest.mark.parametrize("shorter", [0, 1])
+def test_different_numbers_of_steps_are_named(project: Project, shorter: int) -> None:
+    workers = launch(project, "sample_s=0.002 epochs=" + ("2,6", "6,2")[shorter])
+    project.run.check_merged([0, 1])
+    [notice] = project.run.summary["notices"]
+    assert f"the script ended after 20 steps at worker {shorter}, but worker" in notice
+    assert (len(workers[1 - shorter]) > 60) == bool(shorter), "the first worker ends the run"
+
+
+def test_early_overflows_lose_no_samples(project: Project) -> None:
+    assert covered(train(project, "overflows=2,4 epochs=3")) == 1
+
+
+def test_an_error_that_is_not_due_to_the_part_ends_the_run(project: Project) -> None:
+    script = changed(PLAIN, "optimizer.step()", "assert step < 9, 'a bug'; optimizer.step()")
+    run = Comparison(project, script).run_together(2, may_die=[0, 1])
+    assert all("AssertionError: a bug" in run.faults[me] for me in (0, 1))
+
+
+@pytest.mark.parametrize("framework", ["plain", "transformers"])
+def test_the_files_of_another_worker_replace_those_of_a_dead_first(
+    project: Project, framework: str
+) -> None:
+    both = Comparison(project, KILLED.replace("ME == 1", "ME == 0") + Habits(framework).script())
+    run = both.run_together(2, may_die=[0])
+    run.check_merged([1], failed=[0])
+    assert "The script's files are those of worker 1" in run.faults[0]
+    both.check_saved_is_merged()
+
+
+FREED = """
+import gc, weakref
+kept = [*map(weakref.ref, (optimizer, model.net.weight, model.base.untyped_storage()))]
+for name in "model plain module trainer optimizer scheduler accelerator last".split():
+    globals().pop(name, None)
+gc.collect()
+toy.note(freed=[each() is None for each in kept])
+"""
+
+
+@pytest.mark.parametrize("framework", ["plain", "accelerate", "transformers", "lightning"])
+def test_a_deleted_model_is_freed(project: Project, framework: str) -> None:
+    base = "toy.Sums()\nmodel.base = torch.nn.Parameter(torch.ones(9), requires_grad=False)"
+    script = changed(Habits(framework, limit=12).script(), "toy.Sums()", base)
+    both = Comparison(project, script.replace("dict(last)", "dict(last, False)") + FREED)
+    both.run_together(2).check_merged([0, 1])
+    assert both.together.noted("freed") == [[True] * 3] * 2
+
+
+def test_a_process_group_needs_no_store_that_windows_lacks(project: Project) -> None:
+    script = changed(
+        Habits("torchrun").script(),
+        "alone = dict(store=dist.HashStore(), ",
+        "del dist.HashStore\nalone = dict(",
+    )
+    Comparison(project, script).run_together(2).check_merged([0, 1])
+
+
+def test_loader_processes_that_start_slowly_start_once(project: Project) -> None:
+    slow = "loader.worker_init_fn = lambda _: (toy.note(started=1), toy.time.sleep(2))\nstep = 0"
+    script = changed(
+        Habits(sampler="processes", limit=9).script(),
+        "step = 0",
+        "loader.__dict__['persistent_workers'] = False\n" + slow,
+    )
+    both = Comparison(project, script)
+    both.run_together(2).check_merged([0, 1])
+    assert len(both.together.noted("started")) == 2
