@@ -21,5 +21,6 @@ def test_a_plain_loop_is_divided_and_resumes_where_it_was_stopped(project: Proje
     torch.testing.assert_close(torch.load(early), before[0], rtol=0, atol=0)
     alone = both.alone.noted("same")
     assert both.together.noted("same", 0)[-len(alone) :] == alone
-    assert both.together.read().total() < 1.35 * both.alone.read().total()
+    parts = [each for each in both.together.noted("read") if len(each) > 2]  # 2: a repeated step
+    assert sum(map(len, parts)) < 1.2 * both.alone.read().total()
     assert both.together.noted("noise", 0)[-1] != both.together.noted("noise", 1)[-1]

@@ -206,7 +206,7 @@ class PartChooser:
         return Part(
             share,
             tuple(claims),
-            self._first_s,
+            first_s=self._first_s,
             is_whole=self._stage is PartStage.WHOLE,
             stage=self.stage,
             behind=self.positions.lead - step,

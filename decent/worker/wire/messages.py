@@ -151,9 +151,10 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
     claims: Annotated[tuple[Claim, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
-    first_s: OwnWeight = 0.0
+    speed: OwnWeight = 0.0  # only in recordings of format 5
     rate: OwnWeight = 0.0
     is_whole: bool = False
+    first_s: OwnWeight = 0.0
     stage: PartStage = PartStage.OBSERVING
     behind: Annotated[int, msgspec.Meta(gt=-(2**53), lt=2**53)] = 0
     offer: Offer = Offer()
