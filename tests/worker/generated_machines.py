@@ -195,13 +195,18 @@ def compare(seed: int) -> Outcome:
 
 
 def main(sets: int = 1000, first_seed: int = 10_000) -> None:
+    seeds = range(first_seed, first_seed + sets)
     with ProcessPoolExecutor() as pool:
-        outcomes = np.array([*pool.map(compare, range(first_seed, first_seed + sets))])
+        outcomes = np.array([*pool.map(compare, seeds)])
     print(f"{'':14}median    95 %   worst")
     for name, values in zip(Outcome._fields, outcomes.T, strict=True):
         print(f"{name:12}", *(f"{each:7.3f}" for each in np.quantile(values, [0.5, 0.95, 1])))
-    print(f"within 5 % of the best fixed division: {(outcomes[:, 0] <= 1.05).sum()} of {sets}")
-    print(f"within 3 % of the fastest alone: {(outcomes[:, 1] <= 1.03).sum()} of {sets}")
+    news_s = np.array([max(each.new_s for each in generate(seed).machines) for seed in seeds])
+    for name, own in (("sets", outcomes), ("with new shapes above 3 s", outcomes[news_s > 3])):
+        best, alone, all_best, all_alone = (own[:, :4] <= [1.05, 1.03, 1.05, 1.03]).sum(0)
+        print(f"of {len(own)} {name}, without (and with) the first new shape:")
+        print(f"  {best} ({all_best}) within 5 % of the best fixed division")
+        print(f"  {alone} ({all_alone}) within 3 % of the fastest machine alone")
 
 
 if __name__ == "__main__":

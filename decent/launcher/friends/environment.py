@@ -104,17 +104,14 @@ class VirtualEnvironment:
         warnings = []
         for name, version in versions.items():
             tell(f"trying {name}")
+            build = version.partition("+")[2]
             if error := torch_build.import_error(name, python):
                 self._run_pip(["uninstall", "--yes", name], tell)
                 required = (each.module for each in self._wanted if each.required)
                 if any(torch_build.import_error(module, python) for module in required):
                     raise RuntimeFault(describe_misfit(name, error))
                 warnings.append(describe_misfit(name, f"{error}; the script runs without it"))
-            elif name == "torchvision" and self._build not in (
-                "",
-                "cpu",
-                version.partition("+")[2],
-            ):
+            elif name == "torchvision" and self._build not in ("", "cpu", build):
                 warnings.append(describe_misfit(name, f"{version} may lack operators for the GPU"))
         return warnings
 

@@ -16,7 +16,7 @@ BFLOAT16 = re.compile(rb"\b(bf16|bfloat16)\b(?![\"':= ]*false)", re.IGNORECASE)
 
 
 class Readiness:
-    """What this machine can do for the run of an `offer`, whose script gets the `arguments`."""
+    """Checks this machine for the run of an `offer`, whose script gets the `arguments`."""
 
     def __init__(self, offer: OfferedRun, arguments: Sequence[str]) -> None:
         self._offer = offer

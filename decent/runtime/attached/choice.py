@@ -110,8 +110,8 @@ def _choose_batch_split(
         return whole_batches("a step has only one sample", f"{FEWER_STEPS}, or use a larger batch")
     if any(each.has_groups for each in sources):
         return whole_batches("a batch has groups of equal samples")
-    given = min(each.latest.size for each in sources)
-    if given in compared or 2 * given in compared:
+    given = min(each.latest.size for each in sources)  # fewer if memory is lacking
+    if not {size, 2 * size, given, 2 * given}.isdisjoint(compared):
         return whole_batches("the loss compares the samples of a batch with each other")
     if has_batch_norm and size < 2 * LEAST_FOR_NORM:
         return whole_batches(f"a part of a batch of {size} samples is too small for batch norm")

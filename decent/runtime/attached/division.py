@@ -69,7 +69,7 @@ class StepDivision:
         self._loaders = loaders
         self._framework = framework
         self._first_step = chooser.positions.step
-        self._job = Job()
+        self._job = Job(planned_steps=chooser.planned)
         self._told_s = -math.inf
         self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
         gossip.keep_if_stored(**{KEPT: self.stored}, **framework.kept)
@@ -93,7 +93,8 @@ class StepDivision:
             per_step = max(1, source.per_step or source.first_step)
             self._chooser.ahead = 1 + (source.prefetched + source.prefetched_batches) // per_step
             self._chooser.steps_in_pass = source.batches // per_step
-            if not self._job.accumulated_batches:
+            # After a checkpoint of the script's own, the first step may be a short one.
+            if not (self._job.accumulated_batches or self._first_step):
                 told = self._framework.accumulated
                 batches = told if told > 1 else source.per_step
                 self._job = Job(source.size, batches, self._chooser.planned)

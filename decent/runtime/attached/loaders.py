@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from itertools import chain, groupby, islice
 from typing import Any, NamedTuple, Protocol
@@ -48,7 +48,8 @@ class TrainingPosition(Protocol):
 class Cut(NamedTuple):
     """The `size` of a part, that of its `whole` batch, and its `share` of a full batch.
 
-    It `is_usual` unless the batch is short, or the first of a pass.
+    It `is_usual` unless the batch is short, or the first of a pass. Neither are those that other
+    processes cut from a stream, because a new size reaches them at an uncertain batch.
     """
 
     size: int = 1
@@ -254,8 +255,8 @@ class LoaderPass:
         self.steps = 0
         self._loads_again = False
         source.prefetched = loader.num_workers * (loader.prefetch_factor or 0)
-        with suppress(TypeError, NotImplementedError):
-            source.batches = source.batches or len(self._sampler)
+        if draws_only_at_start(self._sampler):  # the length of another may be costly, or missing
+            source.batches = len(self._sampler)
         self.inner = self._begin_loading()
 
     def _begin_loading(self) -> Any:
@@ -310,7 +311,9 @@ class LoaderPass:
         size = self.source.size
         own = bounds.to_indices(count)
         share = len(range(size)[bounds.to_indices(size)]) / size
-        self._cuts[number] = Cut(own.stop - own.start, count, share, number > 0 and count >= size)
+        is_certain = not (self._is_stream and self.source.prefetched)
+        is_usual = is_certain and number > 0 and count >= size
+        self._cuts[number] = Cut(own.stop - own.start, count, share, is_usual)
         return own
 
     # the next batch
@@ -404,8 +407,10 @@ class LoaderPass:
         if (place := self._rank_for_reordering()) is not None:
             self.inner = _rotate_batches(self.inner, DELAY * place[0])
         self.source.size = self.loader.batch_size or 1
-        self._proxy.set_part(self._batch_slice(self._given))
-        self._cut(self._given, self.source.size)
+        collated = self._given + self.source.prefetched
+        self._proxy.set_part(self._batch_slice(collated))
+        for number in range(collated if self._given else 0, collated + 1):
+            self._cut(number, self.source.size)
         with self._common_random_state():
             return next(self.inner)
 

@@ -201,8 +201,9 @@ class PartChooser:
         step = self.positions.step
         share = self.share_at(step)
         claims = [Claim(self._divisions[0].step, share)]
-        if self._divisions[-1].step > step:
-            claims.append(Claim(self._divisions[-1].step, self.share_at(self._divisions[-1].step)))
+        changes_at = self._divisions[-1].step
+        if changes_at > step:
+            claims.append(Claim(changes_at, self.share_at(changes_at)))
         return Part(
             share,
             tuple(claims),
@@ -271,7 +272,6 @@ class PartChooser:
         if offers == compared or (is_valid and not is_due):
             return
         self._compared = step, offers
-        untried = {worker for worker, each in offers.items() if each.pace is None}
         horizon = max(UNPLANNED + step, self.steps_in_pass - step)
         horizon = max(1, self.planned - step if self.planned else horizon)
         start = self.positions.first_unreached_step + self.ahead
@@ -279,18 +279,23 @@ class PartChooser:
             chosen = self._planner.choose(self.grid, offers, horizon)
             start = step  # each further step would leave out samples
         else:
-            chosen = {}
-            if newcomers := untried - sizes.keys():
-                chosen = self._planner.choose(self.grid, offers, horizon)
-            if not newcomers & chosen.keys():
-                if untried & sizes.keys():
-                    return
-                tried = {k: each for k, each in offers.items() if k not in untried}
-                chosen = self._planner.improve(self.grid, tried, sizes, step - compared_at, horizon)
+            chosen = self._find_better_sizes(offers, step - compared_at, horizon)
         if chosen != sizes:
             self._version += 1
             self._author = self._me
             self._add_divisions(_division(start, chosen))
+
+    def _find_better_sizes(self, offers: dict[int, Offer], steps: int, horizon: int) -> Sizes:
+        """Give a newcomer a part at once. Other changes wait until all parts were timed."""
+        sizes = self.latest_sizes
+        timed = {worker: each for worker, each in offers.items() if each.pace}
+        if newcomers := offers.keys() - timed.keys() - sizes.keys():
+            chosen = self._planner.choose(self.grid, offers, horizon)
+            if newcomers & chosen.keys():
+                return chosen
+        if sizes.keys() <= timed.keys():
+            return self._planner.improve(self.grid, timed, sizes, steps, horizon)
+        return sizes
 
     def must_wait(self, now_s: float) -> bool:
         """Return whether this worker is so far ahead of its peers that it has to wait.

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from statistics import median_low
 from typing import NamedTuple
 
+from decent.worker.parts.positions import BEHIND_S, SLACK_S
 from decent.worker.wire.messages import Pace
 
 LEARNED = 24
@@ -23,8 +24,6 @@ CHANGED = 6
 """If so many steps in a row are unusual, earlier ones are forgotten."""
 PAUSE = 2.5
 """A step that takes so many times as long as usual has included other work, such as a test."""
-LONG_PAUSE_S = 0.75
-"""Shorter pauses make no other worker wait."""
 VARYING = 0.7
 """the share of a step's time that is taken to grow with its size, until two sizes are timed"""
 NOISE = 0.1
@@ -112,7 +111,8 @@ class StepTimes:
         if took_s > PAUSE * usual_s > 0 and not self._unusual:
             pause_s = took_s - usual_s
             self.paused_s += pause_s
-            if pause_s > LONG_PAUSE_S:
+            if pause_s > SLACK_S:  # others wait neither for shorter ones, nor beyond BEHIND_S
+                pause_s = min(pause_s, BEHIND_S)
                 self._long_pauses_s += pause_s
                 self._longest_s = max(self._longest_s, pause_s)
 
