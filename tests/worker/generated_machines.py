@@ -201,6 +201,7 @@ def main(sets: int = 1000, first_seed: int = 10_000) -> None:
     print(f"{'':14}median    95 %   worst")
     for name, values in zip(Outcome._fields, outcomes.T, strict=True):
         print(f"{name:12}", *(f"{each:7.3f}" for each in np.quantile(values, [0.5, 0.95, 1])))
+    print("the most samples were missed with the seed", seeds[outcomes[:, 4].argmax()])
     news_s = np.array([max(each.new_s for each in generate(seed).machines) for seed in seeds])
     for name, own in (("sets", outcomes), ("with new shapes above 3 s", outcomes[news_s > 3])):
         best, alone, all_best, all_alone = (own[:, :4] <= [1.05, 1.03, 1.05, 1.03]).sum(0)

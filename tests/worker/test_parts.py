@@ -100,6 +100,11 @@ def test_the_others_take_the_part_of_a_silent_worker(lost: int, pause_s: float) 
     assert run.end_s < 600 * 0.15
 
 
+@pytest.mark.parametrize("large", [Machine(3, 0.7, slowdown=4), Machine(1, 0.7, pause=(50, 30))])
+def test_a_small_card_waits_for_the_one_that_has_room(large: Machine) -> None:
+    assert Run([Machine(0.3, most=16), large], steps=200).train().missed == 0
+
+
 def test_late_reports_make_nobody_wait() -> None:
     run = Run([Machine(0.2)] * 2, steps=500, delay_s=2).train()
     assert run.end_s < 1.04 * 500 * 0.1

@@ -307,10 +307,28 @@ class PartChooser:
             return False
         if not self.share_at(positions.step):
             return positions.is_ahead_of_all
-        return any(
+        return self._needs_memory_of_laggard or any(
             worker == self._main or positions.is_worth_waiting_for(worker, now_s)
             for worker in positions.laggards(positions.tolerance)
         )
+
+    @property
+    def _needs_memory_of_laggard(self) -> bool:
+        """True if a peer lags, and the other workers have no room for the batch without it."""
+        positions = self.positions
+        peers = [
+            each
+            for each in positions.peers.values()
+            if not each.has_ended or each.step >= positions.step
+        ]
+        in_step = [
+            part.offer
+            for step, part, has_ended in peers
+            if (has_ended or part.stage is not PartStage.CATCHING_UP)
+            and positions.step - step <= 2 * positions.tolerance
+        ]
+        room = sum(each.most or self.grid.items for each in [self.offer, *in_step])
+        return len(in_step) < len(peers) and room < self.grid.items
 
     @property
     def is_too_late(self) -> bool:
@@ -318,8 +336,10 @@ class PartChooser:
         peers = self.positions.peers.values()
         if any(each.trains for each in peers) or not any(each.has_ended for each in peers):
             return False
-        size = round(self.share_at(self.positions.step) * self.grid.items) or self.grid.least
-        return (self.positions.lead - self.positions.step) * self.times.usual_s(size) > BEHIND_S
+        if self.stage is PartStage.DIVIDING and self.share_at(self.positions.step):
+            return False  # it is in step, and nobody else has its samples
+        lag = self.positions.lead - self.positions.step
+        return lag * self.times.usual_s(self.grid.least) > BEHIND_S
 
 
 def _division(step: int, sizes: Sizes) -> Division:
