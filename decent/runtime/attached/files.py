@@ -1,57 +1,87 @@
 """Keep two workers of one machine from writing the same file.
 
-A plain script does not ask whether it is the main process. So the other workers write to a *hidden*
-folder of their own, inside the run's, and find their files there when they read them again. The
-main process does that too while it repeats the steps before a checkpoint.
+A plain script does not ask whether it is the main process. So the other workers translate each path
+where it leaves Python, for the system, a compiled library or a command: they write to a *hidden*
+folder of their own, and read from there first (`decent.files.hidden`). The main process does that
+too while it repeats the steps before a checkpoint.
 
-This covers Python's functions for files, `torch.save` and safetensors. Caches, temporary files and
-files that are named after the process stay where they are.
+A compiled library that is not listed here writes to the real path. For its sake, a worker that
+makes a folder waits until the main process has made the real one.
 """
 
 from __future__ import annotations
 
-import builtins
-import io
+import inspect
 import os
 import re
 import shutil
 import sys
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import partial, wraps
+from contextlib import AbstractContextManager, closing, suppress
+from contextvars import ContextVar
+from functools import partial, reduce, wraps
 from pathlib import Path
 from tempfile import gettempdir
+from types import ModuleType
 from typing import Any
 
-import safetensors.torch
-import torch
+from decent.files.hidden import Overlay, reveal
+from decent.runtime.shared.imports import after_import
+from decent.system import WINDOWS
+from decent.system.shell import quote
 
-from decent.files.hidden import hidden_path, reveal
+FUNCTIONS = {
+    "builtins": "open(file):open",
+    "io": "open(file):open",
+    "os": """open(path):open_descriptor mkdir(path):make_folder system(command):run
+        stat(path):read lstat(path):read access(path):read readlink(path):read chdir(path):read
+        listxattr(path):read getxattr(path):read listdir(path):list scandir(path):scan
+        chmod(path):change utime(path):touch setxattr(path):change
+        remove(path):remove unlink(path):remove rmdir(path):remove
+        rename(src):rename replace(src):rename link(src):link symlink(src,dst):write""",
+    "shutil": "rmtree(path):remove",
+    "subprocess": "Popen.__init__(self,args):start",
+    # These have kept the functions above under private names (glob only in Python 3.13).
+    "tarfile": "bltn_open(file):open",
+    "bz2": "_builtin_open(file):open",
+    "glob": "_StringGlobber.scandir(path):scan _StringGlobber.lstat(path):read",
+    "sqlite3": "connect(database):connect dbapi2.connect(database):connect",
+    "torch": """save(obj,f):write load(f):read
+        ScriptModule.save(self,filename):write jit.load(f):read""",
+    **dict.fromkeys(
+        ("safetensors", "safetensors.torch", "safetensors.numpy"),
+        "serialize_file(tensor_dict,filename):write safe_open(filename):read",
+    ),
+    "tokenizers": """Tokenizer.save(self,path):write Tokenizer.from_file(path):read
+        models.Model.save(self,folder):fill""",
+    "pyarrow": "memory_map(path):open",
+    "pyarrow.parquet": """ParquetWriter.__init__(self,where):write read_table(source):read_folder
+        ParquetFile.__init__(self,source):read""",
+    "pyarrow.feather": "write_feather(df,dest):write read_table(source):read",
+    "pyarrow.dataset": "write_dataset(data,base_dir):fill",
+    "h5py": "File.__init__(self,name):open",
+    "cv2": "imwrite(filename):write imread(filename):read",
+}
+"""module → its functions, as `name(parameters up to the path):method of OwnFiles`"""
+if WINDOWS:  # where these bypass the module os since Python 3.12
+    FUNCTIONS["ntpath"] = "exists(path):read lexists(path):read isfile(path):read isdir(s):read"
+    FUNCTIONS["_winapi"] = "CopyFile2(existing_file_name):link"
 
-SYSTEM = ("/dev", "/proc", "/sys", sys.prefix, sys.base_prefix)
-SHARED = re.compile(r"cache[^/\\]*[/\\]|torchinductor|\.(lock|arrow|pyc)$", re.IGNORECASE)
-"""paths that libraries share between processes by themselves"""
-CACHE_VARIABLE = re.compile(r"^(HF|TORCH)_HOME$|_CACHE(_HOME|_DIR)?$")
-TENSORBOARD = "events.out.tfevents"
-"""begins the names of logs that have the id of the process, but should exist only once"""
+ELSEWHERE = ("dir_fd", "opener", "filesystem")
+"""ends of the names of options that give a path another meaning"""
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 PRIVATE_FILE, PRIVATE_FOLDER = 0o600, 0o700
 """the modes with which the module tempfile creates them"""
+SHELL_WORD = re.compile(r"""(?:"[^"]*"|'[^']*'|[^\s;&|<>()"'])+""")
+LARGE_DATABASE = 2**26
+"""bytes from which a database is taken for a data set, and not copied"""
+PATIENCE_S = 30.0
+"""to wait for a folder of the main process. It halves whenever it runs out."""
+POLL_S = 0.01
 
-_stat = os.lstat
-_mkdir = os.mkdir
-
-
-def _exists(path: str) -> bool:
-    try:
-        _stat(path)
-    except (OSError, ValueError):
-        return False
-    return True
-
-
-def _is_in_folders(path: str, folders: Any) -> bool:
-    return any(path == each or path.startswith(each + os.sep) for each in folders)
+Call = Callable[..., Any]
+_is_translated = ContextVar("is_translated", default=False)  # within a replaced function
 
 
 def _is_named_after_rank(me: int, real: Path) -> bool:
@@ -64,33 +94,37 @@ class OwnFiles:
     """Redirects the files that this process writes to a private folder, once `begin` was called.
 
     `wait` is called before the script writes, or learns that a file of its project is missing.
+    `is_main_behind` returns whether the main process may have yet to reach this line of the script.
     """
 
-    def __init__(self, wait: Callable[[], None]) -> None:
+    _overlay: Overlay
+
+    def __init__(
+        self, wait: Callable[[], None], is_main_behind: Callable[[], bool] = lambda: False
+    ) -> None:
         self._wait = wait
-        self._root = ""
-        self._is_main = True
+        self._is_main_behind = is_main_behind
+        self._patience_s = PATIENCE_S
+        self._is_main = False
         self._is_on = False
-        self._work = os.getcwd()
-        self._left_alone: list[str] = []
-        self._temporary: set[str] = set()
-        self._removed: set[str] = set()
+        self._real_folders: set[str] = set()  # that the main process has made in repeated steps
 
     def begin(self, run: Path, hidden: Path, is_main: bool) -> None:
         """Start redirecting writes to the folder `hidden`; in the main process, only on request."""
-        self._root = str(hidden.absolute())
+        self._overlay = Overlay(hidden, run, self._wait)
         self._is_main = is_main
-        caches = [value for name, value in os.environ.items() if CACHE_VARIABLE.search(name)]
-        caches = [os.path.abspath(each) for each in caches if each]
-        self._left_alone = [*SYSTEM, *caches, str(run.absolute()), str(run.resolve())]
         gettempdir()  # which tries to write there, once
-        self._replace_functions()
+        for name in FUNCTIONS.keys() & sys.modules.keys():
+            self._replace_functions(sys.modules[name])
+        after_import(FUNCTIONS, self._replace_functions)
         self._is_on = not is_main
 
     def hide_writes(self, is_replaying: bool) -> None:
         """Redirect the main process's file writes while it replays steps before a checkpoint."""
-        if self._root and self._is_main:
+        if self._is_main:
             self._is_on = is_replaying
+            if not is_replaying:
+                self._real_folders.clear()  # they get real files now
 
     def end(self, me: int | None) -> None:
         """Stop redirecting. The supervisor deletes the redirected files.
@@ -98,227 +132,207 @@ class OwnFiles:
         If the script knows its rank `me`, files with that number in their name move to the path
         that it asked for, unless that exists.
         """
-        if not self._root:
-            return
+        has_own_files = self._is_on and not self._is_main
         self._is_on = False
-        root = Path(self._root)
-        self._root = ""
-        if me is not None and not self._is_main:
-            reveal(root, partial(_is_named_after_rank, me))
+        self._is_main = False
+        if me is not None and has_own_files:
+            reveal(Path(self._overlay.root), partial(_is_named_after_rank, me))
 
-    # where a path leads
+    def _replace_functions(self, module: ModuleType) -> None:
+        for row in FUNCTIONS[module.__name__].split():
+            dotted, *parameters, method = re.findall(r"[\w.]+", row)
+            *owners, name = dotted.split(".")
+            handle = getattr(self, f"_{method}")
+            with suppress(AttributeError, TypeError):  # on this system, or in this version
+                self._replace(reduce(getattr, owners, module), name, parameters, handle)
 
-    def _absolute_if_redirected(self, path: Any) -> str | None:
-        """Return `path` as an absolute path, or None if it is exempt from redirection."""
-        if not self._is_on or not isinstance(path, str | os.PathLike):
-            return None
-        real = os.path.abspath(os.fsdecode(path))
-        left_alone = self._left_alone
-        if _is_in_folders(real, [self._work]):  # which may be inside the run's folder
-            left_alone = [each for each in left_alone if _is_in_folders(each, [self._work])]
-            name = real[len(self._work) :]
-        else:
-            name = real.removeprefix(os.path.expanduser("~"))
-        if _is_in_folders(real, left_alone) or _is_in_folders(real, self._temporary):
-            return None
-        is_setting = name != real and name.startswith(f"{os.sep}.")  # such as ~/.config
-        return None if is_setting or SHARED.search(name) else real
-
-    def _hidden_path(self, real: str) -> str:
-        return hidden_path(self._root, real)
-
-    def path_for_reading(self, path: Any) -> Any:
-        """Return the path to read: the redirected copy of `path` if there is one, else `path`."""
-        real = self._absolute_if_redirected(path)
-        if real is None:
-            return path
-        hidden = self._hidden_path(real)
-        if _is_in_folders(real, self._removed):
-            return hidden
-        if _exists(hidden):
-            is_shared_folder = os.path.isdir(hidden) and _exists(real)
-            return path if is_shared_folder else hidden
-        if not _exists(real) and (_is_in_folders(real, [self._work]) or not os.path.isabs(path)):
-            self._wait()
-        return path
-
-    def path_for_writing(self, path: Any, is_temporary: bool = False, keeps: bool = False) -> Any:
-        """Return the path that a write to `path` goes to. `keeps` copies the old content there."""
-        real = self._absolute_if_redirected(path)
-        if real is None:
-            return path
-        folder, name = os.path.split(real)
-        has_pid = re.search(rf"(?<!\d){os.getpid()}(?!\d)", name) and TENSORBOARD not in name
-        if (is_temporary or has_pid) and _exists(folder):
-            self._temporary.add(real)
-            return path
-        self._wait()
-        hidden = self._hidden_path(real)
-        os.makedirs(os.path.dirname(hidden), exist_ok=True)
-        if keeps and not _exists(hidden) and not _is_in_folders(real, self._removed):
-            with self._without_redirection(), suppress(OSError):
-                (shutil.copytree if os.path.isdir(real) else shutil.copy)(real, hidden)
-        return hidden
-
-    @contextmanager
-    def _without_redirection(self) -> Iterator[None]:
-        self._is_on = False
-        try:
-            yield
-        finally:
-            self._is_on = True
-
-    # the replaced functions
-
-    def _replace_functions(self) -> None:
-        self._patch_file_function(builtins, "open", self._open, "file")
-        io.open = builtins.open
-        self._patch_file_function(os, "open", self._open_descriptor)
-        for name in ("stat", "lstat", "access", "readlink", "chdir", "listxattr", "getxattr"):
-            self._patch_file_function(os, name, self._redirect_read)
-        for name in ("chmod", "utime", "setxattr"):
-            self._patch_file_function(os, name, self._change_metadata)
-        for name in ("remove", "unlink", "rmdir"):
-            self._patch_file_function(os, name, self._remove)
-        for name in ("rename", "replace"):
-            self._patch_file_function(os, name, self._rename, "src")
-        for name in ("link", "symlink"):
-            self._patch_file_function(os, name, self._redirect_destination, "src")
-        self._patch_file_function(os, "mkdir", self._make_folder)
-        self._patch_file_function(os, "listdir", self._list_folder)
-        self._patch_file_function(os, "scandir", self._scan_folder)
-        self._patch_file_function(shutil, "rmtree", self._remove)
-        self._patch_file_function(torch, "save", self._redirect_destination, "obj")
-        self._patch_file_function(torch.jit, "save", self._redirect_destination, "m")
-        self._patch_file_function(
-            safetensors.torch, "serialize_file", self._redirect_destination, "tensor_dict"
-        )
-        self._patch_file_function(safetensors.torch, "safe_open", self._redirect_read, "filename")
-        self._patch_file_function(safetensors, "safe_open", self._redirect_read, "filename")
-
-    def _patch_file_function(
-        self, owner: Any, name: str, replacement: Callable[..., Any], first: str = "path"
-    ) -> None:
-        """Patch the file function `owner.name`, whose path parameter is called `first`."""
-        original = getattr(owner, name, None)
-        if original is None:  # on this system
-            return
+    def _replace(self, owner: Any, name: str, parameters: list[str], handle: Call) -> None:
+        """Let `handle` get a function's calls: the function, the path, and further arguments."""
+        original = getattr(owner, name)
+        position = len(parameters) - 1
 
         @wraps(original, updated=())
         def replaced(*arguments: Any, **options: Any) -> Any:
-            if first in options:
-                arguments = (options.pop(first), *arguments)
-            is_relative = any(v is not None for k, v in options.items() if k.endswith("dir_fd"))
-            if not self._is_on or not arguments or is_relative:
+            if not self._is_on or _is_translated.get():
                 return original(*arguments, **options)
-            return replacement(original, *arguments, **options)
+            for each in parameters[len(arguments) :]:
+                if each not in options:
+                    return original(*arguments, **options)
+                arguments = (*arguments, options.pop(each))
+            if any(v is not None for k, v in options.items() if k.endswith(ELSEWHERE)):
+                return original(*arguments, **options)
+            rest = [*arguments[position:]]
+            if name not in ("listdir", "scandir", "readlink"):  # which answer bytes with bytes
+                rest = [os.fsdecode(each) if isinstance(each, bytes) else each for each in rest]
+            token = _is_translated.set(True)
+            try:
+                call = partial(original, *arguments[:position])
+                return handle(call, *rest, **options)
+            finally:
+                _is_translated.reset(token)
 
-        setattr(owner, name, replaced)
+        is_static = inspect.isclass(owner) and parameters[0] != "self"
+        setattr(owner, name, staticmethod(replaced) if is_static else replaced)
+        if inspect.ismodule(owner):  # so that pickle finds it
+            replaced.__module__ = owner.__name__
         for able in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             if original in able:
                 able.add(replaced)
 
-    def _open(self, original: Any, file: Any, mode: str = "r", *more: Any, **options: Any) -> Any:
-        if options.get("opener") is None:  # which would call os.open
-            if {*"wax+"}.isdisjoint(mode):
-                file = self.path_for_reading(file)
-            else:
-                file = self.path_for_writing(file, keeps="r" in mode or "a" in mode)
-        return original(file, mode, *more, **options)
+    # files
+
+    def _read(self, call: Call, path: Any, *more: Any, **options: Any) -> Any:
+        return call(self._overlay.for_reading(path), *more, **options)
+
+    def _write(self, call: Call, path: Any, *more: Any, **options: Any) -> Any:
+        return call(self._overlay.for_writing(path), *more, **options)
+
+    def _open(self, call: Call, path: Any, mode: str = "r", *more: Any, **options: Any) -> Any:
+        if {*"wax+"}.isdisjoint(mode or "r"):
+            return self._read(call, path, mode, *more, **options)
+        keeps = "r" in mode or ("a" in mode and not self._overlay.is_new(path))
+        return call(self._overlay.for_writing(path, keeps), mode, *more, **options)
 
     def _open_descriptor(
-        self, original: Any, path: Any, flags: int, mode: int = 0o777, **options: Any
+        self, call: Call, path: Any, flags: int, mode: int = 0o777, **options: Any
     ) -> Any:
-        if flags & WRITING and not os.path.isdir(path):
-            is_temporary = bool(flags & os.O_EXCL) and mode == PRIVATE_FILE
-            path = self.path_for_writing(path, is_temporary, keeps=not flags & os.O_CREAT)
-        else:
-            path = self.path_for_reading(path)
-        return original(path, flags, mode, **options)
+        if not flags & WRITING or os.path.isdir(path):
+            return self._read(call, path, flags, mode, **options)
+        is_temporary = bool(flags & os.O_EXCL) and mode == PRIVATE_FILE
+        path = self._overlay.for_writing(path, not flags & os.O_CREAT, is_temporary)
+        return call(path, flags, mode, **options)
 
-    def _redirect_read(self, original: Any, path: Any, *more: Any, **options: Any) -> Any:
-        return original(self.path_for_reading(path), *more, **options)
+    def _connect(self, call: Call, path: Any, *more: Any, **options: Any) -> Any:
+        """Open a copy of a database, since SQLite is not told whether the script will write."""
+        if str(path) in ("", ":memory:") or str(path).startswith("file:"):
+            return call(path, *more, **options)
+        own = self._overlay.for_writing(path)
+        if not (os.path.exists(own) or self._overlay.is_new(path)) and os.path.exists(path):
+            if os.path.getsize(path) > LARGE_DATABASE:
+                return call(path, *more, **options)
+            draft = f"{own}.{os.urandom(4).hex()}"  # a loader's processes all come here at once
+            with closing(call(path)) as source, closing(call(draft)) as target:
+                source.backup(target)
+            shutil.move(draft, own)
+        return call(own, *more, **options)
 
-    def _redirect_destination(self, original: Any, first: Any, *more: Any, **options: Any) -> Any:
-        if more:
-            more = (self.path_for_writing(more[0]), *more[1:])
-        for name in options.keys() & {"f", "dst", "filename"}:
-            options[name] = self.path_for_writing(options[name])
-        return original(first, *more, **options)
+    def _change(self, call: Call, path: Any, *more: Any, **options: Any) -> None:
+        """Change the worker's copy of a file. The real file is left to the main process."""
+        own = self._overlay.place(path)
+        if own is path or os.path.lexists(own):
+            call(own, *more, **options)
 
-    def _change_metadata(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
-        real = self._absolute_if_redirected(path)
-        if real is None:
-            original(path, *more, **options)
-        elif _exists(self._hidden_path(real)):
-            original(self._hidden_path(real), *more, **options)
-        elif not _exists(real):
-            raise FileNotFoundError(2, os.strerror(2), path)
+    def _touch(self, call: Call, path: Any, *more: Any, **options: Any) -> None:
+        if self._overlay.place(path) is not path:
+            os.lstat(self._overlay.for_reading(path))  # `Path.touch` relies on the error
+        self._change(call, path, *more, **options)
 
-    def _make_folder(self, original: Any, path: Any, mode: int = 0o777, **options: Any) -> None:
-        original(self.path_for_writing(path, is_temporary=mode == PRIVATE_FOLDER), mode, **options)
+    def _remove(self, call: Call, path: Any, *more: Any, **options: Any) -> None:
+        self._change(call, path, *more, **options)
+        self._forget(path)
+
+    def _rename(self, call: Call, src: Any, dst: Any, **options: Any) -> None:
+        source = self._overlay.for_writing(src, keeps=True)
+        target = self._overlay.for_writing(dst)
+        if source is src and target is dst:
+            call(src, dst, **options)
+        elif source is src or target is dst:
+            shutil.move(source, target)  # which also works between file systems
+        elif os.path.lexists(source):  # or else the main process has renamed it already
+            call(source, target, **options)
+        self._forget(src)
+
+    def _forget(self, path: Any) -> None:
+        self._overlay.mark_removed(path)
+        if os.path.abspath(path) in self._real_folders:
+            shutil.rmtree(path, ignore_errors=True)
+
+    def _link(self, call: Call, src: Any, dst: Any, *more: Any, **options: Any) -> None:
+        self._read(call, src, self._overlay.for_writing(dst), *more, **options)
+
+    # folders
+
+    def _make_folder(self, call: Call, path: Any, mode: int = 0o777, **options: Any) -> None:
+        own = self._overlay.for_writing(path, is_temporary=mode == PRIVATE_FOLDER)
+        call(own, mode, **options)
+        if own is path:
+            return
+        self._overlay.made.add(os.path.abspath(path))
         if self._is_main:  # which may write there after the steps that it repeats
             with suppress(OSError):
-                original(path, mode, **options)
+                call(path, mode, **options)
+                self._real_folders.add(os.path.abspath(path))
+        elif mode != PRIVATE_FOLDER:
+            self._wait_for_folder(path)
 
-    def _remove(self, original: Any, path: Any, *more: Any, **options: Any) -> None:
-        real = self._absolute_if_redirected(path)
-        if real is None:
-            self._temporary.discard(os.fspath(path))
-            original(path, *more, **options)
-            return
-        if _exists(self._hidden_path(real)):
-            original(self._hidden_path(real), *more, **options)
-        self._removed.add(real)
+    def _wait_for_folder(self, path: Any) -> None:
+        until_s = time.perf_counter() + self._patience_s
+        while not os.path.exists(path) and self._is_main_behind():
+            if time.perf_counter() > until_s:
+                self._patience_s /= 2
+                return
+            time.sleep(POLL_S)
 
-    def _rename(self, original: Any, src: Any, dst: Any, **options: Any) -> None:
-        real = self._absolute_if_redirected(src)
-        source = src if real is None else self.path_for_writing(src, keeps=True)
-        target = self.path_for_writing(dst)
-        if source is src and target is dst:
-            original(src, dst, **options)
-            return
-        with self._without_redirection():
-            shutil.move(source, target)  # which also works between file systems
-        if real is not None:
-            self._removed.add(real)
+    def _fill(self, call: Call, folder: Any, *more: Any, **options: Any) -> Any:
+        own = self._overlay.for_writing(folder)
+        if own is not folder:
+            os.makedirs(own, exist_ok=True)
+        return call(own, *more, **options)
 
-    def _list_folder(self, original: Any, path: Any) -> list[Any]:
-        if self._absolute_if_redirected(path) is None:
-            return [*original(path)]
-        with os.scandir(path) as entries:
-            return [each.name for each in entries]
+    def _read_folder(self, call: Call, path: Any, *more: Any, **options: Any) -> Any:
+        """Let a library that lists a folder by itself read the worker's, unless that is empty."""
+        own = self._overlay.place(path)
+        is_filled = own is not path and os.path.isdir(own) and os.listdir(own)
+        return self._read(call, own if is_filled else path, *more, **options)
 
-    def _scan_folder(self, original: Any, path: Any) -> Any:
-        real = self._absolute_if_redirected(path)
-        if real is None or not (self._removed or _exists(self._hidden_path(real))):
-            return original(path if real is None else self.path_for_reading(path))
-        found = {}
-        with original(self.path_for_reading(path)) as entries:
-            for each in entries:
-                if os.path.join(real, each.name) not in self._removed:
-                    found[each.name] = each
-        with suppress(OSError), original(self._hidden_path(real)) as entries:
-            for each in entries:
-                if not (each.name in found and each.is_dir()):
-                    found[each.name] = each
-        return _ScandirIterator(iter(found.values()))
+    def _list(self, call: Call, path: Any) -> Any:
+        entries = self._overlay.entries(path)
+        return self._read(call, path) if entries is None else [each.name for each in entries]
+
+    def _scan(self, call: Call, path: Any) -> Any:
+        entries = self._overlay.entries(path)
+        return self._read(call, path) if entries is None else _ScandirIterator(iter(entries))
+
+    # A command that names one of the worker's files runs in the hidden copy of the current folder.
+
+    def _run(self, call: Call, line: Any, **options: Any) -> Any:
+        def translate(word: re.Match[str]) -> str:
+            plain = word[0].strip("\"'")
+            found = self._overlay.for_command(plain)
+            if found == plain:
+                return word[0]
+            name = os.path.basename(plain)
+            if plain == word[0] and found.endswith(os.sep + name):  # which may be a pattern
+                return quote(os.path.dirname(found)) + os.sep + name
+            return quote(found)
+
+        words = SHELL_WORD.findall(line) if isinstance(line, str) else []
+        if folder := self._overlay.folder_for_command([each.strip("\"'") for each in words]):
+            enter = f"cd /d {quote(folder)} &&" if WINDOWS else f"cd {quote(folder)} || exit;"
+            line = f"{enter} {SHELL_WORD.sub(translate, line)}"
+        return call(line, **options)
+
+    def _start(self, call: Call, command: Any, *more: Any, **options: Any) -> Any:
+        if not more and options.get("cwd") is None:
+            if options.get("shell"):
+                return self._run(call, command, **options)
+            words = [*map(os.fsdecode, command)] if isinstance(command, list | tuple) else []
+            if folder := self._overlay.folder_for_command(words):
+                command = [*map(self._overlay.for_command, words)]
+                options["cwd"] = folder
+        elif "cwd" in options:
+            options["cwd"] = self._overlay.for_reading(options["cwd"])
+        return call(command, *more, **options)
 
 
-class _ScandirIterator:
+class _ScandirIterator(Iterator[Any], AbstractContextManager[Any]):
     """An iterator over the entries of a folder, like that of `os.scandir`."""
 
     def __init__(self, entries: Iterator[Any]) -> None:
         self._entries = entries
 
-    def __iter__(self) -> _ScandirIterator:
-        return self
-
     def __next__(self) -> Any:
         return next(self._entries)
-
-    def __enter__(self) -> _ScandirIterator:
-        return self
 
     def __exit__(self, *_: object) -> None:
         pass
