@@ -12,7 +12,8 @@ from decent.dev.reproduce.experiment import Experiment, check_figures
 from decent.dev.reproduce.table import replace_table
 
 HOME = Path(__file__).resolve().parents[2] / "experiments"
-FOLDERS = [path for path in HOME.iterdir() if path.is_dir() and path.name != "__pycache__"]
+OTHERS = ("__pycache__", "programs")  # the programs have their own command, and test_programs.py
+FOLDERS = [path for path in HOME.iterdir() if path.is_dir() and path.name not in OTHERS]
 EXPERIMENTS = [Experiment(path) for path in sorted(FOLDERS)]
 
 

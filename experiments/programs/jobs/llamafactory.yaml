@@ -1,0 +1,21 @@
+model_name_or_path: EleutherAI/pythia-14m
+stage: sft
+do_train: true
+finetuning_type: full  # with LoRA the model stays in float16, which is slow on a CPU
+dataset_dir: data
+dataset: train
+eval_dataset: test
+template: empty
+output_dir: out
+num_train_epochs: 1
+per_device_train_batch_size: 4
+gradient_accumulation_steps: 4
+learning_rate: 0.0002
+warmup_steps: 4
+eval_strategy: epoch
+eval_on_start: true
+disable_gradient_checkpointing: true
+save_only_model: true
+use_cpu: true
+report_to: none
+seed: $seed
