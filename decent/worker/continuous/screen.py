@@ -147,7 +147,9 @@ class OutlierScreen:
         if self._allows_for_delays:
             reports = [*map(_backdate_held_report, reports)]
         verdict = find_excluded_from_mean(reports)
-        self.suspect = verdict.suspect
+        # In the first rounds, one worker may have measured only pieces that hardly change.
+        is_early = any(each.step <= LAG for each in reports)
+        self.suspect = () if is_early else verdict.suspect
         self.holds = own.worker in verdict.held
         if self.holds or own.worker in verdict.dropped:
             if self._held_at is None:
