@@ -160,6 +160,9 @@ class WorkTable(Strict, frozen=True):
     batches."""
     until: datetime | None = None
     """Deadline for training, such as 2027-01-31T07:00:00."""
+    loss: Literal["auto", "mean", "sum"] = "auto"
+    """Whether the loss of an unchanged script is a "mean" or a "sum" over independent samples.
+    "auto" measures that."""
 
 
 class ExchangeTable(Strict, frozen=True):

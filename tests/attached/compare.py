@@ -19,6 +19,9 @@ from real.runs import Project, Run, read_lines
 from safetensors.torch import load_file
 
 TOY = Path(__file__).with_name("toy.py")
+SEEDS = 8
+SOLVED = 0.01
+"""Smaller differences between losses do not count. An untrained model has about 4."""
 
 
 class Work:
@@ -59,8 +62,11 @@ class Comparison:
         shutil.copy(TOY, project.folder)
 
     def run_alone(self) -> None:
-        with self.alone.entered():
-            command = [sys.executable, self.project.write(self._script)]
+        self._run(self.alone, self._script)
+
+    def _run(self, work: Work, script: str) -> None:
+        with work.entered():
+            command = [sys.executable, self.project.write(script)]
             done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
 
@@ -92,8 +98,14 @@ class Comparison:
         self.check_loss()
 
     def check_loss(self) -> None:
-        [alone] = self.alone.noted("loss")
-        assert max(self.together.noted("loss")) < 2 * alone + 0.02
+        """Check that the loss exceeds that of the worst seed alone by less than their range."""
+        worst = max(self.together.noted("loss"))
+        losses = self.alone.noted("loss")
+        while not worst < max(losses) + (max(losses) - min(losses)) + SOLVED:
+            assert len(losses) < SEEDS, f"the loss is {worst}, and alone {losses}"
+            work = Work(self.project.folder / f"seed-{len(losses)}")
+            self._run(work, self._script.replace("_seed(0)", f"_seed({len(losses)})"))
+            losses += work.noted("loss")
 
     def check_divided(self, workers: int) -> None:
         """Check that the workers have read what the script reads alone, each its part."""

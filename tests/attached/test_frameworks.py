@@ -43,6 +43,18 @@ def test_a_slow_start_and_a_slow_checkpoint_lose_no_samples(project: Project) ->
     both.check_divided(2)
 
 
+def test_a_trigger_of_the_main_process_ends_all_workers(project: Project) -> None:
+    script = changed(
+        Habits("accelerate").script(),
+        "\n    if step == steps:",
+        "\n    if epoch == 1 and accelerator.is_main_process:\n        accelerator.set_trigger()"
+        "\n    if accelerator.check_trigger():",
+    )
+    both = Comparison(project, script)
+    assert both.check_same_job(2).summary["notices"] == []
+    both.check_saved_is_merged()
+
+
 def test_a_barrier_waits_for_a_main_process_with_other_data(project: Project) -> None:
     """After the barrier, the script expects the file that the main process writes."""
     slow_save = 'toy.time.sleep(1); os.replace("model.tmp"'

@@ -143,7 +143,8 @@ def test_batches_without_a_loader_differ(project: Project) -> None:
     batch = "batch = toy.data.default_collate([rows[k] for k in torch.randint(120, [8])])"
     script = changed(PLAIN, "step = 0", drawn, "(loader, 1):", f"(loader, 1):\n        {batch}")
     both = Comparison(project, script)
-    assert "do not come from a DataLoader" in both.check_same_job(2).log(0)
+    [notice] = both.check_same_job(2).summary["notices"]
+    assert "do not come from a DataLoader" in notice
     assert both.together.noted("read", 0)[-1] != both.together.noted("read", 1)[-1]
     both.check_saved_is_merged()
 

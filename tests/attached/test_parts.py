@@ -1,12 +1,10 @@
-"""How a loss uses its samples, and which step size the parts of a batch get."""
+"""Which step size the parts of a batch get."""
 
 from __future__ import annotations
 
 import pytest
 import torch
-from torch.nn import functional
 
-from decent.runtime.attached import losses
 from decent.runtime.attached.step_size import StepSize
 
 
@@ -29,24 +27,3 @@ def test_adam_moves_as_far_on_a_part_as_on_the_whole(
         step_size.on_step(share)
     squares = [optimizer.state[each]["exp_avg_sq"].mean() for each in (part, whole)]
     assert step_size.factor == pytest.approx(float(squares[0] / squares[1]) ** 0.5, rel=0.04)
-
-
-LAYER = torch.nn.Linear(6, 6, bias=False)
-LOSSES = {
-    "mean": (lambda z: functional.mse_loss(z, 0 * z), False, False),
-    "sum": (lambda z: functional.mse_loss(z, 0 * z, reduction="sum"), True, False),
-    "sum by hand": (lambda z: z.square().sum(), True, False),
-    "divided sum": (lambda z: z.square().sum() / len(z), False, False),
-    "penalty": (lambda z: z.mean() + LAYER.weight.square().sum(), False, False),
-    "layers": (lambda z: LAYER(LAYER(z)).mean(), False, False),
-    "contrast": (lambda z: functional.cross_entropy(z @ z.T, torch.arange(6)), False, True),
-    "distances": (lambda z: torch.cdist(z, z).mean(), False, True),
-}
-
-
-@pytest.mark.parametrize("name", LOSSES)
-def test_the_graph_shows_how_a_loss_uses_its_samples(name: str) -> None:
-    function, is_sum, compares = LOSSES[name]
-    loss = function(torch.nn.Linear(3, 6)(torch.randn(6, 3)))
-    assert losses.is_summed_loss(loss) == is_sum
-    assert (6 in losses.pairwise_matrix_sizes(loss)) == compares

@@ -22,6 +22,7 @@ def attach(script: ScriptObserver, module: ModuleType) -> None:
     hooks = _Hooks(script)
     for name in ("prepare_model", "prepare_optimizer", "accumulate", "wait_for_everyone"):
         wrap_attribute(module.Accelerator, name, getattr(hooks, name))
+    wrap_attribute(module.Accelerator, "check_trigger", hooks.check_trigger)
     for kind in (DataLoaderShard, DataLoaderDispatcher):
         wrap_attribute(kind, "__iter__", hooks.iterate)
     for name in ("is_main_process", "is_local_main_process"):
@@ -59,6 +60,12 @@ class _Hooks:
         original(accelerator)
         if self._script.is_observed:
             self._script.wait_for_main("wait_for_everyone")
+
+    def check_trigger(self, original: Callable[[Any], bool], accelerator: Any) -> bool:
+        """Return whether any worker has set the trigger, or the first one has ended the run."""
+        is_set = self._script.mean_over_workers(float(original(accelerator))) > 0
+        training = self._script.current_training
+        return is_set or (training is not None and training.is_over)
 
     def iterate(self, original: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         """Yield only this worker's batches of each gradient accumulation window of `loader`."""

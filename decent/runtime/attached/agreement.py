@@ -1,15 +1,113 @@
-"""Check that the workers which divide the steps of a script do the same job."""
+"""Check that the workers of a script do the same job: its size, samples, rate and last step."""
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict, deque
 from collections.abc import Mapping
 
 from decent.errors import ConfigError
 from decent.worker.parts.positions import PeerProgress
-from decent.worker.wire.messages import Job, PartStage
+from decent.worker.wire.messages import Job, PartStage, StepFacts
 
 NAMES = "batch size", "number of batches in a step", "number of steps"
 """of the fields of a `Job`"""
+REMEMBERED = 1024
+"""steps by which a peer may lag, and still be compared"""
+SAME_FOR = 16
+"""steps for which whole batches may be the same, apart from those that were loaded in advance"""
+OTHER_BATCH = (
+    "the workers have different batches at the same step, so some samples are used twice, and "
+    "others not at all. Give the sampler a fixed seed, and let no worker skip batches by itself"
+)
+SAME_BATCH = (
+    "the workers train on the same samples, so the further ones do not help. Load the batches with "
+    "a DataLoader, or draw them with the global generator of torch, NumPy or random"
+)
+OTHER_RATE = (
+    "the script has set different learning rates at the workers, perhaps from their own training "
+    "losses. All use that of the first worker"
+)
+ENDED_EARLY = (
+    "the script of worker {worker} has ended after {step} steps, perhaps because it stops early by "
+    "its own training loss. The others take over its part"
+)
+OTHER_NUMBERS = (
+    "the workers have drawn different random numbers between two passes. They now get a common "
+    "seed after each pass, so later draws differ from those alone"
+)
+
+
+class StepAgreement:
+    """Compares the steps of worker `me` with those that its peers report."""
+
+    def __init__(self, me: int) -> None:
+        self.latest: StepFacts | None = None
+        self.rate_factor = 1.0
+        """turns this worker's learning rate into that of the first worker"""
+        self.diverged = set[int]()
+        """the positions in `StepFacts.numbers` that have differed"""
+        self._me = me
+        self._own: dict[int, StepFacts] = {}
+        self._heard: dict[int, int] = {}  # each peer's latest step
+        self._waiting = defaultdict[int, deque[StepFacts]](lambda: deque(maxlen=REMEMBERED))
+        self._wrong_since: dict[int, int] = {}  # the first step of a peer's run of wrong batches
+
+    def record(self, facts: StepFacts) -> None:
+        """Remember a step of this worker."""
+        self.latest = facts
+        self._own[facts.step] = facts
+        if len(self._own) > REMEMBERED:
+            del self._own[next(iter(self._own))]
+
+    def compare(self, peers: Mapping[int, PeerProgress], is_whole: bool, ahead: int) -> list[str]:
+        """Return the differences in steps that both this worker and a peer have made by now.
+
+        Loaders choose their samples so many steps `ahead`.
+        """
+        found = []
+        first = min([self._me, *(worker for worker, each in peers.items() if each.trains)])
+        for worker, (_, part, _) in peers.items():
+            if self.latest and 0 < part.last_step < self.latest.step and worker > first:
+                found.append(ENDED_EARLY.format(worker=worker, step=part.last_step))
+            waiting = self._waiting[worker]
+            if part.is_whole != is_whole:
+                waiting.clear()
+            elif part.facts and part.facts.step != self._heard.get(worker):
+                self._heard[worker] = part.facts.step
+                waiting.append(part.facts)
+            while waiting and self.latest and waiting[0].step <= self.latest.step:
+                theirs = waiting.popleft()
+                if ours := self._own.get(theirs.step):
+                    found += self._compare_batches(worker, ours, theirs, is_whole, ahead)
+                    found += self._compare_numbers(ours, theirs)
+                    if not is_whole:
+                        found += self._compare_rates(ours, theirs, follows=worker == first)
+        return found
+
+    def _compare_batches(
+        self, worker: int, ours: StepFacts, theirs: StepFacts, is_whole: bool, ahead: int
+    ) -> list[str]:
+        if not (ours.batch and theirs.batch):
+            return []
+        if (ours.batch == theirs.batch) != is_whole:
+            self._wrong_since.pop(worker, None)
+            return []
+        steps = ours.step - self._wrong_since.setdefault(worker, ours.step)
+        if is_whole:
+            return [SAME_BATCH] if steps >= SAME_FOR + ahead else []
+        return [OTHER_BATCH] if steps else []
+
+    def _compare_numbers(self, ours: StepFacts, theirs: StepFacts) -> list[str]:
+        differing = {k for k, each in enumerate(ours.numbers) if each != theirs.numbers[k]}
+        self.diverged |= differing
+        return [OTHER_NUMBERS] if differing else []
+
+    def _compare_rates(self, ours: StepFacts, theirs: StepFacts, follows: bool) -> list[str]:
+        is_same = math.isclose(ours.rate, theirs.rate, rel_tol=0.01)
+        if follows:
+            self.rate_factor = theirs.rate / ours.rate if ours.rate and theirs.rate else 1.0
+        return [] if is_same else [OTHER_RATE]
 
 
 def check_jobs(me: int, own: Job, others: Mapping[int, Job]) -> None:
@@ -41,5 +139,5 @@ def describe_unequal_ends(workers: Mapping[int, PeerProgress]) -> str:
     return (
         f"the script ended after {first} steps at worker {earlier}, but worker {later} made "
         f"{last}, so they may have saved different models. The merged one is in the run folder. "
-        "Check that all machines have the same settings"
+        "Give all machines the same settings, and let early stopping watch a validation loss"
     )

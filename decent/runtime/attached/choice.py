@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, NamedTuple
@@ -15,7 +15,13 @@ LEAST_FOR_NORM = 8
 """samples for batch norm; with fewer, its statistics are too noisy"""
 FINE = 4
 """With so many accumulated batches for each worker, these are divided in any case."""
-SMALLER = "give each of the {workers} workers a smaller batch, such as 1/{workers} of it"
+COUPLED = "the loss compares the samples of a batch with each other"
+CONTRACT = (
+    "Steps, schedules, evaluations and files stay as alone. Printed training losses and accuracies "
+    "cover only this worker's samples, as under DDP: a sum that is divided by the size of the data "
+    "set shows about 1/{workers} of its value"
+)
+SMALLER = "use 1/{workers} of the batch size with as many steps, or else 1/{workers} of the steps"
 FEWER_STEPS = "train for fewer steps: each one now has {workers} times the samples"
 
 
@@ -62,10 +68,11 @@ class StepSplit(NamedTuple):
     def describe(self, workers: int) -> str:
         """Explain to the user how the steps are divided, or why they are not."""
         if self.way is not SplitMode.NOTHING:
-            return f"every worker makes every step, and they divide {self.way.value} ({self.items})"
+            contract = CONTRACT.format(workers=workers)
+            return f"the workers divide {self.way.value} ({self.items}). {contract}"
         return (
-            f"the steps are not divided, because {self.because}. Each worker takes whole batches "
-            "of other samples, so the run takes as long as alone. To end sooner, "
+            f"the steps are not divided, because {self.because}. Each worker takes whole batches, "
+            "so the run takes as long as alone. To end sooner, "
             + self.remedy.format(workers=workers)
         )
 
@@ -78,7 +85,6 @@ def whole_batches(because: str, remedy: str = FEWER_STEPS) -> StepSplit:
 def choose_step_split(
     sources: Sequence[LoaderUsage],
     accumulated: int,
-    compared: Collection[int],
     has_batch_norm: bool,
     workers: int,
     prefers_batch: bool = False,
@@ -86,10 +92,9 @@ def choose_step_split(
     """Decide whether workers split each batch, the accumulated batches, or nothing.
 
     A framework can leave out some of the step's `accumulated` batches; with `prefers_batch`, only
-    those of a single loader, and only if batches are too small. `compared` is the result of
-    `losses.pairwise_matrix_sizes`.
+    those of a single loader, and only if batches are too small.
     """
-    by_batch = _choose_batch_split(sources, compared, has_batch_norm)
+    by_batch = _choose_batch_split(sources, has_batch_norm)
     has_groups = any(each.has_groups for each in sources)
     if accumulated < 2 or has_groups or (prefers_batch and len(sources) != 1):
         return by_batch
@@ -100,9 +105,7 @@ def choose_step_split(
     return by_batch
 
 
-def _choose_batch_split(
-    sources: Sequence[LoaderUsage], compared: Collection[int], has_batch_norm: bool
-) -> StepSplit:
+def _choose_batch_split(sources: Sequence[LoaderUsage], has_batch_norm: bool) -> StepSplit:
     if not sources:
         return whole_batches("the script's batches do not come from a DataLoader", SMALLER)
     size = min(each.size for each in sources)
@@ -110,9 +113,8 @@ def _choose_batch_split(
         return whole_batches("a step has only one sample", f"{FEWER_STEPS}, or use a larger batch")
     if any(each.has_groups for each in sources):
         return whole_batches("a batch has groups of equal samples")
-    given = min(each.latest.size for each in sources)  # fewer if memory is lacking
-    if not {size, 2 * size, given, 2 * given}.isdisjoint(compared):
-        return whole_batches("the loss compares the samples of a batch with each other")
+    if any(each.losses.couples_samples for each in sources):
+        return whole_batches(COUPLED)
     if has_batch_norm and size < 2 * LEAST_FOR_NORM:
         return whole_batches(f"a part of a batch of {size} samples is too small for batch norm")
     return StepSplit(SplitMode.BATCH, size, LEAST_FOR_NORM if has_batch_norm else 1)

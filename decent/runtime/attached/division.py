@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from collections.abc import Sized
 from dataclasses import dataclass, field
+from statistics import fmean
 from typing import Any
 
 from msgspec.structs import replace
@@ -16,11 +18,14 @@ from decent.runtime.attached import agreement, choice, limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
 from decent.runtime.attached.gossip import KEPT, AttachedGossip
 from decent.runtime.attached.loaders import LoaderTracker
+from decent.runtime.attached.losses.tracker import UNSEEN
+from decent.runtime.attached.meetings import CREDIT_S, CREDIT_SHARE
 from decent.runtime.attached.model import ScriptModel
+from decent.runtime.attached.random_numbers import GENERATORS
 from decent.worker.parts.chooser import PartChooser
 from decent.worker.parts.positions import PeerProgress
 from decent.worker.parts.slices import Grid
-from decent.worker.wire.messages import Job
+from decent.worker.wire.messages import Job, SharedValue
 
 TELL_S = 0.1
 """between two reports to the peers"""
@@ -58,8 +63,7 @@ class StepDivision:
         """None until the first step has shown what can be divided"""
         self.has_privacy = False
         """see `ScriptObserver.has_privacy`"""
-        self.compared: set[int] = set()
-        """see `losses.pairwise_matrix_sizes`"""
+        self.agreement = agreement.StepAgreement(gossip.world.me)
         self.stored = SavedTrainingState()
         self._gossip = gossip
         self._world = gossip.world
@@ -72,6 +76,10 @@ class StepDivision:
         self._job = Job(planned_steps=chooser.planned)
         self._told_s = -math.inf
         self._sizes: tuple[int, ...] = ()  # of the parts in the latest step
+        self._said = set[str]()
+        self._shared = deque[SharedValue](maxlen=3)
+        self._began_s = time.perf_counter()
+        self._waited_s = 0.0  # for shared values
         gossip.keep_if_stored(**{KEPT: self.stored}, **framework.kept)
 
     @property
@@ -135,7 +143,6 @@ class StepDivision:
         return choice.choose_step_split(
             self._loaders.training,
             1 if self._lacks_memory else self._framework.accumulated,
-            self.compared,
             self._model.has_batch_norm,
             world.n,
             self._framework.prefers_batch,
@@ -143,8 +150,11 @@ class StepDivision:
 
     def _review_split(self) -> None:
         peers = self._positions.peers
+        losses = [each.losses for each in self._loaders.training]
         if self.way is SplitMode.BATCH and self._loaders.has_skipped_parts:
             self._set_split(choice.whole_batches("the script skips smaller batches"))
+        elif self.way is SplitMode.BATCH and any(each.couples_samples for each in losses):
+            self._set_split(choice.whole_batches(choice.COUPLED))
         elif any(each.part.is_whole for each in peers.values()):
             self._set_split(choice.whole_batches("another worker cannot divide them"))
         elif self._gossip.knows_all and not peers and self._gossip.peers_with_other_data():
@@ -155,6 +165,10 @@ class StepDivision:
                 self._set_split(chosen)
         else:
             self._explain_parts()
+            if self.way is SplitMode.BATCH and not any(each.has_seen_loss for each in losses):
+                self._say_once(UNSEEN)
+            for text in (text for each in losses for text in each.differences):
+                self._say_once(text)
 
     def _set_split(self, chosen: StepSplit) -> None:
         world = self._world
@@ -167,8 +181,7 @@ class StepDivision:
             text = f"attached to {self._framework.name}; {text}"
         print(f"worker {world.me}: {text}", flush=True)
         self.choice = chosen
-        if self._loaders.training or self.is_divided or self.has_privacy:
-            self._gossip.ignore_first_batch()
+        self.agreement = agreement.StepAgreement(world.me)
         self._told_s = -math.inf
 
     def _take_whole_batches(self, because: str) -> None:
@@ -201,6 +214,13 @@ class StepDivision:
             chooser.offer = chooser.offer._replace(most=min(room, world.limits["ceiling"]))
 
     # what the user is told
+
+    def _say_once(self, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            print(f"worker {self._world.me}, step {self._positions.step}: {text}", flush=True)
+            if text in (agreement.OTHER_BATCH, agreement.SAME_BATCH):  # which nothing repairs
+                self._gossip.warn(text)
 
     def _explain_parts(self) -> None:
         """Say when this worker loses its part, or if samples are left out."""
@@ -268,11 +288,49 @@ class StepDivision:
         if gossip.knows_all:
             self._chooser.hear(peers, now_s)
         rate = next(iter(self.stored.rates), 0.0)
-        own = replace(self._chooser.report(), rate=max(0.0, rate), job=self._job)
+        own = replace(
+            self._chooser.report(),
+            rate=max(0.0, rate),
+            job=self._job,
+            facts=self.agreement.latest,
+            shared=tuple(self._shared),
+        )
         samples = sum(each.size * max(1, each.per_step) for each in self._loaders.training)
         gossip.send_progress(own, samples if own.is_whole else math.ceil(own.share * samples))
         if self.is_divided:
             agreement.check_jobs(self._world.me, self._job, gossip.jobs_to_match())
+        for text in self.agreement.compare(peers, own.is_whole, self._chooser.ahead):
+            self._say_once(text)
+        self._loaders.numbers.diverged.update(GENERATORS[k] for k in self.agreement.diverged)
+
+    def mean_over_workers(self, value: float) -> float:
+        """Return the mean of the values that the workers have at this point of the script.
+
+        Returns `value` itself if the script asks after every step, or waiting has cost too much.
+        """
+        step = self._positions.step
+        earlier = self._shared[-1] if self._shared else SharedValue(self._first_step, 0, 0.0)
+        own = SharedValue(step, earlier.number + 1 if earlier.step == step else 0, value)
+        self._shared.append(own)
+        if any(each.step == step - 1 for each in self._shared) or step < 2:
+            return value
+        start_s = time.perf_counter()
+        until_s = start_s + CREDIT_S + CREDIT_SHARE * (start_s - self._began_s) - self._waited_s
+        while True:
+            self.exchange(at_once=True)
+            peers = self._positions.peers
+            values = {k: v.value for k in peers for v in peers[k].part.shared if v[:2] == own[:2]}
+            is_due = any(peers[k].trains and peers[k].step <= step for k in peers.keys() - values)
+            if not is_due or time.perf_counter() > until_s:
+                break
+            time.sleep(POLL_S / 4)
+            self._gossip.poll_while_waiting()
+        self._waited_s += time.perf_counter() - start_s
+        values[self._world.me] = value
+        if len({*values.values()}) == 1:
+            return value
+        sizes = dict(enumerate(self._chooser.sizes_at(step - 1)))
+        return fmean(values.values(), [sizes.get(worker) or 1 for worker in values])
 
     def exchange_before_meeting(self) -> None:
         """Exchange reports, unless the peers were told a moment ago of a step that has trained."""

@@ -76,7 +76,7 @@ PRIVATE_FILE, PRIVATE_FOLDER = 0o600, 0o700
 SHELL_WORD = re.compile(r"""(?:"[^"]*"|'[^']*'|[^\s;&|<>()"'])+""")
 LARGE_DATABASE = 2**26
 """bytes from which a database is taken for a data set, and not copied"""
-PATIENCE_S = 30.0
+PATIENCE_S = 10.0
 """to wait for a folder of the main process. It halves whenever it runs out."""
 POLL_S = 0.01
 

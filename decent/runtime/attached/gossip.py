@@ -127,11 +127,6 @@ class AttachedGossip(Gossip):
         """The step at which a loop that can skip steps continues (see `Gossip.range`)."""
         return self._state.progress.target
 
-    def ignore_first_batch(self) -> None:
-        """Turn off the warning that all workers have trained on the same first batch."""
-        self._state.end_first_batch()
-        self.note(first_batch="")
-
     # the peers
 
     def set_data(self, fingerprint: int) -> None:
@@ -152,7 +147,9 @@ class AttachedGossip(Gossip):
             if report is None or is_dead or report.training.part is None:
                 continue
             if report.training.data in (0, own) or not own:
-                found[worker] = PeerProgress(report.step, report.training.part, report.ended)
+                part = report.training.part
+                # The communicator may send a part before it has counted the latest steps.
+                found[worker] = PeerProgress(part.last_step or report.step, part, report.ended)
         return found
 
     def jobs_to_match(self) -> dict[int, Job]:

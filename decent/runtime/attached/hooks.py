@@ -15,6 +15,7 @@ from torch import Tensor, distributed, nn
 from torch.amp import GradScaler
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, DistributedSampler
 
 from decent.runtime.attached.main_process import is_main
@@ -71,7 +72,9 @@ def install_hooks(script: ScriptObserver) -> None:
     _observe_optimizers(script)
     _observe_losses(script)
     _observe_models(script)
-    wrap_attribute(DataLoader, "__iter__", lambda _, loader: script.on_loader_pass(loader))
+    wrap_attribute(DataLoader, "__iter__", script.on_loader_pass)
+    # private, but subclasses that keep one iterator call it, as that of ultralytics does
+    wrap_attribute(DataLoader, "_get_iterator", script.on_loader_pass)
     if distributed.is_available():
         wrap_attribute(
             distributed, "init_process_group", partial(_init_single_process_group, script)
@@ -108,25 +111,79 @@ def _observe_optimizers(script: ScriptObserver) -> None:
             script.on_skipped_step(optimizer)
         return result
 
+    def watch(original: Any, scheduler: Any, metrics: Any, *more: Any, **options: Any) -> Any:
+        return original(scheduler, script.mean_over_workers(float(metrics)), *more, **options)
+
     wrap_attribute(Optimizer, "__init__", create)
+    wrap_attribute(ReduceLROnPlateau, "step", watch)
     wrap_attribute(GradScaler, "step", scaled_step)
 
 
 def _observe_losses(script: ScriptObserver) -> None:
     def backward(
-        original: Any, loss: Tensor, gradient: Any = None, *more: Any, **options: Any
-    ) -> Any:
-        factor = script.on_backward(loss) if gradient is None else 1.0
-        if factor != 1:
-            gradient = torch.full_like(loss, factor)
-        return original(loss, gradient, *more, **options)
+        original: Any, tensors: Any, grad_tensors: Any = None, *more: Any, **options: Any
+    ) -> None:
+        # Later calls with gradients of their own continue the backward pass of a loss.
+        is_first = script.is_observed and script.backward_calls_on_batch == 0
+        loss = _as_one_loss(tensors, grad_tensors) if grad_tensors is None or is_first else None
+        if loss is None:
+            original(tensors, grad_tensors, *more, **options)
+            return
+
+        def call(factor: float) -> None:
+            original(loss, None if factor == 1 else torch.full_like(loss, factor), *more, **options)
+
+        script.on_backward(loss, call)
+
+    def grad(original: Any, outputs: Any, inputs: Any, *more: Any, **options: Any) -> Any:
+        # With further arguments, as in a gradient penalty, the result becomes a part of the loss.
+        is_plain = script.is_observed and not more and options.keys() <= {"allow_unused"}
+        if is_plain and isinstance(inputs, Iterator | list | tuple):
+            inputs = [*inputs]
+            loss = _as_one_loss(outputs, None)
+            if loss is not None and all(isinstance(each, nn.Parameter) for each in inputs):
+                return script.on_backward(
+                    loss,
+                    lambda factor: original(loss, inputs, torch.full_like(loss, factor), **options),
+                )
+        return original(outputs, inputs, *more, **options)
 
     def scale(original: Any, scaler: Any, outputs: Any) -> Any:
         script.on_loss_scaling(outputs)
         return original(scaler, outputs)
 
-    wrap_attribute(Tensor, "backward", backward)
+    def clip(original: Any, parameters: Any, max_norm: float, *more: Any, **options: Any) -> Any:
+        factor = script.norm_factor()
+        return original(parameters, float(max_norm) * factor, *more, **options) / factor
+
+    def clip_values(
+        original: Any, parameters: Any, clip_value: float, *more: Any, **options: Any
+    ) -> None:
+        original(parameters, float(clip_value) * script.norm_factor(), *more, **options)
+
+    for module in (nn.utils, nn.utils.clip_grad):
+        wrap_attribute(module, "clip_grad_norm_", clip)
+        wrap_attribute(module, "clip_grad_value_", clip_values)
+    wrap_attribute(torch.autograd, "backward", backward)
+    wrap_attribute(torch.autograd, "grad", grad)
     wrap_attribute(GradScaler, "scale", scale)
+
+
+def _as_one_loss(tensors: Any, gradients: Any) -> Tensor | None:
+    """Return the scalar that has the gradient of `torch.autograd.backward(tensors, gradients)`."""
+    if not isinstance(tensors, list | tuple):
+        tensors = [tensors]
+    if not isinstance(gradients, list | tuple):
+        gradients = [gradients] * len(tensors)
+    terms = []
+    for tensor, gradient in zip(tensors, gradients, strict=True):
+        if not (isinstance(tensor, Tensor) and tensor.requires_grad and tensor.is_floating_point()):
+            return None
+        if gradient is None and tensor.numel() != 1:
+            return None
+        terms.append(tensor if gradient is None else (tensor * gradient.detach()).sum())
+    loss = sum(terms[1:], terms[0]) if terms else None
+    return loss if loss is not None and loss.requires_grad else None
 
 
 def _observe_models(script: ScriptObserver) -> None:

@@ -10,24 +10,44 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from itertools import chain, groupby, islice
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 
-from decent.runtime.attached.random_numbers import RandomStream, draws_only_at_start
+from decent.learning.fingerprint import fingerprint
+from decent.runtime.attached.losses.tracker import LossTracker
+from decent.runtime.attached.random_numbers import (
+    RandomNumbers,
+    RandomStream,
+    SeedLoaderProcess,
+    draws_only_at_start,
+)
+from decent.runtime.attached.samplers import (
+    Indices,
+    SamplerProxy,
+    count_indices,
+    digest_of_indices,
+    forward_state,
+    reorder_for_worker,
+    repeats_every_sample,
+    rotate_batches,
+)
 from decent.worker.parts.slices import WHOLE, BatchSlice
 
 REMEMBERED = 16
 """loaders that have trained, and parts of each pass"""
 RESTART_S = 2.0
 """Loader processes that have started within this time start again, to drop their whole batches."""
+MOST_SKIPPED = 4
+"""After so many parts in a row without a loss, the script gets whole batches until it steps."""
 DELAY = 8
 """If a stream's batches are whole, each worker reads so many further ahead than the one before."""
+Start = Callable[[Any], Any]
 
 
 class TrainingPosition(Protocol):
@@ -42,7 +62,7 @@ class TrainingPosition(Protocol):
     @property
     def place(self) -> tuple[int, int]: ...
     def bounds_of_batch(self, step: int) -> BatchSlice: ...
-    def on_batch(self) -> None: ...
+    def on_skipped_batches(self, count: int) -> None: ...
 
 
 class Cut(NamedTuple):
@@ -56,6 +76,8 @@ class Cut(NamedTuple):
     whole: int = 1
     share: float = 1.0
     is_usual: bool = True
+    digest: int = 0
+    """of the whole batch's indices; 0 for a stream"""
 
 
 @dataclass(eq=False)
@@ -63,6 +85,7 @@ class LoaderUsage:
     """The observed batch size and usage of a DataLoader, kept even if each epoch recreates it."""
 
     dataset: Any
+    losses: LossTracker
     size: int = 0
     """the samples in its first batch"""
     batches: int = 0
@@ -91,19 +114,26 @@ class LoaderUsage:
 class LoaderTracker:
     """Tracks the script's iterations over DataLoaders, to find those that feed training.
 
-    `iterate` is torch's `DataLoader.__iter__`.
-
     `on_pass_end(may_wait)` is called when the script has used all of a pass that trains, or has
-    left it.
+    left it, and `before_batch` whenever it asks for a batch. `loss` is the value of `work.loss`.
     """
 
-    def __init__(self, iterate: Callable[[Any], Any], on_pass_end: Callable[[bool], None]) -> None:
-        self.iterate = iterate
+    def __init__(
+        self,
+        numbers: RandomNumbers,
+        loss: str,
+        before_batch: Callable[[], None],
+        on_pass_end: Callable[[bool], None],
+    ) -> None:
+        self.numbers = numbers
+        self.before_batch = before_batch
         self.on_pass_end = on_pass_end
         self.steps: TrainingPosition | None = None
         """None while no training has begun"""
-        self.numbers: Callable[[int, int], RandomStream] | None = None
-        """see `RandomNumbers.for_sampler`; None while the global generators agree"""
+        self.backward_calls = 0
+        """of the script so far"""
+        self.fetches = 0
+        """its requests for a batch so far"""
         self.training: list[LoaderUsage] = []
         """those on which the latest step with a new batch has trained"""
         self.first_batch_s: float | None = None
@@ -114,25 +144,53 @@ class LoaderTracker:
         """the number of the first pass that has trained"""
         self.fitting: tuple[int, BatchSlice] | None = None
         """if whole batches do not fit in memory: that number, and the slice that does"""
+        self._loss = loss
+        self._starting = set[int]()  # the ids of loaders whose iterator is being created
         self._fitted = set[object]()  # the kinds of loaders that get this slice
         self._passes: list[LoaderPass] = []  # that are open, or have ended since the latest step
         self._sources: dict[tuple[object, ...], LoaderUsage] = {}
         self._doubtful: list[LoaderPass] = []  # which the next step has to confirm
-        self._proxies = WeakKeyDictionary[Any, _SamplerProxy]()
+        self._proxies = WeakKeyDictionary[Any, SamplerProxy]()
 
-    def begin_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
-        """Start an observed iteration over `loader`, and return its iterator."""
+    @property
+    def step(self) -> int:
+        return self.steps.step if self.steps else 0
+
+    def iterate(self, start: Start, loader: DataLoader[Any]) -> Any:
+        """Return the script's iterator over `loader`. `start(loader)` creates that of torch."""
+        if id(loader) in self._starting:
+            return start(loader)
+        if torch.is_grad_enabled() or loader.persistent_workers:
+            return _LoaderIterator(self, self.begin_pass(start, loader))
+        with self.starting(loader):
+            return start(loader)
+
+    @contextmanager
+    def starting(self, loader: DataLoader[Any]) -> Iterator[None]:
+        """Let the block create an iterator of torch, which draws a common random number."""
+        self._starting.add(id(loader))
+        try:
+            with self.numbers.in_common():
+                yield
+        finally:
+            self._starting.discard(id(loader))
+
+    def begin_pass(self, start: Start, loader: DataLoader[Any]) -> LoaderPass:
+        """Start an observed iteration over `loader`."""
         sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        key = id(loader.dataset), type(sampler), getattr(loader.batch_sampler, "batch_size", None)
-        source = self._sources.get(key) or LoaderUsage(loader.dataset)
-        proxy = self._proxies.setdefault(loader, _SamplerProxy())
+        # A script may build its data anew for each epoch. Data for tests are rarely shuffled.
+        is_shuffled = isinstance(sampler, RandomSampler) and isinstance(loader.dataset, Sized)
+        data = fingerprint(loader.dataset) if is_shuffled else id(loader.dataset)
+        key = data, type(sampler), getattr(loader.batch_sampler, "batch_size", None)
+        source = self._sources.get(key) or LoaderUsage(loader.dataset, LossTracker(self._loss))
+        proxy = self._proxies.setdefault(loader, SamplerProxy())
         self._passes = [each for each in self._passes if each.is_open or each.is_pending]
         self.begun += 1
         if self.fitting and self.first_trained is None and self.begun >= self.fitting[0]:
             self._fitted.add(key[1:])
-        began = LoaderPass(self, loader, key, source, proxy, len(self._passes))
+        began = LoaderPass(self, start, loader, key, source, proxy, len(self._passes))
         self._passes.append(began)
-        return _LoaderIterator(began)
+        return began
 
     def undivided_slice(self, key: tuple[object, ...]) -> BatchSlice:
         """Return the slice of a batch that is not divided: all of it, unless memory is lacking."""
@@ -146,9 +204,11 @@ class LoaderTracker:
         used = [each for each in self._passes if each.unused or each.is_pending]
         return [each for each in used if each.trains or self.steps is None]
 
-    def is_watched(self, loader: DataLoader[Any]) -> bool:
-        """Return whether a new iteration over `loader` has to be observed."""
-        return torch.is_grad_enabled() or (loader.persistent_workers and loader in self._proxies)
+    @property
+    def current(self) -> LoaderPass | None:
+        """The pass of the batch that the script works on, if there is any."""
+        passes = self.in_use or [each for each in self._passes if each.fetched_at]
+        return max(passes, key=lambda each: each.fetched_at, default=None)
 
     @property
     def is_in_pass(self) -> bool:
@@ -164,6 +224,15 @@ class LoaderTracker:
     def trains_on(self, loader: Any) -> bool:
         """Return whether the latest iteration over `loader` is used for training."""
         return next((each.trains for each in self._passes[::-1] if each.loader is loader), False)
+
+    @property
+    def awaits_training(self) -> bool:
+        """True while no loader is known to train."""
+        return not self._sources
+
+    def begin_next_passes_whole(self) -> None:
+        """Treat every loader as new from its next pass on, because another loss may follow."""
+        self._sources.clear()
 
     def forget_training_loaders(self) -> None:
         """Forget which loaders feed training, before the script starts another training."""
@@ -214,17 +283,18 @@ class LoaderPass:
     def __init__(
         self,
         loaders: LoaderTracker,
+        start: Start,
         loader: Any,
         key: tuple[object, ...],
         source: LoaderUsage,
-        proxy: _SamplerProxy,
+        proxy: SamplerProxy,
         number: int,
     ) -> None:
         steps = loaders.steps
         self.key = key
         self.source = source
         self.ordinal = loaders.begun
-        self.began_at = steps.step if steps else 0
+        self.began_at = loaders.step
         self._mode = steps.mode if steps else None
         self.trains = self._mode in source.modes and torch.is_grad_enabled()
         self.unused = 0
@@ -236,6 +306,13 @@ class LoaderPass:
         """whether the script has left it after its first batch"""
         self.was_refused = False
         """whether no step has followed the first parts that it gave"""
+        self.fetched_at = 0
+        self.calls_before = 0
+        """the tracker's `fetches` and `backward_calls` at its latest batch"""
+        self._skipped = 0  # batches without a backward pass, since the latest step
+        self._other_size_at = -1  # see `ask_for_other_size`
+        self._has_state = hasattr(loader, "state_dict")  # which has to follow its sampler
+        self._start = start
         self._loaders = loaders
         self.loader = loader
         self._proxy = proxy
@@ -244,7 +321,7 @@ class LoaderPass:
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         self._name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         self._sampler = getattr(loader, self._name)
-        self._chosen: Iterator[Any] | None = None  # the sampler's batches
+        self._chosen: Iterator[Any] = iter(())  # the sampler's batches
         self._loading: deque[Any] = deque()  # those that the script has not got yet
         self._latest: Any = None
         self._cuts: dict[int, Cut] = {}  # of the latest batches, by their numbers
@@ -264,29 +341,37 @@ class LoaderPass:
         loader = self.loader
         self._proxy.indices = self._indices
         self._proxy.sampler = self._sampler
-        name = self._name
-        stand_in: Any = self._proxy
-        if self._is_stream:
-            name = "collate_fn"
-            stand_in = self._proxy.slicing_collate_fn(loader)
+        forward_state(self._proxy, self._sampler)
+        stand_ins: dict[str, Any] = {self._name: self._proxy}
+        me = self._loaders.numbers.me
+        may_train = self.trains or self._loaders.awaits_training or any(self._mode or ())
+        if self._is_stream:  # its random numbers may choose the samples, so they stay common
+            stand_ins = {"collate_fn": self._proxy.slicing_collate_fn(loader)}
             self._proxy.set_part(self._batch_slice(0))
-        own = vars(loader)[name]
-        vars(loader)[name] = stand_in
+        elif me and may_train and torch.is_grad_enabled():
+            stand_ins["worker_init_fn"] = SeedLoaderProcess(me, loader.worker_init_fn)
+        own = {name: vars(loader)[name] for name in stand_ins}
+        vars(loader).update(stand_ins)
+        numbers = self._common_random_state() if self._is_stream else nullcontext()
         try:
-            with self._common_random_state() if self._is_stream else nullcontext():
-                return self._loaders.iterate(loader)
+            with self._loaders.starting(loader), numbers:
+                return self._start(loader)
         finally:
-            vars(loader)[name] = own
+            vars(loader).update(own)
 
     def _common_random_state(self) -> AbstractContextManager[None]:
-        if self._numbers is None and self._loaders.numbers is not None:
-            self._numbers = self._loaders.numbers(self.began_at, self._number)
-        return nullcontext() if self._numbers is None else self._numbers.as_global_generators()
+        numbers = self._loaders.numbers
+        if self._numbers is None:
+            self._numbers = numbers.for_sampler(self.began_at, self._number, self._is_stream)
+        if self._numbers is None:
+            return nullcontext()
+        return numbers.sampling(self._numbers)
 
     def mark_as_training(self) -> None:
         """Mark this iteration as feeding training, because an optimizer step has used its batch."""
         source = self.source
         steps = self._loaders.steps
+        self._count_skipped_batches()
         if self.steps and self.is_open:
             source.per_step = max(source.per_step, self.unused)
         source.first_step = source.first_step or self.unused
@@ -297,7 +382,21 @@ class LoaderPass:
         if not self.trains and steps is not None:
             self.trains = True
             self._loads_again = bool(self._loading) and self._start_s < RESTART_S
+            self._loads_again &= not self._has_state
             source.modes.add(steps.mode if self._mode is None else self._mode)
+
+    def _count_skipped_batches(self) -> None:
+        """Count batches that the script has left out as steps, which they are at other workers."""
+        if self._skipped and self._loaders.steps is not None:
+            self.unused -= self._skipped
+            self._loaders.steps.on_skipped_batches(self._skipped)
+            if self.cut.size < self.cut.whole == self.source.size:
+                self.source.losses.on_skipped_parts(self._skipped)
+        self._skipped = 0
+
+    def ask_for_other_size(self) -> None:
+        """Make the next batch that is loaded whole, or a smaller part if memory is lacking."""
+        self._other_size_at = self._given + self.source.prefetched
 
     @property
     def cut(self) -> Cut:
@@ -305,7 +404,7 @@ class LoaderPass:
         ahead = 0 if self._is_complete else self.source.prefetched_batches
         return self._cuts.get(max(0, self._given - 1 - ahead), Cut())
 
-    def _cut(self, number: int, count: int) -> slice:
+    def _cut(self, number: int, count: int, digest: int = 0) -> slice:
         """Choose this worker's part of the batch with this `number`, which has `count` samples."""
         bounds = self._batch_slice(number)
         size = self.source.size
@@ -313,19 +412,30 @@ class LoaderPass:
         share = len(range(size)[bounds.to_indices(size)]) / size
         is_certain = not (self._is_stream and self.source.prefetched)
         is_usual = is_certain and number > 0 and count >= size
-        self._cuts[number] = Cut(own.stop - own.start, count, share, is_usual)
+        self._cuts[number] = Cut(own.stop - own.start, count, share, is_usual, digest)
         return own
 
     # the next batch
 
     def next(self) -> Any:
         """Return the next batch. Raises StopIteration after the last one."""
-        steps = self._loaders.steps
+        loaders = self._loaders
+        loaders.before_batch()
+        steps = loaders.steps
         source = self.source
-        if self.trains and self.unused > max(source.first_step, source.per_step):
+        if self.unused and source.first_step == 1 and self.calls_before == loaders.backward_calls:
+            self._skipped += 1
+        loaders.fetches += 1
+        self.fetched_at = loaders.fetches
+        self.calls_before = loaders.backward_calls
+        bears_parts = not source.borne <= {source.size}
+        excused = min(self._skipped, MOST_SKIPPED) if self.steps and bears_parts else 0
+        if self.trains and self.unused - excused > max(source.first_step, source.per_step):
             self.trains = False
-            self.was_refused = self.steps == 1
+            self.was_refused = self.steps == 1 and not bears_parts
         self.trains &= torch.is_grad_enabled()
+        if self.trains and self.is_open:
+            loaders.numbers.enter_pass(loaders.step)
         try:
             if not self.is_open or (self.trains and self._given and steps and steps.is_over):
                 raise StopIteration
@@ -339,8 +449,6 @@ class LoaderPass:
         self._cuts.pop(self._given - REMEMBERED, None)
         self._given += 1
         self.unused += torch.is_grad_enabled()
-        if self.trains and steps is not None:
-            steps.on_batch()
         return batch
 
     def _batch_slice(self, number: int) -> BatchSlice:
@@ -349,26 +457,48 @@ class LoaderPass:
         if steps is None or not self.trains:
             return self._loaders.undivided_slice(self.key)
         per_step = self.source.per_step or self.source.first_step
-        return steps.bounds_of_batch(max(steps.step, self.began_at + number // per_step))
+        bounds = steps.bounds_of_batch(max(steps.step, self.began_at + number // per_step))
+        if number != self._other_size_at:
+            return bounds
+        if self._loaders.fitting:
+            return bounds._replace(high=bounds.high - bounds.share / 4)
+        return WHOLE
 
     def _next_sampled_batch(self) -> Any:
         if self._loads_again and self._batch_slice(self._given).share < 1:
             self.inner = None  # which ends its processes
-            self.inner = self._begin_loading()
+            with self._loaders.numbers.in_common():
+                generator = self.loader.generator or torch.default_generator
+                state = generator.get_state()  # alone, it gives a seed only once
+                self.inner = self._begin_loading()
+                generator.set_state(state)
         self._loads_again = False
         batch = next(self.inner)
         self._loading.popleft()
+        while len(self._loading) > self.source.prefetched:  # a restored loader has left them out
+            self._loading.popleft()
+            self._given += 1
+            self.began_at -= 1
         return batch
 
     def _indices(self) -> Iterator[Any]:
+        """Return what torch takes for the iterator over its sampler."""
+        if self._latest is None:  # otherwise, the loader's processes start again
+            with self._common_random_state():
+                self._chosen = iter(self._sampler)
+        return Indices(self._own_indices(), self._chosen)
+
+    def _own_indices(self) -> Iterator[Any]:
         """Yield this worker's sample indices for each remaining batch."""
         for number, batch in enumerate(
             chain([*self._loading], self._sample_batches()), self._given
         ):
-            if _count_indices(batch) > 1:
-                own = self._cut(number, len(batch))
+            digest = digest_of_indices(batch)
+            if count_indices(batch) > 1:
+                own = self._cut(number, len(batch), digest)
                 yield batch if own == slice(0, len(batch)) else batch[own]
             else:
+                self._cuts[number] = Cut(digest=digest)
                 yield batch
 
     def _sample_batches(self) -> Iterator[Any]:
@@ -377,20 +507,19 @@ class LoaderPass:
         draws_once = draws_only_at_start(self._sampler)
         while True:
             place = self._rank_for_reordering()
-            may_draw = self._chosen is None or self._is_reordered or not draws_once
+            may_draw = self._latest is None or self._is_reordered or not draws_once
             with self._common_random_state() if may_draw else nullcontext():
-                self._chosen = iter(self._sampler) if self._chosen is None else self._chosen
                 if place is not None:
                     is_endless = not isinstance(self._sampler, Sized)
-                    self._chosen = _reorder_for_worker(
+                    self._chosen = reorder_for_worker(
                         self._chosen, self._latest, is_endless, *place
                     )
                 batch = next(self._chosen, end)
             if batch is end:
                 return
             if not self.source.size:
-                self.source.has_groups = _count_indices(batch) > 1 and _repeats_every_sample(batch)
-                self.source.size = max(1, _count_indices(batch))
+                self.source.has_groups = count_indices(batch) > 1 and repeats_every_sample(batch)
+                self.source.size = max(1, count_indices(batch))
             self._latest = batch
             self._loading.append(batch)
             yield batch
@@ -401,11 +530,11 @@ class LoaderPass:
         if steps is None or not self.trains or self._is_reordered or steps.place[1] == 1:
             return None
         self._is_reordered = True
-        return steps.place
+        return None if self._has_state else steps.place
 
     def _next_stream_batch(self) -> Any:
         if (place := self._rank_for_reordering()) is not None:
-            self.inner = _rotate_batches(self.inner, DELAY * place[0])
+            self.inner = rotate_batches(self.inner, DELAY * place[0])
         self.source.size = self.loader.batch_size or 1
         collated = self._given + self.source.prefetched
         self._proxy.set_part(self._batch_slice(collated))
@@ -420,7 +549,10 @@ class LoaderPass:
             return
         self.is_open = False
         self._is_complete = is_complete
-        self.inner = None
+        if not (self._has_state or self.loader.persistent_workers):
+            self.inner = None
+        if self.steps and is_complete:
+            self._count_skipped_batches()
         if self._proxy.indices == self._indices:
             self._proxy.indices = None
         self.is_abandoned = not is_complete and 0 < self.unused <= 2 and self._given <= 2
@@ -433,7 +565,8 @@ class LoaderPass:
 class _LoaderIterator:
     """The script's iterator over a loader. It closes the pass when the script drops it."""
 
-    def __init__(self, watched: LoaderPass) -> None:
+    def __init__(self, loaders: LoaderTracker, watched: LoaderPass) -> None:
+        self._loaders = loaders
         self._pass = watched
 
     def __iter__(self) -> _LoaderIterator:
@@ -445,89 +578,19 @@ class _LoaderIterator:
     def __len__(self) -> int:
         return len(self._pass.inner)
 
+    def _reset(self, loader: Any) -> None:
+        """Begin another pass with the same processes. A loader that keeps its iterator calls it."""
+        inner = self._pass.inner
+
+        def start(loader: Any) -> Any:
+            inner._reset(loader)
+            return inner
+
+        self._pass.close(is_complete=False)
+        self._pass = self._loaders.begin_pass(start, loader)
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pass.inner, name)
 
     def __del__(self) -> None:
         self._pass.close(is_complete=False)
-
-
-class _SamplerProxy:
-    """Replaces a DataLoader's sampler, so that only this worker's slice of a batch is loaded.
-
-    Persistent loader processes keep the same proxy across epochs.
-
-    A stream has no sampler. There the part is cut out before the samples are collated.
-    """
-
-    def __init__(self) -> None:
-        self.indices: Callable[[], Iterator[Any]] | None = None
-        self.sampler: Any = None
-        self._part: torch.Tensor | None = None
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self.sampler) if self.indices is None else self.indices()
-
-    def __len__(self) -> int:
-        return len(self.sampler)
-
-    def slicing_collate_fn(self, loader: Any) -> Callable[[Any], Any]:
-        """Return the function that collates this worker's part of a stream's batch."""
-        if self._part is None:
-            self._part = torch.zeros(len(WHOLE), dtype=torch.float64, device="cpu")
-            if loader.num_workers:
-                self._part.share_memory_()  # type: ignore[no-untyped-call]
-        if loader.batch_sampler is None:
-            return loader.collate_fn  # type: ignore[no-any-return]
-        return _CollateBatchSlice(loader.collate_fn, self._part)
-
-    def set_part(self, bounds: BatchSlice) -> None:
-        """Set the slice of each batch that is collated from now on."""
-        assert self._part is not None
-        self._part.numpy()[:] = bounds
-
-
-@dataclass
-class _CollateBatchSlice:
-    collate: Callable[[Any], Any]
-    part: torch.Tensor
-
-    def __call__(self, samples: list[Any]) -> Any:
-        low, high, rounding, least, unit = self.part.tolist()
-        bounds = BatchSlice(low, high, rounding, int(least), int(unit))
-        return self.collate(samples[bounds.to_indices(len(samples))])
-
-
-def _count_indices(batch: Any) -> int:
-    """Return the number of indices in a sampler's `batch`; 1 if it is not a list of indices."""
-    is_array = getattr(batch, "ndim", 0) == 1
-    return len(batch) if isinstance(batch, list | range) or is_array else 1
-
-
-def _repeats_every_sample(batch: Any) -> bool:
-    return all(len([*run]) > 1 for _, run in groupby(map(repr, batch)))
-
-
-def _reorder_for_worker(
-    batches: Iterator[Any], latest: Any, is_endless: bool, me: int, workers: int
-) -> Iterator[Any]:
-    """Yield the remaining batches of an epoch, in a different order for each worker.
-
-    Equal batches stay together, also with the `latest` one. The last batch, which may be short,
-    stays last.
-    """
-    runs = ([*run] for _, run in groupby(chain([latest], batches), repr))
-    yield from next(runs)[1:]
-    if is_endless:
-        yield from chain.from_iterable(islice(runs, me, None, workers))
-        return
-    rest = [*runs]
-    start = me * max(0, len(rest) - 1) // workers
-    yield from chain.from_iterable([*rest[start:-1], *rest[:start], *rest[-1:]])
-
-
-def _rotate_batches(batches: Iterator[Any], count: int) -> Iterator[Any]:
-    """Yield the first `count` batches last."""
-    first = [*islice(batches, count)]
-    yield from batches
-    yield from first

@@ -11,12 +11,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from decent.model.modules import unfrozen
-from decent.runtime.attached.model import ScriptModel
+from decent.runtime.attached.model import ParameterSample, ScriptModel
 from decent.runtime.training_process.session import PeerSession, Vector
 from decent.worker import Limits
 from decent.worker.continuous.sender import end_s
@@ -31,8 +30,6 @@ RARE_STEPS = 10
 ANSWER_S = 1.0
 """A peer that has reached the step may take so much longer than its flush."""
 POLL_S = 0.002
-WATCHED = 8
-"""parameters that show whether the script has written to the model"""
 
 
 class ModelSyncPoints:
@@ -61,27 +58,17 @@ class ModelSyncPoints:
         self._has_waited = False
         self._rest: Vector | None = None  # while the model is the common one
         self._anchors: list[tuple[dict[str, Any], Tensor]] = []
-        self._values = self._sample_parameters()
+        self._values = ParameterSample(self._learnable)
 
     @property
     def has_common_model(self) -> bool:
         """True while the model holds the workers' common parameters, until the next step."""
         return self._rest is not None
 
-    def _sample_parameters(self) -> list[Tensor]:
-        """Copy a few parameter values to detect later changes, without synchronising the GPU."""
-        watched = self._learnable[:: max(1, len(self._learnable) // WATCHED)]
-        flat = [each.detach().reshape(-1) for each in watched]
-        return [each[:: len(each) // 16 | 1].clone() for each in flat]
-
     def _is_model_unchanged(self) -> bool:
         """Return whether the script has left the parameters as the latest step has. It may have put
         others in their place, such as a running average."""
-        pairs = zip(self._sample_parameters(), self._values, strict=True)
-        return all(
-            (now.dtype, now.device) == (then.dtype, then.device) and torch.equal(now, then)
-            for now, then in pairs
-        )
+        return not self._values.has_changed()
 
     def before_step(self) -> None:
         """Restore the local changes that were set aside when the common model was loaded."""
@@ -97,7 +84,7 @@ class ModelSyncPoints:
         self._step = step
         self._is_flushed = False
         self._has_waited = False
-        self._values = self._sample_parameters()
+        self._values = ParameterSample(self._learnable)
 
     @property
     def _flush_timeout_s(self) -> float:
@@ -114,7 +101,7 @@ class ModelSyncPoints:
         if not self._is_flushed and self._is_model_unchanged():
             self._is_flushed = True
             self._session.flush(self._flush_timeout_s, self._overtime_s)
-            self._values = self._sample_parameters()
+            self._values = ParameterSample(self._learnable)
 
     def sync_with_peers(self, saves: bool, is_likely: bool) -> None:
         """Wait for the peers' changes and load the common model, if the time budget allows it.

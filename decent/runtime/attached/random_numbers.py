@@ -1,21 +1,28 @@
-"""Give the workers of a script the same random numbers for its data, and others for its steps.
+"""Keep a script's random numbers as they are alone, and give each worker others for its steps.
 
-They agree on the order of the samples, and on a split that the script draws between two passes over
-its data. Dropout and noise differ. Every seed follows from the script's own, and from the step; so
-it does not matter if only the main process draws numbers for a test.
+A global generator that the steps use, as for dropout, gets a seed of this worker during each pass.
+Afterwards the script has its *common* state back, so that all workers draw the same splits.
+
+Samplers get torch's numbers from a seed that follows from the step. So the workers agree on the
+samples even if only one of them has evaluated, which draws a number. The common state skips as many
+numbers as the sampler has used.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+import zlib
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor
 from torch.utils import data
 
-from decent.runtime.training_process.seeding import cpu_states, set_cpu_states, set_seeds
+from decent.runtime.training_process.seeding import set_seeds
 from decent.schedule import stream
 
 PLAIN_SAMPLERS = (
@@ -25,6 +32,32 @@ PLAIN_SAMPLERS = (
     data.SubsetRandomSampler,
     data.WeightedRandomSampler,
 )
+MOST_DRAWS = 2**24
+"""of a sampler at a time that are counted"""
+
+
+class Generator(NamedTuple):
+    """The functions of a global generator on the CPU."""
+
+    get_state: Callable[[], Any]
+    set_state: Callable[[Any], object]
+    seed: Callable[[int], object]
+    digest: Callable[[Any], int]
+    """of a state; equal on all machines"""
+
+
+def _digest_of_torch(state: Tensor) -> int:
+    return zlib.crc32(state.numpy()[:1024].data)  # further on, it has uninitialised bytes
+
+
+PYTHON = Generator(random.getstate, random.setstate, random.seed, lambda s: s[1][1] ^ s[1][-1])
+NUMPY = Generator(
+    np.random.get_state, np.random.set_state, np.random.seed, lambda s: s[1][1] ^ s[2]
+)
+TORCH = Generator(
+    torch.get_rng_state, torch.set_rng_state, torch.default_generator.manual_seed, _digest_of_torch
+)
+GENERATORS = PYTHON, NUMPY, TORCH
 
 
 def draws_only_at_start(sampler: object) -> bool:
@@ -39,55 +72,158 @@ def draws_only_at_start(sampler: object) -> bool:
 
 
 class RandomStream:
-    """A separate state of the CPU random generators of Python, NumPy and torch, from one `seed`."""
+    """Separate states of some global `generators`, from one `seed`."""
 
-    def __init__(self, seed: int) -> None:
-        self._states = (
-            random.Random(seed).getstate(),
-            np.random.RandomState(seed).get_state(),
-            torch.Generator().manual_seed(seed).get_state(),
-        )
+    def __init__(self, seed: int, generators: Collection[Generator] = GENERATORS) -> None:
+        self.states = {each: each.get_state() for each in generators}
+        self.is_counted = True
+        """false once its draws from torch's generator could not be counted"""
+        with self.as_global_generators():
+            for each in generators:
+                each.seed(seed)
 
     @contextmanager
     def as_global_generators(self) -> Iterator[None]:
         """Let the global generators continue this stream, during the block."""
-        outside = cpu_states()
-        set_cpu_states(self._states)
+        _swap_states(self.states, self.states)
         try:
             yield
         finally:
-            self._states = cpu_states()
-            set_cpu_states(outside)
+            _swap_states(self.states, self.states)
+
+
+def _swap_states(states: dict[Generator, Any], generators: Collection[Generator]) -> None:
+    for each in generators:
+        present = each.get_state()
+        each.set_state(states[each])
+        states[each] = present
 
 
 class RandomNumbers:
-    """Seeds the global generators of worker `me`, from a `seed` that all workers have."""
+    """Switches the global generators of worker `me` between the common states and its own."""
 
-    def __init__(self, me: int, seed: int) -> None:
-        self._me = me
-        self._seed = seed
-        self._are_own = False
+    def __init__(self, me: int) -> None:
+        self.me = me
+        self.seed: int | None = None
+        """the same at all workers; None while all of them draw the same numbers anyway"""
+        self.is_seeded_by_rank = False
+        """whether the script may have given each worker another seed"""
+        self.digests = 0, 0, 0
+        """of the common states, when the latest pass began"""
+        self.used = set[Generator]()
+        """by the steps"""
+        self.diverged = set[Generator]()
+        """those whose common states differ between workers; they get a new seed after each pass"""
+        self._common: dict[Generator, Any] = {}  # empty between passes
+        self._trainings = 0
 
     def _seed_for(self, *names: str | int) -> int:
-        return int(stream(self._seed, *names).integers(2**32))
+        return int(stream(self.seed or 0, self._trainings, *names).integers(2**32))
 
-    def for_sampler(self, step: int, number: int) -> RandomStream:
-        """Return the random stream for the sampler of an epoch that begins at `step`.
+    def begin_training(self) -> None:
+        """Forget which generators the steps of an earlier training have used."""
+        self._trainings += 1
+        self.used = set()
 
-        `number` is how many other iterations over loaders are open.
+    def enter_pass(self, step: int) -> None:
+        """Give the steps numbers of this worker, from `step` on."""
+        if self._common or self.seed is None:
+            return
+        self._common = {each: each.get_state() for each in GENERATORS}
+        first, second, third = (int(each.digest(self._common[each])) for each in GENERATORS)
+        self.digests = first % 2**16, second % 2**16, third % 2**16
+        _seed(self.used, self._seed_for("worker", self.me, step))
+
+    def notice_use(self, step: int) -> None:
+        """Give this worker's own seed to each generator that has been used in this pass."""
+        for each, state in self._common.items():
+            if each not in self.used and each.digest(each.get_state()) != each.digest(state):
+                self.used.add(each)
+                each.seed(self._seed_for("worker", self.me, step))
+
+    def leave_pass(self, step: int) -> None:
+        """Give the script the common numbers back."""
+        if self._common:
+            for each in self.used:
+                each.set_state(self._common[each])
+            self._common = {}
+            _seed(self.diverged, self._seed_for("all", step))
+
+    @contextmanager
+    def in_common(self) -> Iterator[None]:
+        """Let the block draw common numbers, also during a pass."""
+        common = self._common
+        self._common = {}
+        own = self.used & common.keys()
+        _swap_states(common, own)
+        try:
+            yield
+        finally:
+            _swap_states(common, own)
+            self._common = common | {each: each.get_state() for each in common.keys() - own}
+
+    def for_sampler(self, step: int, number: int, is_stream: bool) -> RandomStream | None:
+        """Return the numbers for the sampler of a pass that begins at `step`.
+
+        `number` is how many other passes are open.
         """
-        return RandomStream(self._seed_for("sampler", step, number))
+        if self.seed is None:
+            return None
+        generators = GENERATORS if is_stream or self.is_seeded_by_rank else {TORCH, *self.diverged}
+        return RandomStream(self._seed_for("sampler", step, number), generators)
 
-    def seed_per_worker(self, step: int) -> None:
-        """Seed the global random generators differently at each worker, from `step` on."""
-        if not self._are_own:
-            self._are_own = True
-            seed = self._seed_for("worker", self._me, step)
-            set_seeds(seed, seed, seed)
+    @contextmanager
+    def sampling(self, numbers: RandomStream) -> Iterator[None]:
+        """Let the block draw from `numbers`, and the common state skip as many."""
+        with self.in_common():
+            before = numbers.states[TORCH]
+            with numbers.as_global_generators():
+                yield
+            count = _count_draws(before, numbers.states[TORCH]) if numbers.is_counted else None
+            numbers.is_counted = count is not None
+            _draw(count or 0, torch.default_generator)
 
-    def seed_alike_everywhere(self, step: int) -> None:
-        """Seed the global random generators alike at all workers, from `step` on."""
-        if self._are_own:
-            self._are_own = False
-            seed = self._seed_for("all", step)
-            set_seeds(seed, seed, seed)
+
+def _seed(generators: Collection[Generator], seed: int) -> None:
+    """Seed these `generators`, and those of all GPUs."""
+    state = torch.get_rng_state()
+    torch.manual_seed(seed)
+    torch.set_rng_state(state)
+    for each in generators:
+        each.seed(seed)
+
+
+def _draw(count: int, generator: torch.Generator) -> Tensor:
+    return torch.empty(count, dtype=torch.int32, device="cpu").random_(generator=generator)
+
+
+def _count_draws(before: Tensor, after: Tensor) -> int | None:
+    """Return how many numbers lie between two states of torch's generator, if not too many."""
+    first, second = _draw(2, torch.Generator().set_state(after))
+    count = 16
+    while count <= MOST_DRAWS:
+        drawn = _draw(count, torch.Generator().set_state(before))
+        for place in ((drawn[:-1] == first) & (drawn[1:] == second)).nonzero():
+            return int(place)
+        count *= 4
+    return None
+
+
+@dataclass
+class SeedLoaderProcess:
+    """A `worker_init_fn` that gives a loader's process other numbers at each `worker` of decent."""
+
+    worker: int
+    of_script: Callable[[int], None] | None
+
+    def __call__(self, number: int) -> None:
+        info: Any = data.get_worker_info()
+        object.__setattr__(info, "seed", self._vary(info.seed))  # which is otherwise read-only
+        set_seeds(info.seed, info.seed, info.seed)
+        if self.of_script is not None:
+            self.of_script(number)
+            for each in GENERATORS:  # it may have set fixed seeds
+                each.seed(self._vary(int(each.digest(each.get_state()))))
+
+    def _vary(self, seed: int) -> int:
+        return int(stream(seed, "worker", self.worker).integers(2**31))

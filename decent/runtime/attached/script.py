@@ -24,15 +24,18 @@ from torch.utils.data import DataLoader
 
 from decent.errors import DecentError
 from decent.files.records import PartLimits
-from decent.runtime.attached import limits, losses
+from decent.runtime.attached import limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
-from decent.runtime.attached.loaders import LoaderTracker
-from decent.runtime.attached.main_process import LocalBarriers
+from decent.runtime.attached.loaders import LoaderTracker, Start
+from decent.runtime.attached.losses import graph
+from decent.runtime.attached.main_process import LocalBarriers, first_local_worker
 from decent.runtime.attached.model import ScriptModel, optimized_parameters
+from decent.runtime.attached.own_steps import OwnSteps
 from decent.runtime.attached.random_numbers import RandomNumbers
 from decent.runtime.attached.training import ScriptTraining
-from decent.runtime.world import here
+from decent.runtime.training_process.preparing import has_worker_ended
+from decent.runtime.world import World, here
 
 PERSISTENT = 20
 """steps after which a further optimizer counts as part of the training"""
@@ -41,7 +44,7 @@ PERSISTENT = 20
 class ScriptObserver:
     """Observes the user's script; the patches in `hooks` call its `on_…` methods."""
 
-    def __init__(self) -> None:
+    def __init__(self, world: World) -> None:
         self.is_observed = True
         """false once the script has created a Gossip, and while a framework makes trial steps"""
         self.has_own_gossip = False
@@ -52,9 +55,12 @@ class ScriptObserver:
         self.framework = FrameworkInfo()
         self.training: ScriptTraining | None = None
         """from its first step until the script ends it"""
-        self.loaders = LoaderTracker(DataLoader.__iter__, self._on_pass_end)
+        self.numbers = RandomNumbers(0 if world.is_baseline else world.me)
+        self.loaders = LoaderTracker(
+            self.numbers, world.config.work.loss, self._count_own_step, self._on_pass_end
+        )
         self.turns = LocalBarriers()
-        self.files = OwnFiles(self.turns.wait_until_prepared)
+        self.files = OwnFiles(self.turns.wait_until_prepared, self._is_main_behind)
         self.loss: Tensor | None = None
         """of the present step"""
         self._pid = os.getpid()
@@ -65,11 +71,12 @@ class ScriptObserver:
         self._kinds: list[tuple[torch.dtype, torch.device]] = []
         self._frozen: list[Tensor] = []
         self._counts: dict[Optimizer, int] = {}  # of their parameters
-        self._factor_of_sum = 1.0  # for the latest loss
+        self._own_steps = OwnSteps(self._learnable.keys)
+        self._has_missed_step = False  # and has said so
         self._stepping = False  # whether an optimizer of the training makes a step now
         self._hurries = False  # in that step
-        self._compared: set[int] = set()
-        self._is_scaled = False  # whether `loss` was taken before a GradScaler multiplied it
+        self._unscaled: Tensor | None = None  # the loss that a GradScaler has multiplied
+        self._is_in_backward = False
         self._depth = 0  # of calls into decent, which are not the script's
         self._thread: threading.Thread | None = None  # that trains; None before the first step
         self._modules: list[ref[nn.Module]] = []  # of the latest training, until they are freed
@@ -80,6 +87,8 @@ class ScriptObserver:
         """Record a new optimizer's trainable parameters, before the script can freeze any."""
         learnable = {id(each) for each in optimized_parameters([optimizer]) if each.requires_grad}
         self._learnable[optimizer] = learnable
+        if any(isinstance(each, nn.Parameter) for each in optimized_parameters([optimizer])):
+            self.loaders.begin_next_passes_whole()
 
     def on_step(self, optimizer: Optimizer, step: Callable[[], Any], closure: Any) -> Any:
         """Run the optimizer's `step`, or skip it while this worker catches up with the run."""
@@ -115,6 +124,7 @@ class ScriptObserver:
             if training is None or optimizer not in training.optimizers:
                 return False
             training.before_step()
+            self._own_steps.stop_watching()
             self._hurries = training.skips_current_step
         self._stepping = True
         return True
@@ -157,7 +167,8 @@ class ScriptObserver:
         self._kinds = [(each.dtype, each.device) for each in learnable]
 
         self.turns.wait_for_all()
-        numbers = RandomNumbers(world.me, self._common_seed())
+        self._choose_seed()
+        self.numbers.begin_training()
         model = ScriptModel(learnable, self.framework.models)
         self.framework.models.clear()
         self._modules = model.references
@@ -167,13 +178,10 @@ class ScriptObserver:
         self._pid = os.getpid()
         self._thread = threading.current_thread()
         self.training = ScriptTraining(
-            world, model, optimizers, self.loaders, self.framework, numbers, first_step
+            world, model, optimizers, self.loaders, self.framework, first_step
         )
         self.training.division.has_privacy = self.has_privacy
-        self.training.division.compared = self._compared
-        self._compared = set()
         self.loaders.steps = self.training
-        self.loaders.numbers = numbers.for_sampler
         self.files.hide_writes(self.training.is_replaying)
         atexit.register(self.on_exit)  # which so runs before `Gossip.close`
         util.Finalize(None, self.on_exit, exitpriority=0)  # if multiprocessing has started this
@@ -198,14 +206,21 @@ class ScriptObserver:
                 self._release_training()
                 gc.collect()
 
-    def _common_seed(self) -> int:
-        """Return the seed that all workers share, even if the script seeds itself by rank.
+    def _choose_seed(self) -> None:
+        """Find a seed that all workers share, even if the script seeds itself by rank.
 
-        With differential privacy, the seed is this worker's secret.
+        A single worker needs none. With differential privacy, the numbers stay secret.
         """
-        if here().asked_for_rank and not self.has_privacy:
-            return here().config.seed
-        return int(torch.randint(2**32, (), device="cpu", generator=_copy_of_generator()))
+        world = here()
+        numbers = self.numbers
+        numbers.is_seeded_by_rank = bool(world.asked_for_rank)
+        if self.has_privacy or world.n == 1:
+            numbers.seed = None
+        elif numbers.seed is None and numbers.is_seeded_by_rank:
+            numbers.seed = world.config.seed
+        elif numbers.seed is None:
+            copy = torch.Generator().set_state(torch.get_rng_state())
+            numbers.seed = int(torch.randint(2**32, (), device="cpu", generator=copy))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def after_step(self, optimizer: Optimizer) -> None:
@@ -225,54 +240,89 @@ class ScriptObserver:
             training.after_step(loss)
             self.files.hide_writes(training.is_replaying)
 
+    def _count_own_step(self) -> None:
+        """Count a step that the script has made without an optimizer of torch."""
+        if self._observes_process and not (self._depth or self._is_in_backward or self._stepping):
+            self._own_steps.count_step(is_training_pass=bool(self.loaders.in_use))
+
     # losses
 
     def on_loss_scaling(self, loss: Any) -> None:
         """Note a loss before a GradScaler multiplies it."""
-        if isinstance(loss, Tensor):
-            self._note_loss(loss)
-            self._is_scaled = True
+        if isinstance(loss, Tensor) and loss.numel() == 1 and self.is_observed:
+            self._unscaled = loss
+
+    @property
+    def backward_calls_on_batch(self) -> int | None:
+        """The backward passes on the present batch so far; None if no loader has given it."""
+        current = self.loaders.current
+        return None if current is None else self.loaders.backward_calls - current.calls_before
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def on_backward(self, loss: Tensor) -> float:
-        """Record `loss` before its backward pass, and return the factor to scale gradients by."""
-        training = self.current_training
-        if not self.is_observed or loss.numel() != 1:
-            return 1.0
-        if not self._is_scaled:
-            self._note_loss(loss)
-        self._is_scaled = False
-        if training is None or training.split_mode is None:
-            compared = self._compared if training is None else training.division.compared
-            compared |= losses.pairwise_matrix_sizes(loss)
-            return 1.0
-        return training.gradient_factor * self._factor_of_sum
+    def on_backward(self, loss: Tensor, backward: Callable[[float], Any]) -> Any:
+        """Measure `loss`, and call `backward` with the factor for its gradients."""
+        if self._is_in_backward or not self._observes_process:
+            return backward(1.0)
+        training = self.training
+        has_no_optimizer = training is None or self._own_steps.optimizer in training.optimizers
+        factor = self._measure_loss(loss if self._unscaled is None else self._unscaled)
+        self._unscaled = None
+        if has_no_optimizer:
+            self._watch_for_step(loss)
+        self._is_in_backward = True
+        try:
+            result = backward(factor)
+        finally:
+            self._is_in_backward = False
+        if has_no_optimizer:
+            self._own_steps.after_backward(has_new_batch=self.backward_calls_on_batch == 1)
+        return result
 
-    def _note_loss(self, loss: Tensor) -> None:
-        training = self.current_training
-        self._factor_of_sum = 1.0
-        factor = 1.0
+    def _measure_loss(self, loss: Tensor) -> float:
+        training = self.training
+        current = self.loaders.current
+        call = self.backward_calls_on_batch or 0
+        self.loaders.backward_calls += 1
+        factor = of_sum = 1.0
         if training is not None:
-            if training.split_mode is SplitMode.BATCH and losses.is_summed_loss(loss):
-                for each in self.loaders.in_use[:1]:
-                    self._factor_of_sum = each.cut.whole / each.cut.size
-            factor = training.gradient_factor * self._factor_of_sum
-        value = loss.detach().reshape(()) * factor
+            training.on_loss(loss)
+            factor = training.gradient_factor
+            if factor > 1 and not (graph.terms(loss) or _has_parameters(loss)):
+                factor = 1.0  # it only hands on cached gradients, which have the factor already
+        world = here()
+        if current is not None and world.n > 1 and world.config.work.batches == "auto":
+            losses = current.source.losses
+            of_sum = losses.before_backward(loss, call, current.cut.size, current.cut.whole)
+            if losses.needs_other_size:
+                current.ask_for_other_size()
+        value = loss.detach().as_subclass(Tensor).reshape(()) * factor * of_sum
         self.loss = value if self.loss is None else self.loss + value.to(self.loss.device)
+        return factor
+
+    def _watch_for_step(self, loss: Tensor) -> None:
+        training = self.training
+        self._own_steps.before_backward(loss, training is not None and training.skips_current_step)
+        text = self._own_steps.describe_missing_step(self.framework.accumulated)
+        if text and not self._has_missed_step:
+            self._has_missed_step = True
+            print(f"worker {here().me}: {text}", flush=True)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def norm_factor(self) -> float:
+        """Return how much larger the present gradient's norm is than that of the whole batch."""
+        training = self.current_training
+        return 1.0 if training is None else training.norm_factor()
 
     # loaders and models
 
-    def on_loader_pass(self, loader: DataLoader[Any]) -> Iterator[Any]:
-        """Return the iterator for a pass over `loader`."""
-        is_own = self._observes_process
-        if is_own:
-            self.turns.announce_data_prepared()
-            if here().asked_for_rank and self.loaders.numbers is None:
-                self.loaders.numbers = RandomNumbers(0, self._common_seed()).for_sampler
-        if is_own and self.loaders.is_watched(loader):
-            return self.loaders.begin_pass(loader)
-        batches: Iterator[Any] = self.loaders.iterate(loader)
-        return batches
+    def on_loader_pass(self, start: Start, loader: DataLoader[Any]) -> Any:
+        """Return the iterator for a pass over `loader`, which torch creates by `start(loader)`."""
+        if not self._observes_process:
+            return start(loader)
+        self.turns.announce_data_prepared()
+        if here().asked_for_rank:
+            self._choose_seed()
+        return self.loaders.iterate(start, loader)
 
     def _on_pass_end(self, may_wait: bool) -> None:
         if self.training is not None and self._is_call_from_script:
@@ -282,6 +332,7 @@ class ScriptObserver:
 
     def before_eval_or_save(self, module: nn.Module | None, saves: bool) -> None:
         """Synchronise the model before the script evaluates or `saves` a `module` (None: all)."""
+        self._count_own_step()
         training = self.training
         if training is None or not self._is_call_from_script:
             return
@@ -330,6 +381,13 @@ class ScriptObserver:
             if not self.training.is_over:
                 self._release_training()
 
+    def mean_over_workers(self, value: float) -> float:
+        """Return the workers' mean of a `value` from which the script decides something."""
+        if self.training is None or not self._is_call_from_script:
+            return value
+        with self._in_decent_code():
+            return self.training.mean_over_workers(value)
+
     def wait_for_main(self, name: str) -> None:
         """Wait until the machine's main process has reached the barrier `name`."""
         training = self.training
@@ -339,6 +397,16 @@ class ScriptObserver:
             with self._in_decent_code():
                 training.flush()
                 self.turns.wait_for_main(name, training.may_wait_for)
+
+    def _is_main_behind(self) -> bool:
+        """Return whether the machine's main process may have yet to reach this line."""
+        if not self._is_call_from_script or has_worker_ended(first_local_worker()):
+            return False
+        if self.training is None or self.training.is_merged:
+            return True
+        with self._in_decent_code():
+            self.training.flush()
+            return self.training.may_wait_for(first_local_worker())
 
     @contextmanager
     def ignoring_steps(self) -> Iterator[None]:
@@ -398,6 +466,8 @@ class ScriptObserver:
         """Merge because the script has ended, unless it has failed."""
         error = sys.exception()
         has_failed = bool(error.code) if isinstance(error, SystemExit) else error is not None
+        if not (has_failed or here().stop.asked):
+            self._count_own_step()
         if self._thread is None or has_failed or here().stop.asked or os.getpid() != self._pid:
             return
         self.turns.announce_script_ended()
@@ -407,8 +477,8 @@ class ScriptObserver:
         self.files.end(here().me if here().asked_for_rank else None)
 
 
-def _copy_of_generator() -> torch.Generator:
-    return torch.Generator().set_state(torch.get_rng_state())
+def _has_parameters(loss: Tensor) -> bool:
+    return any(isinstance(each, nn.Parameter) for each in graph.leaves(loss))
 
 
 def _restored_steps(optimizers: list[Optimizer]) -> int | None:

@@ -1,4 +1,4 @@
-"""Give Adam on a part of the batch the step size that it has on the whole.
+"""Give Adam and clipping, on a part of the batch, the step size that they have on the whole.
 
 Adam divides a gradient by the root of its mean square v. With a share p of the samples,
 
@@ -11,6 +11,8 @@ where g is the true gradient, and σ² is the noise of a whole batch. So its ste
 where ν is the share of noise in v. Noise differs from step to step, so 1 − ν is the correlation of
 a gradient with the one before, or with the one before that if training oscillates. The learning
 rate is multiplied by f. SGD needs no factor: the mean of the workers' steps is the whole step.
+
+The norm of a gradient is too large by the same f, with ν taken over all its values together.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ VALUES = 64
 """So many gradients are watched, and so many values of each."""
 EVERY = 8
 """steps between two looks at the result, after as many. A look makes training wait for a GPU"""
+NORM_MEMORY = 0.95
+"""the weight of earlier steps in the estimate for clipping"""
 
 
 class StepSize:
@@ -36,8 +40,7 @@ class StepSize:
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.factor = 1.0
-        learnable = [each for each in optimized_parameters(optimizers) if each.requires_grad]
-        self._watched = learnable[:: math.ceil(len(learnable) / TENSORS) or 1]
+        self._watched = _watched_parameters(optimizers)
         group = optimizers[0].param_groups[0]
         self._memory = float(group["betas"][1] if "betas" in group else group.get("alpha", 0.99))
         self._earlier: list[Tensor] = []  # the two latest gradients
@@ -52,7 +55,7 @@ class StepSize:
         self._steps += 1
         self._weights = self._memory * self._weights + 1
         self._inverse_shares = self._memory * self._inverse_shares + 1 / share
-        now = self._gradients()
+        now = _sample_gradients(self._watched)
         if self._earlier:
             last, before = self._earlier[-1], self._earlier[0]
             terms = torch.stack([(now**2 + last**2) / 2, now * last, now * before])
@@ -67,16 +70,49 @@ class StepSize:
         usual_share = self._weights / self._inverse_shares
         self.factor = 1 / math.sqrt(1 - self._noise * (1 - usual_share))
 
-    def _gradients(self) -> Tensor:
-        device = self._watched[0].device
-        values = []
-        for parameter in self._watched:
-            gradient = parameter.grad
-            stride = parameter.numel() // VALUES | 1
-            if gradient is None or gradient.is_sparse:
-                values.append(torch.zeros(-(-parameter.numel() // stride), device=device))
-            else:
-                values.append(
-                    gradient.detach().reshape(-1)[::stride].real.to(device, torch.float32)
-                )
-        return torch.cat(values).nan_to_num(0.0, 0.0, 0.0)
+
+class GradientNorm:
+    """Estimates how much larger the norm of a gradient is on a part of the batch."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._watched = _watched_parameters(optimizers)
+        self._earlier: list[Tensor] = []  # the directions of the two latest gradients
+        self._sums: Tensor | float = 0.0  # of the products with itself, and with those two
+        self._steps = 0
+        self._noise = 0.0
+
+    def factor(self, share: float) -> float:
+        """Return the norm on this `share` of the batch, divided by that on the whole."""
+        return 1 / math.sqrt(1 - self._noise * (1 - share))
+
+    def on_step(self) -> None:
+        """Learn from the gradients of a step on a part."""
+        self._steps += 1
+        now = torch.nn.functional.normalize(_sample_gradients(self._watched), dim=0)
+        if self._earlier:
+            last, before = self._earlier[-1], self._earlier[0]
+            self._sums = NORM_MEMORY * self._sums + (torch.stack([now, last, before]) * now).sum(1)
+        self._earlier = [*self._earlier[-1:], now]
+        if isinstance(self._sums, Tensor) and (self._steps < EVERY or not self._steps % EVERY):
+            count, *cosines = self._sums.tolist()
+            self._noise = 1 - max(0.0, *cosines) / count if count else 0.0
+
+
+def _watched_parameters(optimizers: Sequence[Optimizer]) -> list[Tensor]:
+    learnable = [each for each in optimized_parameters(optimizers) if each.requires_grad]
+    return learnable[:: math.ceil(len(learnable) / TENSORS) or 1]
+
+
+def _sample_gradients(parameters: Sequence[Tensor]) -> Tensor:
+    """Return some values of the gradients, scaled so that they have about the norm of all."""
+    device = parameters[0].device
+    values = []
+    for parameter in parameters:
+        gradient = parameter.grad
+        stride = parameter.numel() // VALUES | 1
+        if gradient is None or gradient.is_sparse:
+            values.append(torch.zeros(-(-parameter.numel() // stride), device=device))
+        else:
+            sample = gradient.detach().reshape(-1)[::stride].real.to(device, torch.float32)
+            values.append(sample * math.sqrt(stride))
+    return torch.cat(values).nan_to_num(0.0, 0.0, 0.0)

@@ -19,23 +19,26 @@ from torch.optim import Optimizer
 from decent.model.modules import unfrozen
 from decent.runtime.attached import agreement
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
-from decent.runtime.attached.division import StepDivision
+from decent.runtime.attached.division import LATE_LOADER, StepDivision
 from decent.runtime.attached.gossip import AttachedGossip
 from decent.runtime.attached.loaders import LoaderTracker
+from decent.runtime.attached.losses import graph
 from decent.runtime.attached.meetings import ModelSyncPoints, pin_schedule_free_weights
 from decent.runtime.attached.model import ScriptModel
-from decent.runtime.attached.random_numbers import RandomNumbers
-from decent.runtime.attached.step_size import StepSize
+from decent.runtime.attached.step_size import GradientNorm, StepSize
+from decent.runtime.training_process.first_batch import batch_digest
 from decent.runtime.world import World
 from decent.system.resources import time_without_core_s
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.slices import WHOLE, BatchSlice
-from decent.worker.wire.messages import Offer
+from decent.worker.wire.messages import Offer, StepFacts
 
 SHOW_S = 0.5
 """between two estimates of the speed-up"""
 DISTURBED = 0.1
 """A step says little about the time alone if it has lacked a core for this share of its time."""
+DIGEST_EVERY = 16
+"""steps between two looks at the data of a script without a loader"""
 SAVED_BEFORE = (
     "the script has saved each worker's own model, because only the default averaging "
     "synchronises the models before a save. The merged model is in the run folder"
@@ -59,7 +62,6 @@ class ScriptTraining:
         optimizers: Sequence[Optimizer],
         loaders: LoaderTracker,
         framework: FrameworkInfo,
-        numbers: RandomNumbers,
         first_step: int | None,
     ) -> None:
         self.model = model
@@ -72,7 +74,9 @@ class ScriptTraining:
         """makes up for accumulated batches that were left out"""
         self._world = world
         self._loaders = loaders
-        self._numbers = numbers
+        self._numbers = loaders.numbers
+        self._norm: GradientNorm | None = None  # once the script clips
+        self._data_digest = 0  # of a recent step without a loader
         self._is_saved = False  # since the latest step
         self._own_batches = 1.0  # the share of the present step's batches
         self._join(first_step)
@@ -87,7 +91,7 @@ class ScriptTraining:
         self._computed_s = time.thread_time()  # before the training
         self._shown_s = 0.0
         self._start_timing()
-        numbers.seed_per_worker(self.step)
+        self._numbers.enter_pass(self.step)
 
     def _join(self, first_step: int | None) -> None:
         """Wait for the other workers, and find the step at which all begin to train."""
@@ -173,17 +177,37 @@ class ScriptTraining:
     def bounds_of_batch(self, step: int) -> BatchSlice:
         return self._chooser.slice_at(step) if self.split_mode is SplitMode.BATCH else WHOLE
 
-    def on_batch(self) -> None:
-        self._numbers.seed_per_worker(self.step)
+    def on_skipped_batches(self, count: int) -> None:
+        if self.split_mode is SplitMode.BATCH and not self.is_merged:
+            self._positions.step += count
+            self.before_step()
+            self.gossip.advance_without_training(max(self.step, self._resumes_at))
+            self.division.exchange(at_once=True)
+            self.on_other_optimizer_step()
 
     def on_pass_end(self, may_wait: bool) -> None:
         if not self._loaders.is_in_pass:
-            self._numbers.seed_alike_everywhere(self.step)
             self.flush()
             if may_wait and not self._trains_alone:
                 self.load_averaged_model(saves=False, is_likely=False)
+            self._numbers.leave_pass(self.step)
 
     # the steps
+
+    def on_loss(self, loss: Tensor) -> None:
+        """Note the data of a step that has no loader, now and then, to compare them with peers."""
+        is_due = self.step % DIGEST_EVERY == LATE_LOADER and self._positions.peers
+        if is_due and not (self._loaders.training or self.division.has_privacy):
+            self._data_digest = int(batch_digest(graph.saved_data(loss), 1024)[:8] or "0", 16)
+
+    def norm_factor(self) -> float:
+        """Return how much larger the present gradient's norm is than that of the whole batch."""
+        if not self.division.is_divided or self.skips_current_step:
+            return 1.0
+        self._norm = self._norm or GradientNorm(self.optimizers)
+        current = self._loaders.current
+        share = current.cut.size / current.cut.whole if current else 1.0
+        return self._norm.factor(share * self._own_batches)
 
     def before_step(self) -> None:
         """Prepare the model for a step of an optimizer."""
@@ -204,9 +228,11 @@ class ScriptTraining:
         self.division.after_step()
         if self.step == self._resumes_at:
             self._restore_rates()
+        self._numbers.notice_use(self.step)
         if has_trained:
-            rates = [float(group["lr"]) for group in _param_groups(self.optimizers)]
-            self.division.stored.rates = rates
+            self._record_step()
+            if self._norm is not None and share < 1:
+                self._norm.on_step()
             self.gossip.count_step(self.step, loss, self._lr_factor(share or 1.0))
         else:
             self.gossip.advance_without_training(
@@ -220,6 +246,16 @@ class ScriptTraining:
             self._end_early()
         elif has_pass_ended:
             self.on_pass_end(may_wait=True)
+
+    def _record_step(self) -> None:
+        """Note the rates for checkpoints, and what the workers compare of this step."""
+        rates = [float(group["lr"] or 0) for group in _param_groups(self.optimizers)]
+        self.division.stored.rates = rates
+        sources = self._loaders.training
+        batch = sources[0].latest.digest if sources else self._data_digest
+        if not self.division.has_privacy:
+            facts = StepFacts(self.step, batch, max(0.0, *rates), self._numbers.digests)
+            self.division.agreement.record(facts)
 
     def on_other_optimizer_step(self) -> None:
         """Note a step of a further optimizer, which belongs to the step that was counted last."""
@@ -289,12 +325,21 @@ class ScriptTraining:
         return self._step_size.factor * self._lr_ratio()
 
     def _lr_ratio(self) -> float:
-        """Return the factor that lowers a lagging worker's learning rate to the leading peer's."""
+        """Return the factor that gives this worker the first one's rate, or the leading peer's."""
         own = self.division.stored.rates[0]
         if self.split_mode is SplitMode.NOTHING and self._positions.is_lagging and own:
             lead = max(self._positions.peers.values(), key=lambda each: each.step)
             return min(1.0, lead.part.rate / own)
-        return 1.0
+        return self.division.agreement.rate_factor
+
+    def mean_over_workers(self, value: float) -> float:
+        """Return the workers' mean of a `value` from which the script decides something."""
+        if not (self.gossip.knows_all and self._may_sync_model and abs(value) < 1e300):
+            return value
+        if self.division.has_privacy or not self._positions.peers:
+            return value
+        with self._timing_peer_wait():
+            return self.division.mean_over_workers(value)
 
     def may_wait_for(self, worker: int) -> bool:
         """Poll the peers, and return whether `worker` can still reach this point of the script."""
@@ -397,7 +442,7 @@ class ScriptTraining:
 
     def _merge(self) -> None:
         self.is_merged = True
-        self._numbers.seed_alike_everywhere(self.step)
+        self._numbers.leave_pass(self.step)
         self._show_speedup(self._stepped_s)
         if not self.is_over:
             self._chooser.end()

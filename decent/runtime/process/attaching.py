@@ -35,6 +35,8 @@ FRAMEWORKS = {
     "pytorch_lightning.trainer.trainer": "lightning",
     "pytorch_lightning.tuner.tuning": "lightning",
     "lightning_fabric.fabric": "lightning",
+    "fastai.learner": "fastai",
+    "torchdata.stateful_dataloader.stateful_dataloader": "torchdata",
     "opacus.optimizers.optimizer": "opacus",
     # Keras has no public name for the base of its optimizers
     "keras.src.backend.torch.optimizers.torch_optimizer": "keras",
@@ -75,7 +77,7 @@ def attach(world: World) -> ScriptObserver | None:
         register_optimizer_step_pre_hook(partial(_refuse_several_processes, world))
         return None
     assert world.folder is not None
-    script = ScriptObserver()
+    script = ScriptObserver(world)
     if "most" in world.limits:
         most = world.limits["most"]
         start = world.me / world.n

@@ -214,6 +214,7 @@ class PartChooser:
             offer=self.offer,
             version=self._version,
             divisions=tuple(self._divisions[-2:]) if self._author == self._me else (),
+            last_step=step if self._stage is PartStage.ENDED else 0,
         )
 
     def hear(self, peers: Mapping[int, PeerProgress], now_s: float) -> None:

@@ -130,6 +130,27 @@ class Job(NamedTuple):
     planned_steps: Count = 0
 
 
+class StepFacts(NamedTuple):
+    """What the workers of a script compare of a `step`.
+
+    `batch` is a digest of its samples, or 0 if they are unknown, and `rate` the learning rate.
+    `numbers` are digests of the three global random generators.
+    """
+
+    step: Count
+    batch: Count
+    rate: OwnWeight
+    numbers: tuple[Count, Count, Count]
+
+
+class SharedValue(NamedTuple):
+    """A `value` from which a script decides something; the one with this `number` after `step`."""
+
+    step: Count
+    number: Count
+    value: Real
+
+
 class PartStage(IntEnum):
     """The states of a worker that runs an unmodified script."""
 
@@ -146,7 +167,8 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     It trains on this `share` of a step's samples, and on none while it catches up. Its first step
     took `first_s`, and `rate` is its script's learning rate. If it `is_whole`, steps cannot be
     divided, and each worker has other samples. By its peers' reports, it is so many steps `behind`.
-    Only the worker that chooses the parts sends `divisions`, with their `version`.
+    Only the worker that chooses the parts sends `divisions`, with their `version`. `last_step` is
+    set once the script has ended its training.
     """
 
     share: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1.0
@@ -161,6 +183,9 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     job: Job = Job()
     version: Count = 0
     divisions: Annotated[tuple[Division, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
+    last_step: Count = 0
+    facts: StepFacts | None = None
+    shared: Annotated[tuple[SharedValue, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
 
     def is_due_before(self, step: int) -> bool:
         """Return whether the worker is still catching up, but is due to train before `step`."""

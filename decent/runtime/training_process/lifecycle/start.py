@@ -74,7 +74,7 @@ def begin_training(state: WorkerState, reporter: Reporter, steps: int | None) ->
     world.readers.before_pass = state.progress.before_pass
     if not world.is_attached:
         state.common_numbers = seeding.seed_worker(world, steps, state.progress.own_steps)
-    if state.settings.workers > 1 and world.config.script.is_set:
+    if state.settings.workers > 1 and world.config.script.is_set and not world.is_attached:
         state.first_batch = FirstBatch(model)
     seeding.save_initial_model(world, state.inventory, state.progress.own_steps)
     state.checkpointer.begin(state.session, state.progress.state)

@@ -1,0 +1,160 @@
+"""Send gradients through the last operations of a loss, without a trace in the script's training.
+
+The nodes of autograd are called directly, so no hook runs and no saved tensor is freed. Their
+`_input_metadata` and `_sequence_nr` are private. They exist from torch 2.6, the lowest supported.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.autograd.function import BackwardCFunction
+
+LAYERS = re.compile("[Mm][mv]Back|Linear|Conv|Embedding|Index|BatchNorm")
+"""operations that apply weights to data, even if the result happens to be no larger than they"""
+WEIGHT_DEPTH = 6
+"""operations that may lie between a parameter and a weight that is computed from it"""
+DEPTH = 32
+"""operations through which a gradient is followed"""
+
+
+class Edge(NamedTuple):
+    """A tensor in the graph: the result with this `number` of the operation `node`."""
+
+    node: Any
+    number: int = 0
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> Edge:
+        return cls(tensor.grad_fn, tensor.output_nr)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        metadata = self.node._input_metadata[self.number]
+        return (1,) if metadata.is_nested_tensor else tuple(metadata.shape)
+
+    @property
+    def size(self) -> int:
+        return math.prod(self.shape)
+
+    @property
+    def inputs(self) -> list[Edge]:
+        """The operands that need a gradient."""
+        return [Edge(*each) for each in self.node.next_functions if each[0] is not None]
+
+
+def walk(loss: Tensor, passes: Callable[[Edge], bool] = lambda _: True) -> Iterator[Edge]:
+    """Yield each tensor in the graph of `loss` once, but none behind one that fails `passes`."""
+    left = [Edge.of(loss)] if loss.grad_fn else []
+    seen = set[Edge]()
+    while left:
+        edge = left.pop()
+        if edge not in seen:
+            seen.add(edge)
+            yield edge
+            if passes(edge):
+                left += edge.inputs[::-1]
+
+
+def leaves(loss: Tensor) -> Iterator[Tensor]:
+    """Return the tensors that get a gradient from `loss`."""
+    return (each.node.variable for each in walk(loss) if hasattr(each.node, "variable"))
+
+
+def combines_scalars(edge: Edge) -> bool:
+    return not any(each.shape for each in [edge, *edge.inputs])
+
+
+def terms(loss: Tensor) -> list[Edge]:
+    """Return the scalars into which `loss` reduces its samples. Penalties on weights are none."""
+    found = walk(loss, combines_scalars)
+    return [each for each in found if not (combines_scalars(each) or is_weight(each))]
+
+
+def is_weight(edge: Edge) -> bool:
+    """Return whether a tensor is a parameter, or is computed from parameters alone."""
+    return _largest_parameter(edge, WEIGHT_DEPTH) > 0
+
+
+def _largest_parameter(edge: Edge, depth: int) -> int:
+    if not edge.inputs:
+        return edge.size
+    if not depth or LAYERS.search(edge.node.name()) or _is_custom(edge.node):
+        return 0
+    largest = 0
+    for each in edge.inputs:
+        if not (size := _largest_parameter(each, depth - 1)):
+            return 0
+        largest = max(largest, size)
+    return largest if edge.size <= largest else 0
+
+
+def _is_custom(node: Any) -> bool:
+    return isinstance(node, BackwardCFunction) or "CppNode" in node.name()
+
+
+def is_opaque(node: Any) -> bool:
+    """Return whether calling `node` would run other code than torch's, such as compiled code."""
+    if _is_custom(node):
+        return True
+    saved = (getattr(node, name) for name in dir(node) if name.startswith("_raw_saved_"))
+    return any(getattr(each, "unpack_hook", None) for each in saved)
+
+
+def is_model_output(edge: Edge) -> bool:
+    """Return whether a tensor comes from a layer of the model, so that the loss begins after it."""
+    if "BatchNorm" in edge.node.name() or is_opaque(edge.node):
+        return True
+    return any(each.size > 1 and is_weight(each) for each in edge.inputs)
+
+
+@torch.no_grad()
+def step_back(node: Any, gradients: Mapping[int, Tensor]) -> list[tuple[Edge, Tensor]]:
+    """Return the gradients of a node's operands, except of weights, from those of its results."""
+    results = node(*(gradients.get(k) for k in range(len(node._input_metadata))))
+    if not isinstance(results, tuple):
+        results = (results,)
+    found = []
+    for (operand, number), gradient in zip(node.next_functions, results, strict=True):
+        edge = Edge(operand, number)
+        if operand is not None and gradient is not None and not is_weight(edge):
+            dtype = operand._input_metadata[number].dtype
+            found.append((edge, gradient.sum_to_size(edge.shape).to(dtype)))
+    return found
+
+
+def flow(
+    start: Edge, gradient: Tensor, passes: Callable[[Edge, Tensor], bool]
+) -> Iterator[tuple[Edge, Tensor]]:
+    """Follow a `gradient` towards the model, and yield it wherever it stops.
+
+    It stops at the model's outputs, and at each tensor that fails `passes`.
+    """
+    waiting = {start: gradient}
+    depths = {start: 0}
+    while waiting:
+        edge = max(waiting, key=lambda each: each.node._sequence_nr())
+        gradient = waiting.pop(edge)
+        if depths[edge] > DEPTH or not passes(edge, gradient) or is_model_output(edge):
+            yield edge, gradient
+            continue
+        for operand, part in step_back(edge.node, {edge.number: gradient}):
+            waiting[operand] = waiting[operand] + part if operand in waiting else part
+            depths[operand] = depths[edge] + bool(edge.shape)
+
+
+def saved_data(loss: Tensor) -> list[Tensor]:
+    """Return the inputs that the model's first layers have saved, and the targets of the loss."""
+    found = []
+    for edge in walk(loss):
+        names = ["_saved_target"]
+        if LAYERS.search(edge.node.name()) and all(map(is_weight, edge.inputs)):
+            names = [name for name in dir(edge.node) if name.startswith("_saved_")]
+        if any(hasattr(type(edge.node), name) for name in names) and not is_opaque(edge.node):
+            found += [getattr(edge.node, name) for name in names]
+    return [each for each in found if isinstance(each, Tensor) and not each.requires_grad]

@@ -1,0 +1,298 @@
+"""The parts of a batch have its gradient, or it is not divided, or the difference is named.
+
+The right answer is torch's gradient on the whole batch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from copy import deepcopy
+from typing import NamedTuple
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as f
+from torch.utils.checkpoint import checkpoint
+
+from decent.runtime.attached.losses import tracker
+from decent.runtime.attached.losses.tracker import COMPARISONS, LossTracker
+
+SIZE = 16
+"""also the width of the model, so that no axis can be recognised by its length"""
+PARTS = [(8, 8), (12, 4), (6, 6, 2, 2), (13, 2, 1)]
+
+
+class Batch(NamedTuple):
+    model: nn.Module
+    x: Tensor
+    y: Tensor
+    """targets"""
+    z: Tensor
+    """the model's output"""
+
+    @property
+    def errors(self) -> Tensor:
+        return self.z - self.y
+
+    @property
+    def squares(self) -> Tensor:
+        return self.errors.square()
+
+    @property
+    def classes(self) -> Tensor:
+        return self.y.argmax(1)
+
+    @property
+    def mask(self) -> Tensor:
+        """True for between one and all of the values of each sample."""
+        return torch.arange(SIZE) <= self.classes[:, None]
+
+    @property
+    def own(self) -> Tensor:
+        return torch.arange(len(self.x))
+
+    @property
+    def penalty(self) -> Tensor:
+        return sum(each.square().sum() for each in self.model.parameters())
+
+
+Loss = Callable[[Batch], Tensor]
+
+
+def focal(b: Batch) -> Tensor:
+    losses = f.cross_entropy(b.z, b.classes, reduction="none")
+    return ((1 - (-losses).exp()) ** 2 * losses).mean()
+
+
+def as_in_detectors(b: Batch, objects: float | Tensor = 1) -> Tensor:
+    losses = torch.zeros(2)
+    losses[0] = b.squares.mean() / objects
+    losses[1] = f.cross_entropy(b.z, b.classes) / objects
+    losses[1] *= 7.5
+    return (losses * len(b.x)).sum()
+
+
+def preferences(b: Batch) -> Tensor:
+    chosen, rejected = b.model(torch.cat([b.x, b.y])).sum(1).chunk(2)
+    return -f.logsigmoid(chosen - rejected).mean()
+
+
+def ctc(b: Batch) -> Tensor:
+    scores = b.z.view(-1, 4, 4).transpose(0, 1).log_softmax(2)
+    return f.ctc_loss(scores, 1 + b.classes[:, None] % 3, [4] * len(b.x), [1] * len(b.x))
+
+
+def dice(b: Batch, axes: tuple[int, ...]) -> Tensor:
+    shares = b.z.sigmoid()
+    return (1 - 2 * (shares * b.mask).sum(axes) / (shares + b.mask).sum(axes)).mean()
+
+
+def cached_contrast(b: Batch) -> Tensor:
+    leaves = torch.cat([each.detach().requires_grad_() for each in b.z.split(4)])
+    scores = leaves[:4] @ leaves.T
+    return (scores.logsumexp(1) - scores.diagonal()).mean()
+
+
+def hardest_triplets(b: Batch) -> Tensor:
+    distances = torch.cdist(b.z, b.z)
+    is_same = b.classes[:, None] % 2 == b.classes % 2
+    return ((distances * is_same).amax(1) - (distances + 99 * is_same).amin(1) + 1).relu().mean()
+
+
+class Fused(torch.autograd.Function):
+    @staticmethod
+    def forward(context, errors):
+        context.gradients = [2 * errors]
+        return errors.square().sum()
+
+    @staticmethod
+    def backward(context, gradient):
+        return gradient * context.gradients.pop()  # a second call would fail
+
+
+EQUAL: dict[str, Loss] = {
+    "mean of squares": lambda b: f.mse_loss(b.z, b.y),
+    "sum of squares": lambda b: f.mse_loss(b.z, b.y, reduction="sum"),
+    "half of a sum": lambda b: 0.5 * b.squares.sum(),
+    "sum by the length": lambda b: b.squares.sum() / len(b.x),
+    "sum by a constant": lambda b: b.squares.sum() / SIZE,
+    "mean times the length": lambda b: f.huber_loss(b.z, b.y) * len(b.x),
+    "mean of sums": lambda b: b.squares.sum(1).mean(),
+    "sum of means": lambda b: b.squares.mean(1).sum(),
+    "mean over the batch first": lambda b: b.squares.mean(0).sum(),
+    "sum over the batch first": lambda b: b.squares.sum(0).mean(),
+    "squared norm": lambda b: b.errors.norm() ** 2,
+    "dot product": lambda b: b.errors.flatten() @ b.errors.flatten(),
+    "einsum": lambda b: torch.einsum("ij,ij->", b.errors, b.errors),
+    "sum in a loop": lambda b: sum(map(f.mse_loss, b.z, b.y)),
+    "mean in a loop": lambda b: sum(map(f.mse_loss, b.z, b.y)) / len(b.x),
+    "stacked": lambda b: torch.stack([*map(f.l1_loss, b.z, b.y)]).sum(),
+    "cross entropy": lambda b: f.cross_entropy(b.z, b.classes),
+    "smoothed labels": lambda b: f.cross_entropy(b.z, b.classes, label_smoothing=0.1),
+    "soft labels": lambda b: f.cross_entropy(b.z, b.y.softmax(1), reduction="sum"),
+    "binary": lambda b: f.binary_cross_entropy_with_logits(b.z, b.y.sigmoid()),
+    "focal": focal,
+    "hinge": lambda b: (1 - b.z * b.y).relu().sum(),
+    "divergence": lambda b: f.kl_div(b.z.log_softmax(1), b.y.softmax(1), reduction="batchmean"),
+    "likelihood": lambda b: -torch.distributions.Normal(b.z, 2).log_prob(b.y).sum(),
+    "cosine": lambda b: 1 - f.cosine_similarity(b.z, b.y).mean(),
+    "masked sum": lambda b: b.squares[b.mask].sum(),
+    "mean and penalty": lambda b: b.squares.mean() + b.penalty,
+    "sum and penalty": lambda b: b.squares.sum() + b.penalty,
+    "mean and sum": lambda b: b.squares.mean() + 0.01 * b.z.exp().sum(),
+    "a term switched off": lambda b: 0 * b.squares.mean() + b.squares.sum(),
+    "normalised classifier": lambda b: f.cross_entropy(
+        b.z @ f.normalize(b.model[0].weight).T, b.classes
+    ),
+    "recomputed model": lambda b: checkpoint(b.model, b.x, use_reentrant=False).square().sum(),
+    "as in detectors": as_in_detectors,
+    "preferences": preferences,
+    "CTC": ctc,
+    "Dice of each sample": lambda b: dice(b, (1,)),
+}
+COUPLED: dict[str, Loss] = {
+    "contrast": lambda b: f.cross_entropy(b.z @ b.model(b.y).T, b.own),
+    "contrast in chunks": lambda b: f.cross_entropy(b.model(b.y[:4]) @ b.z.T, b.own[:4]),
+    "contrast of cached outputs": cached_contrast,
+    "contrast by einsum": lambda b: torch.einsum("id,jd->ij", b.z, b.z).exp().sum(1).log().mean(),
+    "contrast by broadcasting": lambda b: f.cross_entropy(
+        f.cosine_similarity(b.z[:, None], b.model(b.y), dim=2), b.own
+    ),
+    "a small contrastive term": lambda b: b.squares.mean() + 1e-3 * (b.z @ b.z.T).exp().mean(),
+    "hardest triplets": hardest_triplets,
+    "ranking of pairs": lambda b: (
+        ((b.z[:, :1] - b.z[:, 0]) * (b.y[:, :1] - b.y[:, 0])).relu().mean()
+    ),
+    "ranking of a list": lambda b: -(b.y.softmax(0) * b.z.log_softmax(0)).sum(),
+    "Cox": lambda b: (b.z[:, 0].logcumsumexp(0) - b.z[:, 0]).mean(),
+    "covariance": lambda b: (b.z.T @ b.z / len(b.x) - torch.eye(SIZE)).square().sum(),
+}
+NAMED: dict[str, tuple[Loss, str]] = {
+    "masked mean": (lambda b: (b.squares * b.mask).sum() / b.mask.sum(), "over tokens"),
+    "selected values": (lambda b: f.mse_loss(b.z[b.mask], b.y[b.mask]), "over tokens"),
+    "weighted classes": (lambda b: f.cross_entropy(b.z, b.classes, 1.0 + torch.arange(16)), "over"),
+    "weighted mean": (lambda b: (b.squares * b.y.exp()).sum() / b.y.exp().sum(), "is a mean"),
+    "root of the mean": (lambda b: b.squares.mean().sqrt(), "is a mean"),
+    "Dice of the batch": (lambda b: dice(b, (0, 1)), "is a mean"),
+    "Dice of each class": (lambda b: dice(b, (0,)), "is a mean"),
+    "count and length": (lambda b: b.squares.sum() / (b.y > -1).sum() * len(b.x), "work.loss="),
+    "detector": (lambda b: as_in_detectors(b, b.y.exp().mean()), "is a sum"),
+    "fused sum": (lambda b: Fused.apply(b.errors), "work.loss="),
+    "fused mean": (lambda b: Fused.apply(b.errors / len(b.x) ** 0.5), "is a mean"),
+}
+
+
+class Workers:
+    """Workers that have seen one whole batch, and then get `parts` of each."""
+
+    def __init__(self, loss: Loss, parts: tuple[int, ...], stated: str = "auto") -> None:
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(SIZE, SIZE), nn.Tanh(), nn.Linear(SIZE, SIZE))
+        self.loss = loss
+        self._parts = parts
+        first = LossTracker(stated)
+        self.gradient(*torch.randn(2, SIZE, SIZE), first)
+        self.trackers = [deepcopy(first) for _ in parts]
+
+    def gradient(self, x: Tensor, y: Tensor, tracker: LossTracker | None = None) -> Tensor:
+        for each in self.model.parameters():
+            each.grad = torch.zeros_like(each)
+        self.latest = self.loss(Batch(self.model, x, y, self.model(x)))
+        if tracker is not None:
+            tracker.before_backward(self.latest, 0, len(x), SIZE)
+        self.latest.backward()
+        return torch.cat([each.grad.flatten() for each in self.model.parameters()])
+
+    def step(self) -> tuple[Tensor, Tensor]:
+        """Return the weighted mean of the workers' gradients, and that of the whole batch."""
+        x, y = torch.randn(2, SIZE, SIZE)
+        whole = self.gradient(x, y)
+        parts = zip(x.split(self._parts), y.split(self._parts), self.trackers, strict=True)
+        return sum(len(each[0]) / SIZE * self.gradient(*each) for each in parts), whole
+
+
+@pytest.mark.parametrize("parts", PARTS, ids=str)
+@pytest.mark.parametrize("name", EQUAL)
+def test_parts_have_the_gradient_of_the_whole_batch(name: str, parts: tuple[int, ...]) -> None:
+    workers = Workers(EQUAL[name], parts)
+    for _ in range(COMPARISONS + 1):
+        torch.testing.assert_close(*workers.step(), rtol=1e-4, atol=1e-4)
+    for each in workers.trackers:
+        assert not each.couples_samples
+        assert each.differences == []
+
+
+@pytest.mark.parametrize("name", COUPLED)
+def test_a_loss_that_compares_samples_is_found_on_the_first_batch(name: str) -> None:
+    assert Workers(COUPLED[name], (8, 8)).trackers[0].couples_samples
+
+
+def test_a_comparison_with_fixed_keys_is_found_on_the_first_part() -> None:
+    workers = Workers(lambda b: f.cross_entropy(b.z @ b.y.T, b.own), (12, 4))
+    workers.step()
+    assert all(each.couples_samples for each in workers.trackers)
+
+
+@pytest.mark.parametrize("parts", PARTS[:3], ids=str)
+@pytest.mark.parametrize("name", NAMED)
+def test_other_differences_are_named(name: str, parts: tuple[int, ...]) -> None:
+    loss, words = NAMED[name]
+    workers = Workers(loss, parts)
+    for _ in range(COMPARISONS + 1):
+        together, whole = workers.step()
+    assert together.norm() < 1.3 * whole.norm()
+    for each in workers.trackers:
+        assert not each.couples_samples
+        [said] = each.differences
+        assert words in said
+
+
+@pytest.mark.parametrize("stated", ["mean", "sum"])
+def test_the_user_can_state_what_a_compiled_loss_is(stated: str) -> None:
+    compiled = torch.compile(lambda z, y: f.mse_loss(z, y, reduction=stated), backend="aot_eager")
+    workers = Workers(lambda b: compiled(b.z, b.y), (12, 4), stated)
+    for _ in range(COMPARISONS + 1):
+        torch.testing.assert_close(*workers.step())
+    assert workers.trackers[0].differences == []
+
+
+def test_a_loss_that_changes_asks_for_a_whole_batch() -> None:
+    workers = Workers(EQUAL["mean of squares"], (8, 8))
+    workers.step()
+    assert not workers.trackers[0].needs_other_size
+    workers.loss = EQUAL["sum of squares"]
+    workers.step()
+    for each in workers.trackers:
+        assert each.needs_other_size
+        workers.gradient(*torch.randn(2, SIZE, SIZE), each)
+    torch.testing.assert_close(*workers.step())
+
+
+FEW_LABELS: dict[str, Callable[[Batch, Tensor], Tensor]] = {
+    "masked": lambda b, has: (b.squares.mean(1) * has).sum() / has.sum(),
+    "clamped": lambda b, has: (b.squares.mean(1) * has).sum() / has.sum().clamp(min=1),
+    "by task": lambda b, has: ((b.squares * has[:, None]).sum(0) / has.sum().expand(16)).mean(),
+    "selected": lambda b, has: f.mse_loss(b.z[has], b.y[has]),
+    "ignored": lambda b, has: f.cross_entropy(b.z, torch.where(has, 0, -100)),
+}
+
+
+@pytest.mark.parametrize("name", FEW_LABELS)
+def test_parts_without_labels_are_left_out(name: str) -> None:
+    workers = Workers(lambda b: FEW_LABELS[name](b, b.x[:, 0] > 0), (2,) * 8)
+    steps = []
+    for _ in range(40):
+        steps.append(torch.stack(workers.step()))
+        assert workers.latest.isfinite()
+    together, whole = sum(steps)
+    assert together @ whole / (whole @ whole) == pytest.approx(1, abs=0.12)
+    assert (tracker.EMPTY in workers.trackers[0].differences) == (name != "clamped")
+
+
+def test_a_real_divergence_is_not_hidden() -> None:
+    workers = Workers(NAMED["masked mean"][0], (8, 8))
+    nn.init.constant_(workers.model[0].bias, math.nan)
+    assert workers.step()[0].isnan().all()
+    assert workers.latest.isnan()
