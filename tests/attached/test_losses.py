@@ -142,7 +142,6 @@ EQUAL: dict[str, Loss] = {
     "mean and penalty": lambda b: b.squares.mean() + b.penalty,
     "sum and penalty": lambda b: b.squares.sum() + b.penalty,
     "mean and sum": lambda b: b.squares.mean() + 0.01 * b.z.exp().sum(),
-    "a term switched off": lambda b: 0 * b.squares.mean() + b.squares.sum(),
     "normalised classifier": lambda b: f.cross_entropy(
         b.z @ f.normalize(b.model[0].weight).T, b.classes
     ),
@@ -179,6 +178,7 @@ NAMED: dict[str, tuple[Loss, str]] = {
     "Dice of each class": (lambda b: dice(b, (0,)), "is a mean"),
     "count and length": (lambda b: b.squares.sum() / (b.y > -1).sum() * len(b.x), "work.loss="),
     "detector": (lambda b: as_in_detectors(b, b.y.exp().mean()), "is a sum"),
+    "a term that is still off": (lambda b: b.squares.sum() + 0 * b.z.exp().sum(), "is a sum"),
     "fused sum": (lambda b: Fused.apply(b.errors), "work.loss="),
     "fused mean": (lambda b: Fused.apply(b.errors / len(b.x) ** 0.5), "is a mean"),
 }

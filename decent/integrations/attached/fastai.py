@@ -27,11 +27,20 @@ _stand_ins = WeakKeyDictionary[Any, Any]()  # by the optimizer of fastai
 
 def attach(script: ScriptObserver, module: ModuleType) -> None:
     """Observe each `Learner` of this module, with its loaders and its optimizer."""
+    if module.__name__ == "fastai.callback.training":
+        wrap_attribute(module, "find_bs", partial(_size_of_whole_batch, script))
+        return
     load: Any = import_module("fastai.data.load")
     load._loaders = [partial(_iterate, script, load, each) for each in load._loaders]
     wrap_attribute(import_module("fastai.optimizer").Optimizer, "step", partial(_step, script))
     wrap_attribute(module.Learner, "fit", partial(_fit, script))
     wrap_attribute(module.Learner, "one_batch", partial(_train_on, script))
+
+
+def _size_of_whole_batch(script: ScriptObserver, original: Any, batch: Any) -> Any:
+    """Let `GradientAccumulation` count the samples of all workers."""
+    cuts = [each.cut for each in script.loaders.in_use if each.cut.size < each.cut.whole]
+    return cuts[0].whole if cuts else original(batch)
 
 
 def _fit(

@@ -69,6 +69,8 @@ class StepSplit(NamedTuple):
         """Explain to the user how the steps are divided, or why they are not."""
         if self.way is not SplitMode.NOTHING:
             contract = CONTRACT.format(workers=workers)
+            if self.least == LEAST_FOR_NORM:
+                contract += ". Batch norm sees only these samples too"
             return f"the workers divide {self.way.value} ({self.items}). {contract}"
         return (
             f"the steps are not divided, because {self.because}. Each worker takes whole batches, "

@@ -141,7 +141,7 @@ def _observe_losses(script: ScriptObserver) -> None:
         if is_plain and isinstance(inputs, Iterator | list | tuple):
             inputs = [*inputs]
             loss = _as_one_loss(outputs, None)
-            if loss is not None and all(isinstance(each, nn.Parameter) for each in inputs):
+            if loss is not None and all(type(each) is nn.Parameter for each in inputs):
                 return script.on_backward(
                     loss,
                     lambda factor: original(loss, inputs, torch.full_like(loss, factor), **options),

@@ -404,6 +404,11 @@ class LoaderPass:
         ahead = 0 if self._is_complete else self.source.prefetched_batches
         return self._cuts.get(max(0, self._given - 1 - ahead), Cut())
 
+    @property
+    def is_cut_known(self) -> bool:
+        """False in the second step, if the script may be fetching its batches in advance."""
+        return bool(self.source.per_step) or self.source.first_step < 2 or self.steps != 1
+
     def _cut(self, number: int, count: int, digest: int = 0) -> slice:
         """Choose this worker's part of the batch with this `number`, which has `count` samples."""
         bounds = self._batch_slice(number)

@@ -279,18 +279,21 @@ class ScriptObserver:
         return result
 
     def _measure_loss(self, loss: Tensor) -> float:
+        """Weight the terms of `loss`, and return the factor for batches that were left out."""
         training = self.training
         current = self.loaders.current
         call = self.backward_calls_on_batch or 0
         self.loaders.backward_calls += 1
-        factor = of_sum = 1.0
+        factor = 1.0
+        of_sum = 1.0
         if training is not None:
             training.on_loss(loss)
             factor = training.gradient_factor
             if factor > 1 and not (graph.terms(loss) or _has_parameters(loss)):
                 factor = 1.0  # it only hands on cached gradients, which have the factor already
         world = here()
-        if current is not None and world.n > 1 and world.config.work.batches == "auto":
+        may_divide = world.n > 1 and world.config.work.batches == "auto"
+        if may_divide and current is not None and current.is_cut_known:
             losses = current.source.losses
             of_sum = losses.before_backward(loss, call, current.cut.size, current.cut.whole)
             if losses.needs_other_size:

@@ -35,6 +35,7 @@ FRAMEWORKS = {
     "pytorch_lightning.trainer.trainer": "lightning",
     "pytorch_lightning.tuner.tuning": "lightning",
     "lightning_fabric.fabric": "lightning",
+    "fastai.callback.training": "fastai",
     "fastai.learner": "fastai",
     "torchdata.stateful_dataloader.stateful_dataloader": "torchdata",
     "opacus.optimizers.optimizer": "opacus",

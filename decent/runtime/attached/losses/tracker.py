@@ -41,10 +41,7 @@ SKIPPED = (
     "the script has skipped a part of a batch. If it would not skip the whole batch, it learns "
     "less from it than alone; --set work.batches=whole avoids that"
 )
-EMPTY = (
-    "a part of a batch had no labels, which made its loss NaN. Such parts are left out, and the "
-    "script sees its previous loss again"
-)
+EMPTY = "a part of a batch had no labels, which made its loss NaN. Such parts are left out"
 
 
 class LossForm:
@@ -54,7 +51,7 @@ class LossForm:
         self.parts = 0
         self.empty_parts = 0
         self.was_nan = False
-        self.latest_value = math.nan
+        self.latest_value = loss.item()
         self.has_pairs = False
         self.scales = [Scale.UNCLEAR]
         """of its terms, or one for all"""
@@ -88,15 +85,17 @@ class LossForm:
         self._growths.append(scale.growth(first, second))
         if len({*map(len, self._comparisons)}) > 1:
             self.scales = [scale.combine([each for row in self._comparisons for each in row])]
-            return
-        self.scales = [scale.combine(each) for each in zip(*self._comparisons, strict=True)]
-        for k, (ours, theirs) in enumerate(zip(first.terms, second.terms, strict=False)):
-            if len(self.scales) > 1 and not (ours.weight or theirs.weight):
-                self.scales[k] = Scale.UNCHANGED  # the script has switched this term off
+        else:
+            self.scales = [scale.combine(each) for each in zip(*self._comparisons, strict=True)]
 
     @property
     def seems_sum(self) -> bool:
-        """True if the values suggest a sum. In doubt it is a mean, as no step is too long then."""
+        """True if the other terms, or else the values, suggest that an unclear term is a sum.
+
+        In doubt it is a mean, because no step is too long then.
+        """
+        if clear := {*self.scales} - {Scale.UNCLEAR}:
+            return clear == {Scale.SUM}
         if self._first is None or len(self._growths) < 2:
             return False
         by_values, by_weights = zip(*self._growths, strict=True)
@@ -159,8 +158,7 @@ class LossTracker:
             is_unknown = form.has_one_size and Scale.UNCLEAR in form.scales
             self.needs_other_size = is_unknown and form.parts in ASKS_AT
             self.couples_samples |= form.has_pairs
-            is_due = form.is_settled or form.parts > ASKS_AT[-1]
-            if is_due or (form.parts >= COMPARISONS and not form.has_one_size):
+            if form.parts >= (ASKS_AT[-1] if is_unknown else COMPARISONS):
                 self._name(form.describe_difference())
             sums = form.are_sums(len(terms))
         else:
@@ -192,13 +190,12 @@ class LossTracker:
         key = min(call, CALLS - 1), operations
         if key not in self._forms:
             is_new = all(operations != known for _, known in self._forms)
-            if is_new and self._stated == "auto" and (size > 2 or not self._forms) and size > 1:
+            if is_new and self._stated == "auto" and size > 1:
                 try:
                     self.couples_samples |= couples_samples(loss, size)
                 except Exception:  # a measurement must not end the script
                     self._name(ASSUMED.format(why=OPAQUE, kind="mean", other="sum"))
             self._forms[key] = LossForm(loss, size)
-            self._forms[key].latest_value = loss.item()
         return self._forms[key]
 
     def _leave_out_if_empty(self, loss: Tensor, form: LossForm) -> None:
@@ -206,7 +203,7 @@ class LossTracker:
         if math.isnan(value) and scale.leave_out_empty_means(loss):
             form.empty_parts += 1
             form.was_nan = True
-            loss.data.fill_(form.latest_value)
+            loss.data.fill_(form.latest_value)  # or the script's sums of losses would be NaN
             self._name(EMPTY)
         elif not value:  # the script may avoid the NaN itself
             form.empty_parts += 1
