@@ -41,7 +41,9 @@ def run(part: Part) -> Outcome:
         skips_file.touch()
         passed = all(subprocess.call(each, cwd=ROOT) == 0 for each in commands(part, skips_file))
         skips = skips_file.read_text("utf-8").splitlines()
-    if passed and not skips and part is not CORE:
+    # Other options, such as -k, may have left tests out.
+    is_complete = {*os.environ.get("PYTEST_ADDOPTS", "").split()} <= {"--strict-skips"}
+    if passed and is_complete and not skips and part is not CORE:
         changes.record_pass(part, digest, ROOT)
     return Outcome(part, passed, time.monotonic() - start_s, skips)
 

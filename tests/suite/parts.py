@@ -13,8 +13,8 @@ from pathlib import Path
 TESTS = Path(__file__).parents[1]
 REAL_RUNS_OF_THE_CORE = "real/*"
 ENGINE = ("decent/worker", "decent/runtime")
-"""Nearly every part uses these folders, and the core tests them from all sides. Only two short
-parts run again when they change, so that CI stays within 15 minutes."""
+"""Nearly every part uses these folders, and the core tests them from all sides. A part that only
+imports them does not run again when they change, so that CI stays short."""
 MARKED_AS_A_WHOLE = re.compile(r"^pytestmark = (\[[^]]*)?pytest\.mark\.real\b", re.MULTILINE)
 
 
@@ -87,7 +87,13 @@ SEPARATE = (
             "learning/test_convex.py",
             "learning/test_stacked.py",
         ),
-        sources=("decent/simulation", "decent/dynamics", "decent/cli/simulate.py", "tests/data"),
+        sources=(
+            "decent/simulation",
+            "decent/worker",
+            "decent/dynamics",
+            "decent/cli/simulate.py",
+            "tests/data",
+        ),
         packages=(IMAGES,),
         follows_engine=True,
     ),
@@ -121,6 +127,7 @@ SEPARATE = (
         ),
         sources=(
             "decent/integrations",
+            "decent/runtime/attached",
             "decent/tasks/finetune",
             "decent/merge_files",
             "examples",

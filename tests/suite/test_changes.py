@@ -25,6 +25,7 @@ FILES = {
     "decent/simulation/cluster.py": "from decent.worker import worker",
     "decent/worker/worker.py": "",
     "decent/runtime/gossip.py": "",
+    "decent/runtime/attached/script.py": "",
     "tests/lowest.py": "",
     "tests/experts/conftest.py": "",
     "tests/experts/test_a.py": "import cli.fakes, decent.worker.worker, decent.runtime.gossip",
@@ -68,6 +69,8 @@ def edit(file: Path) -> None:
         ("decent/inner.py", set()),
         ("decent/worker/worker.py", {"simulators"}),
         ("decent/runtime/gossip.py", {"runtime"}),
+        ("decent/worker/not_imported.py", {"simulators"}),
+        ("decent/runtime/attached/script.py", {"runtime", "scripts", "trainers"}),
         ("tests/cli/test_quick.py", set()),
         ("tests/cli/test_runs.py", {"commands"}),
         ("tests/lowest.py", {"lowest"}),
@@ -103,7 +106,7 @@ def test_without_a_record_all_parts_run(root: Path) -> None:
     assert len(changed(root)) == len(SEPARATE)
 
 
-@pytest.mark.parametrize("event", ["passes", "fails", "skips", "is edited"])
+@pytest.mark.parametrize("event", ["passes", "fails", "skips", "is edited", "is filtered"])
 def test_only_a_complete_pass_of_the_present_files_is_recorded(
     root: Path, monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
@@ -115,6 +118,7 @@ def test_only_a_complete_pass_of_the_present_files_is_recorded(
             edit(root / "decent/experts/model.py")
         return int(event == "fails")
 
+    monkeypatch.setenv("PYTEST_ADDOPTS", "-k a" if event == "is filtered" else "--strict-skips")
     monkeypatch.setattr(run_parts, "ROOT", root)
     monkeypatch.setattr(subprocess, "call", fake_pytest)
     edit(root / "decent/experts/model.py")
