@@ -224,7 +224,7 @@ def test_peers_cannot_repeat_the_noise_of_opacus_and_get_no_loss(project: Projec
             assert "accuracy 1.000" in run.log(me)
             assert f"epsilon {accountant.get_epsilon(1e-5):.2f}" in run.log(me)
             assert run.result_of(me)["loss"] is None
-            assert not run.result_of(me)["first_batch"]
+            assert "first_batch" not in run.result_of(me)
             noise += run.said(me, "noise")
     assert len({*map(tuple, noise)}) == len(noise) == 200
     assert np.std(noise) == pytest.approx(3.0 / 100, rel=0.1)
