@@ -17,7 +17,7 @@ import os
 import time
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -34,7 +34,7 @@ from decent.files.machines import read_machines
 from decent.files.outputs import OutputFolder, check_folder, new_folder
 from decent.files.records import MethodNames, Outcome, Status, Summary
 from decent.files.run_folder import RunFolder
-from decent.files.writing import write_stored
+from decent.files.writing import warn_on_os_error, write_stored
 from decent.inputs import deadline, toml, trust
 from decent.inputs.script import IN_WORKER, NONE, Script
 from decent.launcher import alone, secret_arguments
@@ -363,7 +363,7 @@ def open_run_folder(plan: Plan) -> Iterator[tuple[OutputFolder, OnStatus]]:
             folder.keep = folder.keep or any(each.get("step") for each in statuses)
             if time.perf_counter() > due_s:
                 due_s = time.perf_counter() + STATUS_EVERY_S
-                with suppress(OSError):  # a full disk
+                with warn_on_os_error(f"write {file}"):
                     write_stored(file, {"workers": statuses})
 
         yield folder, record

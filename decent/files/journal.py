@@ -1,7 +1,7 @@
 """Write and read journals: append-only files with one JSON object per line.
 
-A full disk does not stop the writer. It prints a message once, and drops lines until there is room
-again. Then a line says how many are missing:
+An error such as a full disk does not stop the writer. It prints the cause once, and drops lines
+until it can write again. Then a line says how many are missing:
 
     {"event": "gap", "lost": 17}
 
@@ -23,13 +23,13 @@ import json
 import math
 import os
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from decent import compat
 from decent.errors import DamagedFile
 from decent.files import digests
+from decent.files.writing import is_disk_full, warn_on_os_error
 from decent.system.files import BINARY, NO_LINKS, replace
 
 PENDING = 1 << 16
@@ -56,7 +56,7 @@ class Journal:
         self._fd = CLOSED
         self._lines: list[bytes] = []
         self._buffered = 0  # bytes in `_lines`
-        self._lost = 0  # lines dropped because the disk is full
+        self._lost = 0  # lines that could not be written
         self._before = 0  # bytes in files that were rotated away
         self._size = 0
         if path is not None:
@@ -104,7 +104,8 @@ class Journal:
             self._numbered = True
         except OSError as error:
             if not self._lost:
-                message = f"{self._path}: {error.strerror}; lines are dropped until there is room"
+                until = "there is room" if is_disk_full(error) else "it can be written again"
+                message = f"{self._path}: {error.strerror}; lines are dropped until {until}"
                 print(message, flush=True)
             self._lost += len(lines)
             return
@@ -150,7 +151,7 @@ class Journal:
             self.flush()
             os.close(self._fd)
             self._fd = CLOSED
-            with suppress(OSError):  # without room there is no digest
+            with warn_on_os_error(f"write the digest of {self._path}"):
                 digests.write_digest(self._path)
 
 

@@ -8,6 +8,7 @@ import os
 import re
 import secrets
 import stat
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -67,6 +68,25 @@ def replacing_atomically(path: Path, durable: bool = False, mode: int = 0o666) -
 def is_disk_full(error: OSError) -> bool:
     """Return whether `error` means that the disk is full or the user's quota is exceeded."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+_reported: set[tuple[str, int | None]] = set()
+"""the actions and error numbers of which this process has warned"""
+
+
+@contextmanager
+def warn_on_os_error(action: str) -> Iterator[None]:
+    """Continue after an OSError in a block that training does not need, or that is repeated.
+
+    Each cause is printed once, as "cannot `action`". A full disk is not, because all writes fail
+    then, and those of logs and models report it.
+    """
+    try:
+        yield
+    except OSError as error:
+        if not is_disk_full(error) and (action, error.errno) not in _reported:
+            _reported.add((action, error.errno))
+            print(f"decent: warning: cannot {action}: {error}", file=sys.stderr, flush=True)
 
 
 def remove_incomplete_files(folder: Path) -> None:

@@ -25,7 +25,7 @@ from decent.files import digests
 from decent.files.machines import MembershipRecord, read_machines
 from decent.files.records import Outcome, Status
 from decent.files.run_folder import RunFolder
-from decent.files.writing import write_atomic
+from decent.files.writing import warn_on_os_error, write_atomic
 from decent.launcher import outcomes, stored_models, supervisor
 from decent.launcher.agreement import SettingsMatchCheck
 from decent.launcher.machine.actions import (
@@ -161,8 +161,7 @@ class MachineDriver(supervisor.StartStopControl):
             self._discard_checkpoints()
         while machine.stage is not MachineStage.ENDED:
             machine.on_results(outcomes.complete_results(outcome["results"], self._out))
-            with suppress(OSError):  # a full disk
-                self._mirror.publish()
+            self._mirror.publish_or_warn()
             self._advance_state_machine()
             time.sleep(POLL_S)
         workers = machine.setup.workers
@@ -186,16 +185,19 @@ class MachineDriver(supervisor.StartStopControl):
             time.sleep(POLL_S)
 
     def _handle_statuses(self, statuses: list[Status]) -> None:
-        with suppress(OSError):  # a full disk does not end the training
+        # An error in one of these blocks must neither end the training nor skip the decisions.
+        with warn_on_os_error(f"read {self._out}"):
             self._poll(is_starting=any(each["state"] in STARTING for each in statuses))
+        with warn_on_os_error(f"read {self._out}"):
             results = [each["result"] for each in statuses if "result" in each]
             self._machine.on_results(outcomes.complete_results(results, self._out))
-            with self._mirror.lock:
-                exchanged_s = _last_exchange_times(statuses)
-                self._machine.on_statuses(statuses, exchanged_s, time.perf_counter())
-                method = statuses[0].get("method")
-                if method and self._config.shares_progress_with(method["averaging"]):
-                    self._machine.on_plan(statuses[0].get("steps") or 0)
+        with self._mirror.lock:
+            exchanged_s = _last_exchange_times(statuses)
+            self._machine.on_statuses(statuses, exchanged_s, time.perf_counter())
+            method = statuses[0].get("method")
+            if method and self._config.shares_progress_with(method["averaging"]):
+                self._machine.on_plan(statuses[0].get("steps") or 0)
+        with warn_on_os_error(f"update {self._out}"):
             self._advance_state_machine()
         self._on_status(statuses)
 
@@ -205,7 +207,8 @@ class MachineDriver(supervisor.StartStopControl):
         first_model = self._files.worker(0).first_model
         if FIRST_MODEL not in self._own.documents and self._own.run and first_model.is_file():
             self._own.documents[FIRST_MODEL] = servers.add_document(first_model.read_text("utf-8"))
-        self._connection.poll(is_starting)
+        with warn_on_os_error("share this run with other machines"):
+            self._connection.poll(is_starting)
         if is_starting and self._agreement is not None:
             self._agreement.check()
 

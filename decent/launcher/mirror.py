@@ -21,7 +21,7 @@ import msgspec
 from decent.errors import describe_exception
 from decent.files.machines import ACTIVE, MembershipRecord, write_machines
 from decent.files.run_folder import RunFolder
-from decent.files.writing import write_atomic, write_secret
+from decent.files.writing import warn_on_os_error, write_atomic, write_secret
 from decent.launcher.machine.own import OwnMachine
 from decent.launcher.machine.roster import Roster
 from decent.launcher.servers import (
@@ -114,8 +114,7 @@ class RunFolderMirror:
             why = describe_exception(error) if isinstance(error, Exception) else ""
             self.own.end("failed" if why else "stopped", why)
         self.own.member.has_left = True
-        with suppress(OSError):
-            self.publish(now=True)
+        self.publish_or_warn(now=True)
 
     def close(self, leaving: Leaving = "") -> None:
         """Stop syncing and disconnect from the rendezvous servers.
@@ -146,8 +145,7 @@ class RunFolderMirror:
 
     def _sync_loop(self) -> None:
         while not self._closing.wait(SYNC_S):
-            with suppress(OSError):  # a full disk
-                self.publish()
+            self.publish_or_warn()
             self._connect_to_peer_servers()
 
     def _connect_to_peer_servers(self) -> None:
@@ -162,6 +160,11 @@ class RunFolderMirror:
         for member in [each for each in candidates if each.workers][:CANDIDATES]:
             for place in parse_valid_addresses(member.addresses):
                 self.servers.start_sync_thread(place, rank=member.workers[0])
+
+    def publish_or_warn(self, now: bool = False) -> None:
+        """Call `publish`, and continue if the run folder cannot be written."""
+        with warn_on_os_error(f"update {self._folder.path}"):
+            self.publish(now)
 
     def publish(self, now: bool = False) -> None:
         """Queue this machine's files and status for sending, if they changed or a status is due."""
@@ -189,7 +192,7 @@ class RunFolderMirror:
         for worker, files in found.items():
             for path in self._folder_of(worker).published:
                 if path.name not in self._unpublished:
-                    with suppress(OSError):
+                    with warn_on_os_error(f"read {self._folder.path}"), suppress(FileNotFoundError):
                         files[path.name] = path.read_text("utf-8")
         return found
 
@@ -228,7 +231,7 @@ class RunFolderMirror:
             before = self._messages.get(sender.id)
             if message.files is not None and (not before or sender.version > before.sender.version):
                 self._messages[sender.id] = message
-            with suppress(OSError):  # each status is another attempt
+            with warn_on_os_error(f"update {self._folder.path}"):  # each status is another attempt
                 self._write_files_of(sender)
 
     def _write_files_of(self, sender: MembershipRecord) -> None:

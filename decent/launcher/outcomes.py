@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -11,7 +10,7 @@ import msgspec
 from decent.files.machines import MembershipRecord, write_machines
 from decent.files.records import Fault, Outcome, WorkerResult
 from decent.files.run_folder import RunFolder
-from decent.files.writing import read_stored
+from decent.files.writing import read_stored, warn_on_os_error
 from decent.launcher.mirror import RunFolderMirror
 from decent.launcher.supervisor import combine_results
 
@@ -40,7 +39,7 @@ def outcome_of_all_machines(
     merged = combine_results(ordered, out)["merged_among"]
 
     machines = [_with_final_state(each, merged) for each in mirror.machines]
-    with suppress(OSError):
+    with warn_on_os_error(f"write {RunFolder(out).machines}"):
         write_machines(out, machines)
     gone = [each for each in machines if each.state in ENDS and not each.here]
     ended_early = {worker for each in gone for worker in each.workers} - {*merged, *own}

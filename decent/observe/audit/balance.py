@@ -13,7 +13,7 @@ not measured, the ledgers have only ‖d‖.
 
 Some differences are no errors. If the initiator of an exchange gave up on a chunk in flight, the
 chunk counts as not mixed there, whatever the responder did. The ledger of a worker that died may
-lack entries, and so may that of a worker whose disk was full. All these are reported, and left out
+lack entries, and so may that of a worker that could not write. All these are reported, and left out
 of the total.
 """
 
@@ -88,7 +88,7 @@ class AuditReport:
     bound: float = 0.0
     edges: list[EdgeBalance] = field(default_factory=list)  # worst first
     one_sided: list[OneSidedChunk] = field(default_factory=list)
-    gaps: list[int] = field(default_factory=list)  # workers whose disk was full for some time
+    gaps: list[int] = field(default_factory=list)  # workers that could not write for some time
     findings: list[Finding] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)  # what could not be checked, and why
 
@@ -177,7 +177,7 @@ def _why_one_sided(key: ChunkKey, ledgers: Ledgers) -> str:
         return f"worker {key.responder}: {responder.in_flight[key]}"
     for end in key.ends:
         if end in ledgers and ledgers[end].gaps and key not in ledgers[end].chunks:
-            return f"worker {end[0]} could not write some entries: its disk was full"
+            return f"worker {end[0]} could not write some entries; its log says why"
     incomplete = [end for end in key.ends if end not in ledgers or not ledgers[end].closed]
     return f"the ledger of worker {incomplete[0][0]} is incomplete" if incomplete else ""
 

@@ -105,7 +105,7 @@ class WorkerLedger:
         self.updates: list[schema.Updates] = []
         self.merge: schema.Merge | None = None
         self.closed = False
-        self.gaps = 0  # places where entries are missing, because the disk was full
+        self.gaps = 0  # places where entries are missing, because they could not be written
         self.steps = np.zeros_like(check_shape(opened.held, len(opened.slots), PROBES))
         self.bound = 0.0  # what rounding explains, for all balances together
         self.findings: list[Finding] = []

@@ -11,14 +11,14 @@ from __future__ import annotations
 import shutil
 import threading
 import time
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
 from decent.files import digests
 from decent.files.run_folder import PRETRAINED, RunFolder
-from decent.files.writing import folder_lock
+from decent.files.writing import folder_lock, warn_on_os_error
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
 from decent.runtime.world import World
@@ -63,7 +63,7 @@ def start_heartbeats(world: World) -> None:
 def _write_heartbeats(world: World, path: Path) -> None:
     phase = world.phases[-1]
     for number in count(1):
-        with suppress(OSError):
+        with warn_on_os_error(f"write {path}"):
             path.write_text(str(number), "utf-8")
         time.sleep(ALIVE_S)
         if world.phases[-1] is not phase:
