@@ -2,14 +2,17 @@
 #
 # The environment is .venv, made when it is first needed and again when pyproject.toml or
 # constraints.txt change. Another Python: make PYTHON=python3.12 demo
+# The newest libraries, without constraints.txt: make clean install CONSTRAINTS=
 
 PYTHON ?= python3
+CONSTRAINTS ?= constraints.txt
 VENV := .venv
 BIN := $(VENV)/bin
 BASE := $(VENV)/.installed
 DEV := $(VENV)/.installed-dev
 DOCS := $(VENV)/.installed-docs
-PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet -c constraints.txt $(PIP_OPTIONS)
+PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet \
+	$(addprefix -c ,$(CONSTRAINTS)) $(PIP_OPTIONS)
 
 # The tests start hundreds of processes. Each would compile all that it imports again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -98,7 +101,7 @@ clean:
 	find decent tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Dependency groups need pip 25.1; the pip that comes with a Python is often older.
-$(BASE): pyproject.toml constraints.txt
+$(BASE): pyproject.toml $(CONSTRAINTS)
 	@command -v $(PYTHON) >/dev/null || { \
 		echo "make: there is no $(PYTHON); decent needs Python 3.11 or newer." \
 			"Install one, or name it: make PYTHON=/path/to/python3.11" >&2; exit 1; }

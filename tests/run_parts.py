@@ -43,7 +43,8 @@ def run(part: Part) -> Outcome:
         skips = skips_file.read_text("utf-8").splitlines()
     # Other options, such as -k, may have left tests out.
     is_complete = {*os.environ.get("PYTEST_ADDOPTS", "").split()} <= {"--strict-skips"}
-    if passed and is_complete and not skips and part is not CORE:
+    has_usual_versions = "CONSTRAINTS" not in os.environ
+    if passed and is_complete and has_usual_versions and not skips and part is not CORE:
         changes.record_pass(part, digest, ROOT)
     return Outcome(part, passed, time.monotonic() - start_s, skips)
 
@@ -51,7 +52,10 @@ def run(part: Part) -> Outcome:
 def commands(part: Part, skips_file: Path) -> list[list[str]]:
     """Return the commands that run a part."""
     if part is LOWEST:
-        return [[os.environ.get("PYTHON", "python3"), "tests/lowest.py"]]
+        python = os.environ.get("PYTHON", "python3")
+        if sys.version_info[:2] != (3, 11):
+            python = shutil.which("python3.11") or python
+        return [[python, "tests/lowest.py"]]
     pytest = [sys.executable, "-m", "pytest", f"--part={part.name}", f"--skips-to={skips_file}"]
     if not (part.all_real or part.only_real):
         pytest += PARALLEL

@@ -1,5 +1,5 @@
 # The tests that say something about an operating system, on the three real ones.
-# The complete suite needs Linux: `make test-all`.
+# The complete suite needs Linux: see ci.yml.
 name: systems
 
 on:
