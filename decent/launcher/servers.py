@@ -84,6 +84,8 @@ class ServerConnection:
     """the id of the server, once it has answered"""
     answers: bool = False
     """whether it has answered the latest request"""
+    failures: int = 0
+    """the failed attempts since it last answered"""
     is_used: bool = False
     """whether it carries messages; another link may lead to the same server"""
     refused: bool = False
@@ -177,18 +179,19 @@ class RendezvousConnections:
                     link.client = None
 
     def _sync_loop(self, link: ServerConnection) -> None:
-        failures = 0
         wait_s = 0.0
         while not self._closing.wait(wait_s):
-            wait_s = BACKUP_S
-            if not (link.is_used or self._should_use_link(link)):
-                continue
-            if (link.answers or accepts_connections(link.place)) and self.exchange(link):
-                failures = 0
-                wait_s = SYNC_S if link in self.active_links[:1] else BACKUP_S
-            else:
-                failures += 1
-                wait_s = SEARCH_S if link.server or failures < ATTEMPTS else LONG_SEARCH_S
+            wait_s = self._sync_once(link)
+
+    def _sync_once(self, link: ServerConnection) -> float:
+        """Sync with a server if it is needed, and return the time until the next call."""
+        if not (link.is_used or self._should_use_link(link)):
+            return BACKUP_S
+        if (link.answers or accepts_connections(link.place)) and self.exchange(link):
+            link.failures = 0
+            return SYNC_S if link in self.active_links[:1] else BACKUP_S
+        link.failures += 1
+        return SEARCH_S if link.server or link.failures < ATTEMPTS else LONG_SEARCH_S
 
     def _should_use_link(self, link: ServerConnection) -> bool:
         """Return whether to use a connection: its server is no duplicate, and within the limit."""
