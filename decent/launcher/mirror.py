@@ -23,7 +23,8 @@ from decent.files.machines import ACTIVE, MembershipRecord, write_machines
 from decent.files.run_folder import RunFolder
 from decent.files.writing import warn_on_os_error, write_atomic, write_secret
 from decent.launcher.machine.own import OwnMachine
-from decent.launcher.machine.roster import Roster
+from decent.launcher.machine.roster import FEW_MACHINES, Roster
+from decent.launcher.other_versions import Files
 from decent.launcher.servers import (
     SYNC_S,
     MachineMessage,
@@ -37,6 +38,8 @@ from decent.transport.rendezvous_server import Leaving
 
 CANDIDATES = 16
 """the most machines whose servers are tried"""
+REPORTERS = 2
+"""so many machines report at once that another has gone; the rest do with their next files"""
 
 
 def machine_and_folder_id(folder: Path) -> str:
@@ -79,6 +82,7 @@ class RunFolderMirror:
         self._only_present = only_present
         self._unpublished = unpublished
         self._messages: dict[str, MachineMessage] = {}  # the latest with files, by machine
+        self._whole_statuses: dict[str, MachineMessage] = {}  # the latest, by machine
         self._status_versions: dict[str, int] = {}  # of the latest new status, by machine
         self._heard_in_run: set[str] = set()  # machines whose files are written
         self._relays: dict[Place, str] = {}  # ids of the servers that have answered
@@ -171,30 +175,41 @@ class RunFolderMirror:
         with self.lock:
             self.roster.advance(time.perf_counter())
             member = self.own.member
-            files = self._published_files()
+            present = self.roster.present
+            all_train = all(each.state == "training" for each in (member, *present))
+            self.servers.is_calm = all_train and len(present) >= FEW_MACHINES
+            files, changing = self._published_files()
             gone = [each for each in self.roster.others if each.state not in (*ACTIVE, "silent")]
-            content = member.run, files, [(each.id, each.version) for each in gone]
+            before_us = [each for each in present if each.workers and each.workers < member.workers]
+            reported = gone if len(before_us) < REPORTERS else []
+            content = member.run, files, [(each.id, each.version) for each in reported]
             if content != self._sent:
                 self._sent = content
                 self.servers.files = MachineMessage(self.own.describe(), files, gone)
             sent = self.servers.status
-            is_news = sent is None or _urgent_status_fields(sent.sender) != _urgent_status_fields(
-                member
+            is_news = (
+                sent is None
+                or sent.changing_files != changing
+                or _urgent_status_fields(sent.sender) != _urgent_status_fields(member)
             )
             if now or is_news or time.perf_counter() >= self._status_s + self.roster.status_s:
                 self._status_s = time.perf_counter()
-                self.servers.status = MachineMessage(self.own.describe())
+                self.servers.status = MachineMessage(self.own.describe(), changing_files=changing)
                 write_machines(self._folder.path, self.machines)
             self._list_relays()
 
-    def _published_files(self) -> dict[int, dict[str, str]]:
-        found: dict[int, dict[str, str]] = {worker: {} for worker in self.servers.workers}
-        for worker, files in found.items():
-            for path in self._folder_of(worker).published:
+    def _published_files(self) -> tuple[Files, Files]:
+        """Return our workers' files: those that rarely change, and those that often do."""
+        lasting: Files = {worker: {} for worker in self.servers.workers}
+        changing: Files = {worker: {} for worker in lasting}
+        for worker in lasting:
+            folder = self._folder_of(worker)
+            for path in folder.published:
+                found = changing if path in (folder.alive, folder.checkpoint_list) else lasting
                 if path.name not in self._unpublished:
                     with warn_on_os_error(f"read {self._folder.path}"), suppress(FileNotFoundError):
-                        files[path.name] = path.read_text("utf-8")
-        return found
+                        found[worker][path.name] = path.read_text("utf-8")
+        return lasting, changing
 
     def _list_relays(self) -> None:
         """Tell the workers of this machine of the relays: all servers that have answered."""
@@ -224,13 +239,14 @@ class RunFolderMirror:
                     self.own.raise_version_above(member.version)
             if sender.id == self.own.member.id:
                 return
-            if message.files is None and is_new:
+            if message.changing_files is not None:
+                _keep_latest(self._whole_statuses, message)
+            elif message.files is not None:
+                _keep_latest(self._messages, message)
+            elif is_new:
                 if self._status_versions.get(sender.id) == sender.version:
                     return  # another server has delivered it already
                 self._status_versions[sender.id] = sender.version
-            before = self._messages.get(sender.id)
-            if message.files is not None and (not before or sender.version > before.sender.version):
-                self._messages[sender.id] = message
             with warn_on_os_error(f"update {self._folder.path}"):  # each status is another attempt
                 self._write_files_of(sender)
 
@@ -252,9 +268,11 @@ class RunFolderMirror:
             if sender.id not in self._heard_in_run:
                 return
         taken = {worker for each in present if not is_present for worker in each.workers}
+        status = self._whole_statuses.get(sender.id, message)
+        changing = (status.changing_files or {}) if status.sender.run == message.sender.run else {}
         for worker, files in message.files.items():
             if worker not in taken:
-                self._write_files(worker, files)
+                self._write_files(worker, files | changing.get(worker, {}))
 
     def _write_files(self, worker: int, files: dict[str, str]) -> None:
         """Write the received files of a worker into the run folder.
@@ -269,6 +287,12 @@ class RunFolderMirror:
             data = files.get(path.name, "").encode()
             if data and not (path.exists() and (is_own or path.read_bytes() == data)):
                 write_atomic(path, data)
+
+
+def _keep_latest(messages: dict[str, MachineMessage], message: MachineMessage) -> None:
+    before = messages.get(message.sender.id)
+    if before is None or message.sender.version > before.sender.version:
+        messages[message.sender.id] = message
 
 
 def _urgent_status_fields(member: MembershipRecord) -> object:

@@ -2,7 +2,8 @@
 
 A run has several servers: one on each machine, and perhaps a relay. Any of them may be lost, or out
 of reach for some machines. So a machine sends its two messages, one with its files and one with its
-status, to several servers, and reads those of other machines from all of these.
+status, to several servers, and reads those of other machines from all of these. Most statuses
+are sent in a short form (see `short_status`).
 
 Large texts that rarely change are *documents*. They are stored under their digest, and only read on
 request.
@@ -25,6 +26,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from decent.files.machines import MembershipRecord
+from decent.launcher import short_status
 from decent.launcher.other_versions import (
     TERMS,
     CommonHeader,
@@ -38,8 +40,9 @@ from decent.transport.rendezvous_server import (
     RendezvousClient,
     Request,
     Response,
+    is_loopback,
 )
-from decent.transport.sealing import seal, unseal
+from decent.transport.sealing import seal, seal_short, unseal, unseal_short
 from decent.transport.versions import EARLIER, OWN, RecentVersions, Version
 
 Place = tuple[str, int]
@@ -70,6 +73,8 @@ class MachineMessage(msgspec.Struct, omit_defaults=True):
     """the published files of its workers, by worker and name"""
     absent: list[MembershipRecord] = []
     """machines that have taken part before"""
+    changing_files: dict[int, dict[str, str]] | None = None
+    """in a whole status: the small files that change often, which are not among the `files`"""
 
 
 @dataclass(eq=False)
@@ -92,13 +97,19 @@ class ServerConnection:
     """whether the run has another token there"""
     occupied_s: float = 0.0
     """since when another machine has one of our workers there; 0 if none has"""
+    run: str = ""
     count: int = 0
     read_s: float = 0.0
-    """the count of the latest response, and when it came"""
+    """the run and the count of the latest response, and when it came"""
     files: MachineMessage | None = None
     status: MachineMessage | None = None
     documents: set[str] = field(default_factory=set)
     """`files`, `status` and these digests are what the server has of this machine"""
+    base: MachineMessage | None = None
+    base_count: int = 0
+    """our last whole status there, if short ones may follow it, and its `status_count`"""
+    their_bases: dict[bytes, MembershipRecord] = field(default_factory=dict)
+    """the last whole status of each other machine there, by `short_status.key_of`"""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def reset_sync_state(self) -> None:
@@ -106,6 +117,7 @@ class ServerConnection:
         self.count = 0
         self.files = None
         self.status = None
+        self.base = None
         self.documents.clear()
 
 
@@ -132,6 +144,8 @@ class RendezvousConnections:
         self.status: MachineMessage | None = None
         self.documents: dict[str, str] = {}
         """the documents to upload, by digest"""
+        self.is_calm = False
+        """whether to ask the first server as rarely as the others, unless there is news for it"""
         self._name = name
         self._token = token
         self._location = location
@@ -187,11 +201,18 @@ class RendezvousConnections:
         """Sync with a server if it is needed, and return the time until the next call."""
         if not (link.is_used or self._should_use_link(link)):
             return BACKUP_S
+        if self._may_skip(link):
+            return SYNC_S
         if (link.answers or accepts_connections(link.place)) and self.exchange(link):
             link.failures = 0
             return SYNC_S if link in self.active_links[:1] else BACKUP_S
         link.failures += 1
         return SEARCH_S if link.server or link.failures < ATTEMPTS else LONG_SEARCH_S
+
+    def _may_skip(self, link: ServerConnection) -> bool:
+        has_all = link.files is self.files and link.status is self.status
+        is_recent = time.perf_counter() < link.read_s + BACKUP_S
+        return self.is_calm and has_all and is_recent and not is_loopback(link.place[0])
 
     def _should_use_link(self, link: ServerConnection) -> bool:
         """Return whether to use a connection: its server is no duplicate, and within the limit."""
@@ -216,7 +237,11 @@ class RendezvousConnections:
 
     def _exchange_texts(self, link: ServerConnection, leaving: Leaving) -> Response | None:
         if not link.server:
-            first = self._send_request(link, Request(self._name, (), self._location, self.run))
+            # It asks for no texts: a client that asks twice for the same ones counts as slow.
+            greeting = Request(self._name, (), self._location, self.run, since=ALL_KNOWN)
+            first = self._send_request(link, greeting)
+            if first is not None and not first.server:
+                first = self._send_request(link, msgspec.structs.replace(greeting, since=0))
             if first is None or self._avoid_legacy_run(link, first):
                 return first
         files = self.files
@@ -225,6 +250,8 @@ class RendezvousConnections:
         request = Request(
             self._name, self.workers, self._location, self.run, text, link.count, leaving
         )
+        if status is not link.status:
+            request.short_status = self._shorten(link.base, status)
         response = self._send_request(link, request)
         if response is None:
             return None
@@ -232,28 +259,39 @@ class RendezvousConnections:
         link.occupied_s = (link.occupied_s or time.perf_counter()) if response.occupied_by else 0.0
         if response.refused or response.occupied_by:
             return response
-        if link.count > response.count or (link.count and link.server != response.server):
+        is_replaced = (link.server, link.run) != (response.server, response.run)
+        if link.count > response.count or (link.count and is_replaced):
             link.reset_sync_state()
             return response
         now_s = time.perf_counter()
         are_new = link.count > 0 and link.answers and now_s < link.read_s + NEW_S
         link.read_s = now_s
-        for each in response.texts:
-            self._receive(each, are_new)
+        self._receive(link, response, are_new)
         for version in response.versions:
             self._warn_of_version(version)
         link.server = response.server
+        link.run = response.run
         link.count = response.count
         link.files = files
         self._store_documents(link)
-        if status is not link.status:
-            text = self._encrypt_message(status)
-            location = self._location + STATUS
-            if self._send_request(
-                link, Request(self._name, (), location, self.run, text, ALL_KNOWN)
-            ):
-                link.status = status
+        # A machine of another version learns of the difference only from new, whole statuses.
+        has_other_version = any(each.protocol != OWN.protocol for each in response.versions)
+        if has_other_version or response.status_count != link.base_count:
+            link.base = None
+        if request.short_status and link.base is not None:
+            link.status = status
+        elif status is not link.status:
+            self._store_whole_status(link, status)
         return response
+
+    def _store_whole_status(self, link: ServerConnection, status: MachineMessage | None) -> None:
+        text = self._encrypt_message(status)
+        request = Request(self._name, (), self._location + STATUS, self.run, text, ALL_KNOWN)
+        response = self._send_request(link, request)
+        if response is not None:
+            link.status = status
+            link.base = status if response.status_count else None
+            link.base_count = response.status_count
 
     def _avoid_legacy_run(self, link: ServerConnection, response: Response) -> bool:
         """Return whether the server has a run of release 2bbe3a4, which our messages would crash.
@@ -266,8 +304,7 @@ class RendezvousConnections:
         headings = [read_common_header(self._decrypt(each) or "") for each in response.texts]
         if all(each is None or each.protocol for each in headings):
             return False
-        for each in response.texts:
-            self._receive(each, is_new=True)
+        self._receive(link, response, are_new=True)
         self._send_request(
             link, Request(self._name, (), self._location, text=str(OWN), since=ALL_KNOWN)
         )
@@ -339,8 +376,30 @@ class RendezvousConnections:
         fields = {**msgspec.to_builtins(message), "protocol": OWN.protocol}
         return self._encrypt(msgspec.json.encode(fields).decode())
 
-    def _receive(self, sealed: str, is_new: bool) -> None:
-        """Decrypt and decode another machine's message, and pass it to `on_message`."""
+    def _shorten(self, base: MachineMessage | None, status: MachineMessage | None) -> bytes:
+        """Return the encrypted short form of `status`; nothing if it has to be sent whole."""
+        if base is None or status is None or base.changing_files != status.changing_files:
+            return b""
+        packed = short_status.pack(base.sender, status.sender)
+        return b"" if packed is None else seal_short(packed, self._name, self._token)
+
+    def _receive(self, link: ServerConnection, response: Response, are_new: bool) -> None:
+        """Pass the messages in a response to `on_message`."""
+        for text in response.texts:
+            message = self._decode(text, are_new)
+            self._on_message(message, are_new)
+            if message is not None and message.files is None:
+                base = message.sender
+                kept = {key: each for key, each in link.their_bases.items() if each.id != base.id}
+                link.their_bases = kept | {short_status.key_of(base): base}
+        for sealed in response.short_statuses:
+            packed = unseal_short(sealed, self._name, self._token) or b""
+            status = short_status.unpack(link.their_bases, packed)
+            if status is not None:
+                self._on_message(MachineMessage(status), are_new)
+
+    def _decode(self, sealed: str, is_new: bool) -> MachineMessage | None:
+        """Decrypt and decode another machine's message."""
         text = self._decrypt(sealed) or ""
         heading = read_common_header(text)
         message = None
@@ -349,7 +408,7 @@ class RendezvousConnections:
         elif heading is not None:
             with suppress(msgspec.DecodeError):
                 message = msgspec.json.decode(text, type=MachineMessage)
-        self._on_message(message, is_new)
+        return message
 
     def _version_only_message(self, heading: CommonHeader, is_new: bool) -> MachineMessage:
         """Convert a message of another protocol version into one that has only the sender's version

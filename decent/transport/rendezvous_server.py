@@ -63,7 +63,8 @@ class Request(msgspec.Struct, array_like=True):
     not changed. `since` is the count of the last response. `leaving` is set by a machine that
     leaves: after "free" other machines may run these workers, after "ended" none may.
 
-    A machine may store a further text, under its location with the ending `STATUS`.
+    A machine may store a further text, under its location with the ending `STATUS`. A
+    `short_status` updates that text, and replaces the previous short one.
     """
 
     name: str
@@ -75,6 +76,7 @@ class Request(msgspec.Struct, array_like=True):
     leaving: Leaving = ""
     proof: str = ""
     version: Version = EARLIER
+    short_status: bytes = b""
 
     def signed(self, token: str) -> Request:
         """Return a copy of this request, signed with an HMAC whose key is `token`."""
@@ -91,6 +93,9 @@ class Response(msgspec.Struct, array_like=True):
     If one of the client's workers already runs elsewhere, it has only `occupied_by`. `server` tells
     servers apart, which may have several addresses. A client with another token than the run's is
     `refused`. `versions` are those of the clients that have just asked about the run.
+
+    `status_count` is the count at which the client's own status was stored. It is 0 if there is
+    none, or if the server is too old to pass on `short_statuses`.
     """
 
     run: str
@@ -100,6 +105,8 @@ class Response(msgspec.Struct, array_like=True):
     server: str = ""
     refused: bool = False
     versions: list[Version] = []
+    short_statuses: list[bytes] = []
+    status_count: int = 0
 
 
 class _Run:
@@ -110,6 +117,7 @@ class _Run:
         self.count = 0
         self.versions = RecentVersions(ALIVE_S)
         self._texts: dict[str, tuple[int, str]] = {}  # by location, with the count at that time
+        self._short_statuses: dict[str, tuple[int, bytes]] = {}  # likewise
         self._locations: dict[int, tuple[str, float]] = {}  # of workers, and until when it is valid
         self._long_answers: dict[str, tuple[int, bool]] = {}  # by machine: `since`, and if in pages
 
@@ -126,12 +134,24 @@ class _Run:
         if request.text:
             self.count += 1
             self._texts[request.location] = self.count, request.text
-        own = request.location, request.location + STATUS
+            self._short_statuses.pop(request.location, None)
+        own_status = request.location.removesuffix(STATUS) + STATUS
+        if request.short_status:
+            self.count += 1
+            self._short_statuses[own_status] = self.count, request.short_status
+        own = request.location, own_status
         texts = sorted(counted for location, counted in self._texts.items() if location not in own)
         new = [(count, text) for count, text in texts if count > request.since]
         page = self._next_page_of_records(request, new)
         count = self.count if len(page) == len(new) else page[-1][0]
-        return Response(self.run, count, [text for _, text in page], versions=self.versions.all)
+        response = Response(self.run, count, [text for _, text in page], versions=self.versions.all)
+        response.short_statuses = [  # with every page, so that no status arrives without its update
+            short
+            for location, (stored, short) in self._short_statuses.items()
+            if stored > request.since and location != own_status
+        ]
+        response.status_count, _ = self._texts.get(own_status, (0, ""))
+        return response
 
     def _next_page_of_records(
         self, request: Request, new: list[tuple[int, str]]

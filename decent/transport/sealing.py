@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from cryptography.fernet import Fernet
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 
 def seal(text: str, name: str, token: str) -> str:
@@ -23,6 +24,27 @@ def unseal(sealed: str, name: str, token: str) -> str | None:
         return _cipher(name, token).decrypt(sealed).decode()
     except (InvalidToken, ValueError):
         return None
+
+
+def seal_short(data: bytes, name: str, token: str) -> bytes:
+    """Encrypt `data`, which grows by only 16 bytes. Equal data give equal results."""
+    return _short_cipher(name, token).encrypt(data, None)
+
+
+def unseal_short(sealed: bytes, name: str, token: str) -> bytes | None:
+    """Decrypt the result of `seal_short`. Return None if it was changed, or has another token."""
+    from cryptography.exceptions import InvalidTag
+
+    try:
+        return _short_cipher(name, token).decrypt(sealed, None)
+    except (InvalidTag, ValueError):
+        return None
+
+
+def _short_cipher(name: str, token: str) -> AESSIV:
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+    return AESSIV(hashlib.sha512(f"short\n{name}\n{token}".encode()).digest())
 
 
 def _cipher(name: str, token: str) -> Fernet:

@@ -63,7 +63,7 @@ def ask(
         signed = msgspec.msgpack.encode([*fields, ""])
         fields.append(hmac.new(TOKEN.encode(), signed, hashlib.sha256).hexdigest())
     if version == LATER:
-        fields += [version, "a further field"]
+        fields += [version, b"", "a further field"]
     with zmq.Context() as context, context.socket(zmq.REQ) as socket:
         socket.connect(f"tcp://{HOST}:{server.port}")
         socket.send(msgspec.msgpack.encode(fields))

@@ -16,6 +16,7 @@ from msgspec import inspect
 from decent.compat import FORMAT
 from decent.experts.remote import protocol as experts
 from decent.files.records import WorkerResult
+from decent.launcher import short_status
 from decent.launcher.agreement import LaunchSettings
 from decent.launcher.friends import data, invitation, upload
 from decent.launcher.servers import MachineMessage
@@ -98,4 +99,4 @@ def digits_of_workers() -> int:
 def digits_of_machines() -> int:
     """Return the digits of all that machines send, which includes the messages of their workers."""
     constants = [*PUBLISHED], FORMAT, invitation.VERSION, frames.VERSION, digits_of_workers()
-    return digits_of([*OF_MACHINES, *PUBLISHED.values()], *constants)
+    return digits_of([*OF_MACHINES, *PUBLISHED.values()], *constants, short_status.PROGRESS.format)

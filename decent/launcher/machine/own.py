@@ -81,7 +81,8 @@ class OwnMachine:
         member.version += 1
         member.losses = extend_loss_curve(member.losses, member)
         visits = [replace(each) for each in member.visits]
-        return replace(member, losses=[], milestones=[], visits=visits)
+        documents = {**member.documents}
+        return replace(member, losses=[], milestones=[], visits=visits, documents=documents)
 
     def mark_waiting(self, stored: StoredCheckpoints, may_start_over: bool) -> None:
         """Mark this machine as waiting, and record the checkpoints that it could resume from."""
