@@ -18,6 +18,8 @@ import torch
 from real.runs import Project, Run, read_lines
 from safetensors.torch import load_file
 
+from attached.alone import run_in_fork
+
 TOY = Path(__file__).with_name("toy.py")
 SEEDS = 8
 SOLVED = 0.01
@@ -52,23 +54,30 @@ class Work:
 
 
 class Comparison:
-    """A `script` in a `project`, with a folder for its run alone and one for that with workers."""
+    """A `script` in a `project`, with a folder for its run alone and one for that with workers.
 
-    def __init__(self, project: Project, script: str) -> None:
+    If it `needs_new_python`, as for a `sitecustomize`, each run alone has to import torch again.
+    """
+
+    def __init__(self, project: Project, script: str, needs_new_python: bool = False) -> None:
         self.project = project
         self.alone = Work(project.folder / "alone")
         self.together = Work(project.folder / "together")
         self._script = script
+        self._needs_new_python = needs_new_python
         shutil.copy(TOY, project.folder)
 
     def run_alone(self) -> None:
         self._run(self.alone, self._script)
 
     def _run(self, work: Work, script: str) -> None:
+        file = self.project.write(script)
         with work.entered():
-            command = [sys.executable, self.project.write(script)]
-            done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
+            variables = os.environ | {"WITHOUT_PAUSES": "1"}
+            if self._needs_new_python:
+                subprocess.run([sys.executable, file], env=variables, check=True)
+            else:
+                run_in_fork(file, variables)
 
     def run_together(self, workers: int, *settings: str, **options: Any) -> Run:
         with self.together.entered():

@@ -52,7 +52,7 @@ def scheduler(kind, optimizer, steps):
 
 class Sums(torch.nn.Module):
     pause_s = 0.002
-    """for each sample"""
+    """for each sample, so that dividing a batch pays. A run alone needs none"""
 
     def __init__(self):
         super().__init__()
@@ -61,7 +61,8 @@ class Sums(torch.nn.Module):
     def forward(self, i, x, labels):
         if self.training:
             note(read=i.tolist(), noise=torch.rand(()).item())
-            time.sleep(self.pause_s * len(i))
+            if "WITHOUT_PAUSES" not in os.environ:
+                time.sleep(self.pause_s * len(i))
         device = self.net.weight.device
         return {"loss": torch.nn.functional.mse_loss(self.net(x.to(device)), labels.to(device))}
 

@@ -69,11 +69,7 @@ assert not torch.strict.get_rng_state().equal(before)
 restore_random_states(states)
 assert torch.strict.get_rng_state().equal(before)
 """
-
-
-@both_devices
-def test_the_device_is_strict_and_checkpoints_have_its_generator(python: Python) -> None:
-    python(PROPERTIES)
+"""checks that the device is strict, and that checkpoints have its generator"""
 
 
 SCRIPT = """
@@ -104,7 +100,8 @@ save_file({name: each.cpu() for name, each in model.state_dict().items()}, f"{me
 def test_a_script_with_batch_norm_and_the_check(python: Python, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     launch = "launch -n 2 -o run --set runtime.checkpoint_every=50 train.py"
-    assert re.search("averaging +right on strict:0", python(COMMANDS, launch, "plan --check"))
+    output = python(COMMANDS + PROPERTIES, launch, "plan --check")
+    assert re.search("averaging +right on strict:0", output)
     merged = load_file(tmp_path / "run" / "merged.safetensors")
     for me in range(2):
         own = load_file(tmp_path / f"{me}.safetensors")
@@ -123,7 +120,7 @@ def test_an_unchanged_script_does_the_job_that_it_does_alone(
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(strict))
     script = Habits().script().replace("toy.Sums()", 'toy.Sums().to("strict")')
-    both = Comparison(project, script)
+    both = Comparison(project, script, needs_new_python=True)
     both.run_alone()
     with both.together.entered():
         words = "launch", "-n", "2", "-o", project.run.folder, project.write(script)
