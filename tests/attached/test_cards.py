@@ -43,6 +43,7 @@ def test_parts_follow_the_time_of_the_card_in_few_even_sizes(project: Project) -
     assert len({*sizes(fast)}) <= 5
     assert not any(size % 2 for size in sizes(fast + slow))
     assert covered([fast, slow]) == 1
+    assert [each["step"] for each in fast] == [each["step"] for each in slow]
 
 
 def test_a_machine_that_does_not_help_is_left_out(project: Project) -> None:
@@ -130,25 +131,6 @@ def test_the_files_of_another_worker_replace_those_of_a_dead_first(
     run.check_merged([1], failed=[0])
     assert "The script's files are those of worker 1" in run.faults[0]
     both.check_saved_is_merged()
-
-
-FREED = """
-import gc, weakref
-kept = [*map(weakref.ref, (optimizer, model.net.weight, model.base.untyped_storage()))]
-for name in "model plain module trainer optimizer scheduler accelerator last".split():
-    globals().pop(name, None)
-gc.collect()
-toy.note(freed=[each() is None for each in kept])
-"""
-
-
-@pytest.mark.parametrize("framework", ["plain", "accelerate", "transformers", "lightning"])
-def test_a_deleted_model_is_freed(project: Project, framework: str) -> None:
-    base = "toy.Sums()\nmodel.base = torch.nn.Parameter(torch.ones(9), requires_grad=False)"
-    script = changed(Habits(framework, limit=12).script(), "toy.Sums()", base)
-    both = Comparison(project, script.replace("dict(last)", "dict(last, False)") + FREED)
-    both.run_together(2).check_merged([0, 1])
-    assert both.together.noted("freed") == [[True] * 3] * 2
 
 
 def test_a_process_group_needs_no_store_that_windows_lacks(project: Project) -> None:

@@ -16,7 +16,8 @@ from attached.scripts import Habits, draw
 from attached.test_loops import KILLED, changed, press_ctrl_c_at
 
 pytestmark = pytest.mark.real
-SEEDS = range(int(os.environ.get("EXAMPLES", 3)))
+SEEDS = range(1, int(os.environ.get("EXAMPLES", 3)))
+"""the test of a freed model has the seed 0"""
 TRAINERS = "accelerate", "transformers", "lightning"
 
 
@@ -29,6 +30,30 @@ def test_a_generated_script(project: Project, framework: str, seed: int) -> None
     both.check_divided(2)
     both.check_saved_is_merged()
     assert run.summary["notices"] == []
+
+
+FREED = """
+import gc, weakref
+kept = [*map(weakref.ref, (optimizer, model.net.weight, model.base.untyped_storage()))]
+for name in "model plain module trainer optimizer scheduler accelerator last".split():
+    globals().pop(name, None)
+gc.collect()
+toy.note(freed=[each() is None for each in kept])
+"""
+
+
+@pytest.mark.parametrize("framework", ["plain", *TRAINERS])
+def test_a_script_ends_within_an_epoch_and_frees_its_model(
+    project: Project, framework: str
+) -> None:
+    base = "toy.Sums()\nmodel.base = torch.nn.Parameter(torch.ones(9), requires_grad=False)"
+    script = changed(draw(framework, 0)._replace(limit=40).script(), "toy.Sums()", base)
+    both = Comparison(project, script.replace("dict(last)", "dict(last, False)") + FREED)
+    run = both.check_same_job(2)
+    both.check_divided(2)
+    both.check_saved_is_merged()
+    assert run.summary["notices"] == []
+    assert both.together.noted("freed") == [[True] * 3] * 2
 
 
 def test_a_slow_start_and_a_slow_checkpoint_lose_no_samples(project: Project) -> None:

@@ -60,7 +60,6 @@ def test_a_generated_script(project: Project, framework: str, seed: int) -> None
 
 LOSS = 'model(**batch)["loss"] / 1'
 DIVIDED = {
-    "a comment about decent": "# import decent; decent.Gossip(model, optimizer)\n" + PLAIN,
     "processes that load": Habits(sampler="processes").script(),
     "a stream": Habits(sampler="stream").script(),
     "a stream with a process that loads": changed(
@@ -91,13 +90,13 @@ DIVIDED = {
         *("    model.train()", "    model.train(); optimizer.train()"),
         *("    model.eval()", "    optimizer.eval(); model.eval()"),
     ),
-    "a download": changed(
-        PLAIN,
+    "a comment about decent, a download, and a model taken apart": changed(
+        "# import decent; decent.Gossip(model, optimizer)\n"
+        f"{PLAIN}\nmodel.half().requires_grad_(False)\ndel model.net",
         "model = toy.Sums()",
         "if not os.path.exists('data'):\n    toy.note(once='downloaded')\n    os.mkdir('data')\n"
         "model = toy.Sums()",
     ),
-    "a model taken apart": f"{PLAIN}\nmodel.half().requires_grad_(False)\ndel model.net",
 }
 
 
@@ -195,14 +194,16 @@ def test_a_user_may_end_a_worker_early(project: Project, request_: str) -> None:
 
 
 def test_a_deadline_ends_the_loop_and_the_script_saves(project: Project) -> None:
-    endless = changed(PLAIN, "range(3)", "range(900)", "or 3 *", "or 900 *")
+    """The pauses alone would take a minute."""
+    pause = "import toy\ntoy.Sums.pause_s = 0.01\n"
+    endless = pause + changed(PLAIN, "range(3)", "range(100)", "or 3 *", "or 100 *")
     both = Comparison(project, endless)
     with both.together.entered():
         options = "-n", "2", "-o", "run", "--for", "12s"
         project.write(endless)
         project.check_exit(project.start("launch", *options, "train.py"), 0)
     project.run.check_merged([0, 1])
-    assert 0 < len(both.together.noted("read", 0)) < 900 * 15
+    assert 0 < len(both.together.noted("read", 0)) < 100 * 15
     torch.testing.assert_close(load_file(project.folder / "model.safetensors"), project.run.merged)
 
 
@@ -270,17 +271,6 @@ def test_a_friend_gets_the_same_files(
         assert all((each.folder / name).exists() for name in both.alone.files)
         torch.testing.assert_close(load_file(each.folder / "model.safetensors"), project.run.merged)
     both.check_loss()
-
-
-def test_a_slow_worker_gets_a_smaller_part(project: Project) -> None:
-    pause = "import toy\ntoy.Sums.pause_s = 0.02 * (1 + 3 * toy.ME)\n"
-    both = Comparison(project, pause + changed(PLAIN, "range(3)", "range(5)", "or 3 *", "or 5 *"))
-    run = both.run_together(2)
-    run.check_merged([0, 1])
-    fast, slow = (sum(map(len, both.together.noted("read", each)[-30:])) for each in (0, 1))
-    assert fast > 2 * slow
-    assert both.together.noted("same", 0) == both.together.noted("same", 1)
-    both.check_saved_is_merged()
 
 
 def test_the_others_take_the_part_of_a_killed_worker(project: Project) -> None:
