@@ -7,9 +7,10 @@ import os
 import signal
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -51,6 +52,11 @@ def have_averaged(statuses: Statuses, times: float = 3) -> bool:
     return all(
         each["state"] == "training" and each.get("exchanges", 0) >= times for each in statuses
     )
+
+
+def leaving_soon() -> AbstractContextManager[object]:
+    """Shorten the time for which a machine's server waits for others that will not leave."""
+    return patch("decent.launcher.rendezvous.LEAVE_S", 2.0)
 
 
 class Machines:
@@ -116,8 +122,9 @@ def test_another_machine_replaces_one_that_has_died(
 ) -> None:
     machines = Machines(tmp_path, place, LONG, averaging=averaging)
     kill = KillAt(0, step=6)
-    rest, first = machines.start("a", (0, 2)), machines.start("b", (1,), kill)
-    assert [fault["worker"] for fault in first.result()["faults"]] == [1]
+    with leaving_soon():
+        rest, first = machines.start("a", (0, 2)), machines.start("b", (1,), kill)
+        assert [fault["worker"] for fault in first.result()["faults"]] == [1]
     second = machines.start("c", (1,), machines.enough)
     assert second.result()["merged_among"] == rest.result()["merged_among"] == [0, 1, 2]
     assert machines.merged("a") == machines.merged("c")
@@ -139,8 +146,9 @@ def test_a_machine_comes_later_and_returns_to_its_folder(
         if statuses[0]["step"] > 50 and not later.done():
             later.set_result(machines.start("b", (1,), KillAt(0, step=61)))
 
-    first = machines.start("a", (0,), join)
-    assert [fault["worker"] for fault in later.result().result()["faults"]] == [1]
+    with leaving_soon():
+        first = machines.start("a", (0,), join)
+        assert [fault["worker"] for fault in later.result().result()["faults"]] == [1]
     again = machines.start("b", (1,), machines.enough)
     assert again.result()["merged_among"] == first.result()["merged_among"] == [0, 1]
     assert machines.merged("a") == machines.merged("b")
@@ -203,10 +211,11 @@ def test_a_machine_that_stopped_early_does_not_set_the_run_back(
 
 
 @pytest.mark.real
-@both_ways
 def test_all_machines_resume_after_all_were_killed(
-    tmp_path: Path, place: RendezvousAddress, averaging: str
+    tmp_path: Path, place: RendezvousAddress
 ) -> None:
+    """tests/real/test_hosts.py resumes machines with means."""
+    averaging = "pairs"
     machines = Machines(tmp_path, place, 250, averaging=averaging, runtime__checkpoint_every=20)
 
     def kill(statuses: Statuses) -> None:

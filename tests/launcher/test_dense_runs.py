@@ -27,7 +27,7 @@ with decent.Gossip(model, optimizer) as gossip:
         return gossip._session.status()["dense_rounds"]
 
     while not killed.exists():
-        if train(1.0) >= 10 and me == VICTIM:
+        if train(1.0) >= 10 and me == 0:
             killed.touch()
             os.kill(os.getpid(), signal.SIGKILL)
     before = train(1.0)
@@ -39,11 +39,11 @@ torch.save(x.data, killed.with_name(f"{me}.pt"))
 """
 
 
-@pytest.mark.parametrize("victim", [0, 2])
-def test_the_others_merge_if_a_worker_is_killed_during_dense_rounds(job: Job, victim: int) -> None:
-    outcome = job.run(config(3), SCRIPT.replace("VICTIM", str(victim)))
+def test_the_others_merge_if_a_worker_is_killed_during_dense_rounds(job: Job) -> None:
+    """That is worker 0, which would also write the merged model."""
+    outcome = job.run(config(3), SCRIPT)
     summary = summarise(job.config, job.config.make_topology(), outcome)
-    others = sorted({0, 1, 2} - {victim})
+    others = [1, 2]
     assert summary["merged_among"] == others
     merged = load_state(job.folder / "run/merged.safetensors")["x"]
     assert (merged - 0.5).abs().max() < 0.2

@@ -73,21 +73,13 @@ class Run:
         return RunFolder(self._folder / f"run{me}").worker(me).trace.read_text()
 
 
-@pytest.mark.parametrize(
-    ("averaging", "variables"),
-    [("pairs", {}), ("all", PORTABLE)],
-    ids=["pairs", "portable"],
-)
 def test_two_homes_and_a_public_host(
-    three: Homes,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    averaging: str,
-    variables: dict[str, str],
+    three: Homes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in variables.items():
+    """In pairs, and without the fast paths of Linux. The other tests here have the defaults."""
+    for name, value in PORTABLE.items():
         monkeypatch.setenv(name, value)
-    run = Run(three, tmp_path, averaging)
+    run = Run(three, tmp_path, "pairs")
     for host in ("pub", "1", "2"):
         run.start_worker(host)
     run.learn_from_each_other()

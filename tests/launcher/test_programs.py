@@ -70,28 +70,45 @@ def test_a_signal_reaches_the_child_that_trains(job: Job) -> None:
     assert all([*job.folder.glob(f"run/workers/{me}/**/*checkpoint*")] for me in (0, 1))
 
 
-STARTS = {
-    "python": "subprocess.run([sys.executable, 'train.py', *sys.argv[1:]], check=True)",
+PYTHON = "subprocess.run([sys.executable, 'train.py', *sys.argv[1:]], check=True)"
+LAUNCHERS = {
     "torchrun": "subprocess.check_call(['torchrun', '--nproc-per-node', '4', 'train.py', 'now'])",
     "accelerate": "os.execvpe('accelerate', 'accelerate launch -m train now'.split(), os.environ)",
 }
 
 
-@pytest.mark.real
-@pytest.mark.parametrize("start", STARTS)
-def test_a_command_runs_the_script_that_it_starts_in_the_worker(tmp_path: Path, start: str) -> None:
-    site = tmp_path / "site"
+def install_tool(folder: Path, line: str) -> Path:
+    """Write train.py, and a command `tool` that runs `line`. Return the folder of its package."""
+    site = folder / "site"
     (site / "tool-1.dist-info").mkdir(parents=True)
     (site / "tool-1.dist-info/METADATA").write_text("Name: tool\nVersion: 1")
     (site / "tool-1.dist-info/entry_points.txt").write_text("[console_scripts]\ntool = tool:main")
-    (site / "tool.py").write_text(f"import os, subprocess, sys\ndef main():\n    {STARTS[start]}")
-    (tmp_path / "train.py").write_text(f"{TRAINING}\ntrain()")
+    (site / "tool.py").write_text(f"import os, subprocess, sys\ndef main():\n    {line}")
+    (folder / "train.py").write_text(f"{TRAINING}\ntrain()")
+    return site
+
+
+@pytest.mark.real
+def test_a_command_runs_the_script_that_it_starts_in_the_worker(tmp_path: Path) -> None:
+    site = install_tool(tmp_path, PYTHON)
     command = [sys.executable, "-m", "decent", "launch", "-n", "2", "-o", "run", "tool", "now"]
     variables = {**os.environ, "PYTHONPATH": str(site)}
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert json.loads((tmp_path / "run/summary.json").read_text())["merged_among"] == [0, 1]
     assert "trained now" in (tmp_path / "run/workers/1/log.txt").read_text()
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_a_command_may_start_a_launcher(
+    job: Job, monkeypatch: pytest.MonkeyPatch, launcher: str
+) -> None:
+    monkeypatch.chdir(job.folder)
+    monkeypatch.syspath_prepend(install_tool(job.folder, LAUNCHERS[launcher]))
+    outcome = job.run(config(2).running(Script(command="tool")))
+    assert (outcome["faults"], outcome["merged_among"]) == ([], [0, 1])
+    assert "trained now" in job.log(1)
 
 
 @pytest.mark.parametrize(

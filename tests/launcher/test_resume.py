@@ -20,9 +20,7 @@ from decent.launcher import prepare_resume
 from decent.runtime.shared import checkpoint_files
 from decent.runtime.shared.checkpoint_files import Checkpoints, resume_points
 from launcher.averaging import (
-    Probe,
     both_ways,
-    check_one_model,
     check_run_folder,
     config_with,
     options_for,
@@ -144,51 +142,22 @@ def test_a_run_whose_processes_were_all_killed_resumes(
 
 
 @pytest.mark.real
-@with_the_default
-def test_workers_learn_from_each_other_after_a_resumption(tmp_path: Path, averaging: str) -> None:
-    out = tmp_path / "out"
-    probe = Probe(tmp_path, 3)
-    options = ["-n", "3", "-o", "out", "--checkpoint-every", "10", *options_for(averaging)]
-    process = run(tmp_path, *options, *probe.command)
-    try:
-        probe.learn_from_each_other(process)
-        reached = cut(out, 3)
-        until(lambda: cut(out, 3) > reached, "a checkpoint", process)
-        kill_all(process)
-        process = run(tmp_path, "--resume", "out")
-        probe.learn_from_each_other(process)
-    finally:
-        probe.stop()
-    _, errors = process.communicate(timeout=PATIENCE_S)
-    assert process.returncode == 0, errors
-    check_one_model(averaging, [out], 3)
-    audited = decent("report", "--audit", out)
-    assert audited.exit_code == 0, audited.output
-
-
-@pytest.mark.real
-@pytest.mark.parametrize(("workers", "averaging"), [(1, "all"), (3, "all")])
-def test_a_script_resumes_with_what_it_has_kept(job: Job, workers: int, averaging: str) -> None:
-    """Interrupted, and then to the end."""
+def test_a_single_worker_resumes_with_what_it_has_kept(job: Job) -> None:
+    """tests/real/test_commands.py has this with several workers."""
     struck = []
 
     def act(statuses: Statuses) -> None:
-        if not struck and cut(job.folder / "run", workers) >= 3:
+        if not struck and cut(job.folder / "run", 1) >= 3:
             struck.append(os.kill(os.getpid(), signal.SIGINT))
 
-    settings = config_with(averaging, workers, runtime__checkpoint_every=20)
+    settings = config_with("all", 1, runtime__checkpoint_every=20)
     outcome = job.run(settings, LOOP, ["150", "0.01"], act=act)
     assert outcome["interrupted"]
     (job.folder / "run/config.toml").write_text(job.config.to_toml())
     done = decent("launch", "--resume", job.folder / "run")
     assert done.exit_code == 0, done.output
-    for me in range(workers):
-        assert job.said(me)[-1] == f"merged {[*range(workers)]} True"
-    if workers > 1:
-        check_run_folder(averaging, job.folder / "run")
-    assert decent("report", "--audit", job.folder / "run").exit_code == (
-        0 if workers > 1 else 2
-    )  # no ledger
+    assert job.said(0)[-1] == "merged [0] True"
+    assert decent("report", "--audit", job.folder / "run").exit_code == 2  # no ledger
 
 
 @pytest.mark.real

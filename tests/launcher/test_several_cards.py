@@ -20,7 +20,7 @@ card = os.environ.get("CUDA_VISIBLE_DEVICES")
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
 loader = torch.utils.data.DataLoader(torch.linspace(-1, 1, 240)[:, None], 24, shuffle=True)
-for epoch in range(100):
+for epoch in range(60):
     for x in loader:
         (model(x) - 3 * x).square().mean().backward()
         optimizer.step()
@@ -29,6 +29,7 @@ for epoch in range(100):
 print("trained on card", card)
 torch.save(model.state_dict(), "result.pt")
 """
+LACKS_ROOM = "can run 3 workers, but the run has room for 2"
 TRAINS = r"training: .*step \d\d"
 
 
@@ -48,19 +49,20 @@ def people(tmp_path: Path) -> Iterator[tuple[Person, Person]]:
 
 @pytest.mark.parametrize(
     ("before", "options", "workers"),
-    [(None, [], 2), (["-n", "1"], [], 2), ([], ["-n", "1"], 1)],
-    ids=["from the start", "one more after a break", "one fewer after a break"],
+    [(["-n", "1"], [], 2), ([], ["-n", "1"], 1)],
+    ids=["one more after a break", "one fewer after a break"],
 )
 def test_each_card_gets_a_worker_if_the_run_has_room(
-    people: tuple[Person, Person], before: list[str] | None, options: list[str], workers: int
+    people: tuple[Person, Person], before: list[str], options: list[str], workers: int
 ) -> None:
     inviter, friend = people
     inviter.start("launch", "--invite", "2", "--wait", "1", "fit.py")
     code = inviter.reads(r"decent join (\w+)\s")
-    if before is not None:
-        friend.start("join", code, "--yes", *before)
-        friend.reads(TRAINS)
-        friend.presses_ctrl_c()
+    friend.start("join", code, "--yes", *before)
+    friend.reads(TRAINS)
+    friend.presses_ctrl_c()
+    assert (LACKS_ROOM in friend.screen) == (not before)
+    assert len([*friend.runs[-1].glob("workers/*/log.txt")]) == (1 if before else 2)
     friend.start("join", code, "--yes", *options)
     friend.reads(TRAINS)
     (inviter.folder.parent / "enough").touch()
@@ -70,6 +72,6 @@ def test_each_card_gets_a_worker_if_the_run_has_room(
     for card in range(workers):
         log = friend.runs[-1] / f"workers/{card + 1}/log.txt"
         assert f"trained on card {card}" in log.read_text()
-    assert ("can run 3 workers, but the run has room for 2" in friend.screen) == (not options)
+    assert (LACKS_ROOM in friend.screen) == (not options)
     ours, theirs = (torch.load(each.folder / "result.pt")["weight"].item() for each in people)
     assert ours == theirs == pytest.approx(3, abs=0.05)

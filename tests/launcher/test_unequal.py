@@ -85,8 +85,15 @@ def summary_of(job: Job, outcome: Any) -> Any:
     return summary
 
 
-def test_a_slow_worker_skips_steps(job: Job) -> None:
-    summary = summary_of(job, job.run(config(2), RANGE, [f"{[FAST_S, SLOW_S]}", "150"]))
+def test_a_slow_worker_skips_steps_and_accelerates_scheduler_follows(job: Job) -> None:
+    """tests/real/test_data.py has a scheduler that is not wrapped."""
+    prepare = """
+import accelerate
+model, optimizer, scheduler = accelerate.Accelerator(cpu=True).prepare(model, optimizer, scheduler)
+with decent"""
+    script = RANGE.replace("\nwith decent", prepare)
+    script = script.replace("scheduler.last", "scheduler.scheduler.last")
+    summary = summary_of(job, job.run(config(2), script, [f"{[FAST_S, SLOW_S]}", "150"]))
     assert said(job, 0) == [[step, step] for step in range(150)]
     slow = said(job, 1)
     assert all(step == scheduled for step, scheduled in slow)
@@ -139,19 +146,6 @@ def test_a_deadline_ends_the_run_with_a_merged_model(job: Job) -> None:
     assert "the end" in job.said(0)
     assert summary["workers"][0]["steps"] == 20_000
     assert all(step == scheduled for step, scheduled in said(job, 0))
-
-
-def test_accelerates_scheduler_follows(job: Job) -> None:
-    prepare = """
-import accelerate
-model, optimizer, scheduler = accelerate.Accelerator(cpu=True).prepare(model, optimizer, scheduler)
-with decent"""
-    script = RANGE.replace("\nwith decent", prepare).replace(
-        "scheduler.last", "scheduler.scheduler.last"
-    )
-    summary_of(job, job.run(config(2), script, ["[0.01, 0.4]", "150"]))
-    assert len(said(job, 1)) < 75
-    assert all(step == scheduled for step, scheduled in said(job, 1))
 
 
 def test_the_user_can_end_the_wait_for_a_plain_loop(job: Job) -> None:
