@@ -31,12 +31,22 @@ if me in (0, 4):
 """
 )
 STOPS_COMMUNICATOR = (
-    SCRIPT
+    """
+import decent
+from decent.runtime.shared import communicator_process
+if decent.world().me == 1:
+    communicator_process.STILL_S = 2.0
+"""
+    + SCRIPT
     + """
-import os, signal
+import psutil
 for step in range(10):
     if (me, step) == (1, 5):
-        os.kill(gossip._session.pid, signal.SIGSTOP)
+        communicator = psutil.Process(gossip._session.pid)
+        with gossip._session._lock.holding_lock_only():
+            communicator.suspend()
+            while communicator.status() != psutil.STATUS_STOPPED:
+                time.sleep(0.01)
     gossip.step()
 gossip.merge()
 """
@@ -104,8 +114,12 @@ def test_a_worker_that_saves_its_model_is_not_ended(
 
 @pytest.mark.real
 def test_a_suspended_communicator_is_killed(job: Job) -> None:
-    """Otherwise its training process would wait for ever, and report to the supervisor."""
+    """Otherwise its training process would wait for ever, and report to the supervisor.
+
+    Not tested: a communicator that is suspended while it holds the lock on the parameters. Training
+    then waits in the kernel, and cannot notice it.
+    """
     outcome = job.run(config(2, runtime__dead_s=2.0, runtime__silent_s=1.0), STOPS_COMMUNICATOR)
     faults = {fault["worker"]: fault["what"] for fault in outcome["faults"]}
-    assert "made no progress for 12 s" in faults[1]
+    assert "made no progress for 4 s" in faults[1]
     assert not alive(job.seen[1]["communicator"])
