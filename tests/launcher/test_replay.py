@@ -6,7 +6,7 @@ import json
 import math
 import shutil
 from collections.abc import Callable
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -18,14 +18,16 @@ from click.testing import Result
 from decent import config as configs
 from decent.files import digests
 from decent.files.run_folder import MERGED, RunFolder
+from decent.inputs import trust
 from decent.inputs.script import Script
 from decent.learning import Trainer
 from decent.model.model_file import load_state
 from decent.runtime.replay import replay as again
-from launcher.jobs import Job, KillAt, config
+from launcher.jobs import Job, KillAt, Statuses, config
 
 pytestmark = pytest.mark.real
 SMOOTH = f"{Path(__file__).with_name('smooth_task.py')}:SmoothDigits"
+SLOW = f"{Path(__file__).with_name('slow_task.py')}:SlowDigits"
 STEPS = 100
 MANY = {"topology__rate": 0.5, "runtime__chunk_kib": 16, "runtime__record": "true"}
 
@@ -33,6 +35,7 @@ MANY = {"topology__rate": 0.5, "runtime__chunk_kib": 16, "runtime__record": "tru
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run of three workers, and some hundred chunks."""
+    trust.add_trusted(SMOOTH)  # for copies of the run
     return run(Job(tmp_path_factory.mktemp("recorded")), optimizer="Adam", task__name=SMOOTH)
 
 
@@ -89,13 +92,18 @@ def write_tape(run: Path, worker: int, lines: list[list[Any]]) -> None:
 
 
 def one_step_later(lines: list[list[Any]]) -> int:
-    """A chunk was sent after one more local step than it was."""
+    """A chunk was sent after one more local step than it was.
+
+    It may have been read in any turn since the previous packet, so all of these are changed.
+    """
     k = next(
         k
         for k, (line, after) in enumerate(pairwise(lines))
         if line[0] == "turn" and line[1] > 0 and after[0] == "out" and after[3] == "request"
     )
-    lines[k][1] += 1
+    for line in takewhile(lambda line: line[0] != "out", lines[k::-1]):
+        if line[0] == "turn":
+            line[1] += 1
     return k
 
 
@@ -267,8 +275,7 @@ def test_a_fault_is_found_on_another_processor_too(
 
 @pytest.mark.parametrize("dynamics", ["scaffnew", "noloco"])
 def test_a_death_is_repeated_too(job: Job, dynamics: str) -> None:
-    paced = {"task__name": "decent.dev.chaos.task:PacedTask", "task__step_s": 0.02}
-    folder = run(job, KillAt(1, "training", 60), steps=250, dynamics=dynamics, **paced)
+    folder = run(job, KillAt(1, "training", 60), steps=250, dynamics=dynamics, task__name=SLOW)
     assert "2 final models" in same(decent("dev", "replay", folder))
 
 
@@ -298,8 +305,17 @@ def test_settings_that_cannot_be_recorded(tmp_path: Path, odd: str) -> None:
 
 
 def test_dense_updates_replay_with_the_costs_that_were_measured(tmp_path: Path) -> None:
+    """Without pauses, training could end before its first dense round."""
+    slow = tmp_path / "slow"
+    slow.touch()
+
+    def hurry_after_a_dense_round(statuses: Statuses) -> None:
+        if statuses[0].get("dense_rounds"):
+            slow.unlink(missing_ok=True)
+
     job = Job(tmp_path)
-    job.run(config(2, steps=150, task__hidden=2000, runtime__record="true"))
+    settings = config(2, steps=150, task__name=SLOW, task__hidden=2000, runtime__record="true")
+    job.run(settings, act=hurry_after_a_dense_round)
     configs.write_config(job.config, job.folder / "run")
     result = json.loads((job.folder / "run/workers/0/result.json").read_text())
     assert result["stats"]["dense_rounds"]
