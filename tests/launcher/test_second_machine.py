@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from cli.conftest import decent
 
 from decent.files.writing import read_json
 from launcher.averaging import until
@@ -40,7 +41,7 @@ print("read", len(rows), "rows, and", open("own.txt").read())
 model = build(settings["width"])
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 loader = torch.utils.data.DataLoader(torch.tensor(rows)[:, None], 10)
-for epoch in range(100):
+for epoch in range(settings.get("epochs", 100)):
     for x in loader:
         (model(x) - x).square().mean().backward()
         optimizer.step()
@@ -140,6 +141,9 @@ class Two:
     def finish(self) -> None:
         self.friend.reads(r"training: .*step \d\d")
         self.enough.touch()
+        self.check_merged()
+
+    def check_merged(self) -> None:
         for person in (self.inviter, self.friend):
             person.ends()
             assert read_json(person.runs[-1] / "summary.json")["merged_among"] == [0, 1]
@@ -156,6 +160,8 @@ def two(tmp_path: Path) -> Iterator[Two]:
 
 
 def test_a_friend_gets_all_that_the_script_needs_and_no_secret(two: Two) -> None:
+    """The steps stay slow to the end. In very short ones a worker may not help, and says so."""
+    write(two.inviter.folder, {"configs/base.yaml": PROJECT["configs/base.yaml"] + "epochs: 8\n"})
     code = two.invite("--wait", "1")
     before_the_line = two.inviter.screen.partition("decent join")[0]
     for words in ("src/net/layers.py", "configs/base.yaml", "rows (100 files", "--send own.txt"):
@@ -167,13 +173,13 @@ def test_a_friend_gets_all_that_the_script_needs_and_no_secret(two: Two) -> None
     assert [each.name for each in (two.friend.folder / "runs").iterdir()] == ["scripts"]
 
     two.friend.start("join", code, "--yes")
-    two.finish()
+    two.check_merged()
     assert f"has a token: {len(TOKEN)}" in two.inviter.screen
     for line in ("imported a library and a package", "read 100 rows, and the friend's text"):
         assert line in two.friend.screen.splitlines()
     assert [*two.friend.folder.glob("runs/received/*/project/result.pt")]
     for person in (two.inviter, two.friend):
-        subprocess.run([sys.executable, "-m", "decent", "report", person.runs[0]], check=True)
+        assert decent("report", person.runs[0]).exit_code == 0
         report = (person.runs[0] / "report.html").read_text()
         assert report.index("Training loss") < report.index("Each worker")
         assert not re.search(r"Σ|\bedges?\b", report.partition("Configuration and versions")[0])
