@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from itertools import accumulate
 from pathlib import Path
 from typing import IO
 
@@ -14,8 +15,10 @@ from cli.conftest import COMMAND, decent
 from decent.dev.testbed import Testbed
 from decent.errors import InputError
 from decent.launcher.hosts import parse_hosts
-from decent.plan.links import measure
+from decent.observe.traces import Event
+from decent.plan.links import measure, read_bandwidths
 from decent.topology import Link, family, load
+from decent.transport.configured import REMOTE_KIB
 
 SSH = """
 import os, sys
@@ -34,7 +37,11 @@ else:
 def test_the_latency_and_bandwidth_of_a_link_are_measured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A busy machine makes a link look worse than it is, but never better."""
+    """A busy machine makes a link look worse than it is, but never better.
+
+    The same cores emulate the link and run other tests. So only the good side has a close bound
+    here. The next two tests check the exact figures, with given times.
+    """
     (tmp_path / "ssh.py").write_text(SSH)
     monkeypatch.setenv("DECENT_SSH", f"{sys.executable} {tmp_path}/ssh.py")
     line = [sys.executable, "-c", COMMAND, "topology", "measure", "berlin,oslo", "-o", "wan.toml"]
@@ -54,6 +61,17 @@ def test_the_latency_and_bandwidth_of_a_link_are_measured(
     assert 1e8 / 5 < found.links[0].bandwidth_bps < 1.2 * 1e8
 
 
+def test_the_bandwidth_is_that_of_the_fastest_exchange_after_its_slow_start() -> None:
+    chunk_s = 8 * 1024 * REMOTE_KIB / 1e8
+    gaps_s = [[2 * chunk_s] * 32, [5 * chunk_s] * 16 + [chunk_s] * 16, [3 * chunk_s] * 32]
+    trace = [
+        Event("apply", s=10 * seq + arrival_s, peer=1, seq=seq)
+        for seq, gaps in enumerate(gaps_s)
+        for arrival_s in accumulate(gaps)
+    ]
+    assert read_bandwidths(trace) == {1: pytest.approx(100)}
+
+
 def test_edges_through_a_relay_are_marked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the first host can be reached. The relay has carried most when all exchanged at once."""
     round_trips_s = {"0": 0.04, "1": 0.08, "2": 0.08, "3": 0.08}
@@ -71,6 +89,8 @@ def test_edges_through_a_relay_are_marked(monkeypatch: pytest.MonkeyPatch) -> No
     found = measure(parse_hosts("berlin,oslo,rome,bern"), 8.0, print)
     assert found.links is not None
     assert [link.relayed for link in found.links] == [False] * 3 + [True] * 3
+    assert [link.latency_s for link in found.links] == [0.02] * 3 + [0.04] * 3
+    assert [link.bandwidth_bps for link in found.links] == [20e6] * 6
     assert found.relay_bps == 2 * 3 * 9e6
 
 

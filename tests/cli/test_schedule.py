@@ -39,7 +39,7 @@ def test_a_script_is_run_to_measure_its_steps(tmp_path: Path) -> None:
     words = ("plan", script, "-n", "4", "--link", "bandwidth=1Mbit", "--json")
     found = json.loads(decent(*words).stdout)
     assert (found["parameters"], found["steps"]) == (100_100, 5000)
-    assert 0.1 <= found["step_s"] < 1.0
+    assert found["step_s"] == pytest.approx(0.1, rel=0.5)
     assert found["continuous"]["bits"] == pytest.approx(3e6 * found["step_s"] / 100_100, rel=0.1)
 
 

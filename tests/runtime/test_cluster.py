@@ -68,8 +68,8 @@ def conserved(nodes: Sequence[Node]) -> np.ndarray[Any, Any]:
 def test_the_mean_is_conserved_to_rounding(
     start: Start, dynamics: Dynamics, dtype: str, record_property: Callable[[str, object], None]
 ) -> None:
-    """After 200 exchanges over real sockets, without gradient steps."""
-    topology = family("ring", 4).with_models_per_worker(4.0)
+    """After 1,000 exchanges over real sockets, without gradient steps."""
+    topology = family("ring", 4).with_models_per_worker(8.0)
     vectors = normal(4, 1000, dtype)
     nodes = start(topology, vectors, dynamics=dynamics, limits=replace(QUICK, chunk=512))
     ready(nodes)
@@ -80,13 +80,13 @@ def test_the_mean_is_conserved_to_rounding(
         return sum(node.board.counters()["completed"] for node in nodes)
 
     end_s = time.perf_counter() + PATIENCE_S
-    while exchanges() < 200 and time.perf_counter() < end_s:
-        train(nodes, 2, step_s=0.02)
+    while exchanges() < 1000 and time.perf_counter() < end_s:
+        train(nodes, 10, step_s=0.02)
     settle(nodes)
     after = conserved(nodes)
     stats = [node.close() for node in nodes]
     completed = sum(each["completed"] for each in stats)
-    assert completed >= 200
+    assert completed >= 1000
     assert sum(each["answered"] for each in stats) == pytest.approx(completed)
     assert sum(each["abandoned"] for each in stats) == 0
     mixed = sum(each["values_mixed"] for each in stats)
@@ -99,7 +99,7 @@ def test_the_mean_is_conserved_to_rounding(
         f"\n{dynamics.name} {dtype}: {completed} exchanges, drift {drift:.2f} eps·scale "
         f"({np.abs(after - before).max():.1e})"
     )
-    assert drift < 20  # rounding alone is a random walk of some √200 half units over 4 workers
+    assert drift < 20  # rounding alone is a random walk of some √1000 half units over 4 workers
     assert np.array([node.x for node in nodes]).std(0).max() < 0.01 * spread  # and it did mix
 
 
