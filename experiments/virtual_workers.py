@@ -20,12 +20,10 @@ from decent.simulation.network import Network
 from decent.topology import Link
 from decent.transport import configured
 from decent.worker import Worker
-from decent.worker.continuous.blocks import LEAST_COLLECTORS
 from decent.worker.handover import ModelCopyLag
 from decent.worker.slots import Array
-from decent.worker.wire.messages import Training
+from decent.worker.wire.messages import Part, Training
 
-ROUND_TRIP_S = 0.08
 JITTER = 0.03
 """of the duration of a step"""
 
@@ -64,15 +62,21 @@ def train(
     bits: float,
     seed: int,
     speeds: Sequence[float] = (),
+    round_trip_s: float = 0.08,
+    is_divided: bool = False,
     **limits: Any,
 ) -> Outcome:
     """Train with the settings `words`, on uplinks of so many `bits` per parameter and step.
 
     As in a real run, what arrives during a step reaches the model only after that step. `limits`
-    replace fields of the workers' `Limits`.
+    replace fields of the workers' `Limits`. A batch that `is_divided` has equal parts.
     """
     config = configs.load(None, [f"workers={len(learners)}", f"steps={steps}", *words])
-    workers = _workers(config, learners, steps, bits, seed, limits)
+    workers = _workers(config, learners, bits, seed, limits)
+    part = Part(1 / len(workers)) if is_divided else None
+    for worker in workers:
+        data = declared_fingerprint(config, worker.me)
+        worker.run_progress.training = Training(steps, data=data, part=part)
 
     def step(worker: Worker) -> None:
         learner = learners[worker.me]
@@ -84,7 +88,7 @@ def train(
         learner.vector[:] = parameters
 
     uplink_bps = bits * learners[0].vector.size
-    link = Link(ROUND_TRIP_S / 2)
+    link = Link(round_trip_s / 2)
     network = Network(config.make_topology(), link, seed, uplink_bps=uplink_bps, header_bytes=0)
     cluster = Cluster(
         workers,
@@ -102,7 +106,6 @@ def train(
 def _workers(
     config: configs.Config,
     learners: Sequence[Learner],
-    steps: int,
     bits: float,
     seed: int,
     changes: dict[str, Any],
@@ -120,7 +123,7 @@ def _workers(
         chunk = min(settings.limits.chunk, max(256, round(bits * values / 32)))
         limits = replace(settings.limits, chunk=chunk, beat_s=2.0, silent_s=20.0, dead_s=60.0)
         settings = replace(settings, limits=limits)
-    elif len(learners) >= LEAST_COLLECTORS and changes.get("has_collectors", True):
+    else:
         # Heartbeats would take half of the computing time.
         limits = replace(settings.limits, beat_s=4.0, silent_s=20.0, dead_s=60.0)
         settings = replace(settings, limits=limits)
@@ -132,7 +135,6 @@ def _workers(
         rates = ScaledRates([learner.optimizer], lambda worker=worker: worker.progress)
         worker.context.handover = OneStepLater()
         worker.context.set_lr_factor = rates.set_factor
-        worker.run_progress.training = Training(steps, data=declared_fingerprint(config, me))
         workers.append(worker)
     return workers
 

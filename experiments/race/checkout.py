@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import decent
+from decent.dev.reproduce.provenance import describe_commit
 
 OWN = Path(decent.__file__).parents[1]
 MEASURE_COSTS = """
@@ -36,7 +37,7 @@ class Checkout:
         for name in ("launch", "topologies"):
             if (source / name).is_dir():
                 shutil.copytree(source / name, folder / name)
-        return cls(folder, digest_code(folder), _describe_commit(source))
+        return cls(folder, digest_code(folder), describe_commit(source))
 
     def measure_costs(self) -> dict[str, float]:
         """Return the seconds per value at full size; nothing if this version assumes them."""
@@ -55,13 +56,3 @@ def digest_code(folder: Path) -> str:
         if path.is_file() and {"__pycache__", "dev", "_share"}.isdisjoint(name.parts):
             digest.update(name.as_posix().encode() + b"\0" + path.read_bytes())
     return digest.hexdigest()[:12]
-
-
-def _describe_commit(source: Path) -> str:
-    if not ((source / ".git").exists() and shutil.which("git")):
-        return "unknown"
-    git = ["git", "--no-optional-locks", "-C", str(source)]
-    commit = subprocess.check_output([*git, "rev-parse", "--short=8", "HEAD"], text=True).strip()
-    if subprocess.check_output([*git, "status", "--porcelain", "decent"]):
-        return f"{commit} with changes"
-    return commit

@@ -8,16 +8,15 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from contenders import Run, data_parallel_s
+from rivals import Run, data_parallel_s
 from search import Alone, Runs
 
 from decent.dev.reproduce import style
+from decent.dev.reproduce.provenance import KeptResults
 
 Row = dict[str, Any]
 LIMIT = "data parallel, free network"
 OVER_THE_LINK = "data parallel over the link"
-UNTUNED = ("default", "without collectors", "whole means")
-"""contenders that get the learning rate of one machine alone, and no search"""
 
 
 def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) -> dict[str, Any]:
@@ -26,7 +25,7 @@ def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) ->
     def show(run: Run) -> None:
         progress(f"{run.problem}: {run.contender}, {run.workers} workers, lr {run.lr:g}", done)
 
-    runs = Runs(Path(settings["keep"]) if settings["keep"] else None, show)
+    runs = Runs(KeptResults(settings["keep"]), show)
     rows: dict[str, list[Row]] = {}
     curves = {}
     for number, group in enumerate(settings["groups"]):
@@ -85,7 +84,7 @@ def _rows_of(
                 yield row(OVER_THE_LINK, limit, data_parallel_s(replace(limit, bits=bits)))
         for name in group["contenders"]:
             run = replace(start, contender=name, bits=bits)
-            yield row(name, run if name in UNTUNED else runs.tuned(run))
+            yield row(name, run if name == "default" else runs.tuned(run))
 
 
 def _by_cell(rows: list[Row]) -> dict[tuple[str, int | str, float], dict[str, Row]]:
@@ -156,7 +155,7 @@ def plot(figures: dict[str, Any], folder: Path) -> None:
 def _plot_many(rows: list[Row], folder: Path) -> None:
     """Draw the worth over the number of workers, with a panel for each problem."""
     problems = dict.fromkeys(row["problem"] for row in rows)
-    colours = {LIMIT: "0.6", "default": "C0", "without collectors": "C1", "whole means": "C2"}
+    colours = {LIMIT: "0.6", "default": "C0"}
     figure, _ = style.panels(len(problems), width=4.2, height=3.0)
     for axes, problem in zip(figure.axes, problems, strict=True):
         own = [row for row in rows if row["problem"] == problem]

@@ -113,16 +113,6 @@ def problem_of(name: str) -> Problem:
     return Problem(lambda: GPT(BYTES, 48, 2, 2), optimizer, _next_token, (train,), (test,), 16)
 
 
-def bigram_loss(problem: Problem) -> float:
-    """Return the held-out loss of a table that predicts a token from the one before."""
-    train, test = problem.train[0].long(), problem.test[0].long()
-    size = int(train.max()) + 1
-    pairs = (train[:, :-1] * size + train[:, 1:]).flatten()
-    counts = torch.bincount(pairs, minlength=size * size).view(size, size) + 0.1
-    chances = counts / counts.sum(1, keepdim=True)
-    return float(-chances[test[:, :-1], test[:, 1:]].log().mean())
-
-
 def _adamw(model: nn.Module, lr: float) -> torch.optim.Optimizer:
     return torch.optim.AdamW(model.parameters(), lr, (0.9, 0.95), weight_decay=0.01, fused=True)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, replace
@@ -10,44 +9,62 @@ from pathlib import Path
 from statistics import fmean
 
 import numpy as np
-from contenders import CONTENDERS, Result, Run
+import virtual_workers
+from rivals import RIVALS, ROUND_TRIP_S, Result, Run
+
+from decent.dev.reproduce.provenance import PACKAGE, KeptResults, digest_code, digest_experiment
 
 SEARCH_SEED = 100
 RUNG = 1.6
 """the ratio of two neighbours among the learning rates"""
-MOMENTA = (0.0, 0.3, 0.6, 0.8, 0.9, 0.95)
 OPTIONS = {
-    "Streaming DiLoCo": MOMENTA,
-    "DiLoCo without the slow": MOMENTA,
+    "Streaming DiLoCo": (0.0, 0.3, 0.6, 0.8, 0.9, 0.95),
     "SparseLoCo": (0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0),
-    "sparse edges": (0.0, 1.0, 2.0, 4.0),
-    "sparse pairs": (0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8),
 }
 """the values of a contender's `option`; the search begins in the middle"""
+HERE = Path(__file__).parent
+RIVALS_CODE = [
+    *(HERE / name for name in ("rivals.py", "problems.py")),
+    *(PACKAGE / name for name in ("tasks", "model", "learning/optimizer.py", "schedule/base.py")),
+]
+"""what the rivals run, so that a change of decent's workers does not repeat their searches"""
+
+
+def default(run: Run) -> Result:
+    """Run decent's workers with nothing set."""
+    learners = run.learners()
+    outcome = virtual_workers.train(
+        learners,
+        [f"work.data={run.data}"],
+        steps=run.steps,
+        bits=run.bits,
+        seed=run.seed,
+        speeds=run.paces(),
+        round_trip_s=ROUND_TRIP_S,
+    )
+    loss = math.inf if outcome.model is None else learners[0].loss_of(outcome.model)
+    return Result(loss, outcome.seconds)
 
 
 class Runs:
-    """Makes each run once. With a `path`, results are kept there, so that an interrupted benchmark
-    continues."""
+    """Makes each run once, and calls `on_run` before."""
 
-    def __init__(self, path: Path | None, on_run: Callable[[Run], None]) -> None:
-        self._path = path
+    def __init__(self, kept: KeptResults, on_run: Callable[[Run], None]) -> None:
+        self._kept = kept
         self._on_run = on_run
-        self._results: dict[Run, Result] = {}
+        self._own_code = digest_experiment(HERE)
+        self._rivals_code = digest_code(RIVALS_CODE)
 
     def result(self, run: Run) -> Result:
         """Return the result of a run."""
-        if run not in self._results and self._path is not None and self._path.exists():
-            lines = map(json.loads, self._path.read_text().splitlines())
-            self._results |= {Run(*fields): Result(*result) for fields, result in lines}
-        if run not in self._results:
+        is_own = run.contender == "default"
+
+        def compute() -> Result:
             self._on_run(run)
-            self._results[run] = CONTENDERS[run.contender](run)
-            if self._path is not None:
-                self._path.parent.mkdir(parents=True, exist_ok=True)
-                with self._path.open("a") as file:
-                    print(json.dumps([astuple(run), self._results[run]]), file=file)
-        return self._results[run]
+            return default(run) if is_own else RIVALS[run.contender](run)
+
+        code = self._own_code if is_own else self._rivals_code
+        return Result(*self._kept.get(code, astuple(run), compute))
 
     def tuned(self, run: Run) -> Run:
         """Return `run` with the option, and then the learning rate, that give the lowest loss. The

@@ -16,6 +16,7 @@ from typing import Any
 
 from decent import __version__
 from decent.dev.reproduce.experiment import CheckResult, Experiment, check_figures
+from decent.dev.reproduce.provenance import describe_commit, digest_experiment
 from decent.dev.reproduce.table import replace_table
 from decent.files.outputs import check_folder
 from decent.files.writing import write_atomic, write_stored
@@ -69,6 +70,7 @@ def reproduce(
         name = f"reproduce-{experiment.name}-fast" if fast else f"reproduce-{experiment.name}"
         folder = out or Path("runs") / name
     check_folder(folder, replace=True)
+    code = {"commit": describe_commit(), "digest": digest_experiment(experiment.folder)}
     start_s = time.perf_counter()
     with torch_threads(1):  # otherwise the last digits depend on the number of cores
         figures = without_non_finite(
@@ -80,6 +82,7 @@ def reproduce(
     result = {
         "experiment": experiment.name,
         "decent": __version__,
+        "code": code,
         "fast": fast,
         "settings": settings,
         "wall_s": round(wall_s, 1),

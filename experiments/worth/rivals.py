@@ -1,4 +1,4 @@
-"""The ways to train on several machines, in virtual time. A local step takes one second.
+"""One machine and decent's rivals, in lockstep. A local step takes one second.
 
 Each contender returns the loss of its final model, and the seconds from the first step to that
 model. Only payloads count against a link, for all contenders alike: the small models stand for
@@ -9,21 +9,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
-import virtual_workers
+from numpy.typing import NDArray
 from problems import Learner, problem_of
-from virtual_workers import ROUND_TRIP_S
 
-from decent.schedule import stream
-from decent.worker.continuous import sparse
-from decent.worker.continuous.common import UNIT
-from decent.worker.slots import Array
+Array = NDArray[np.float32]
 
-MIXING = 0.05
-"""how far the two sequences of A²CiD² approach each other in a step"""
+ROUND_TRIP_S = 0.08
 BLOCK = 4096
 """values that share a scale, or among which the largest are selected"""
 
@@ -131,12 +126,6 @@ def streaming_diloco(run: Run) -> Result:
     return Result(learners[0].loss_of(outer), max(run.steps, sent * fragment_s))
 
 
-def diloco_without_the_slow(run: Run) -> Result:
-    """Train with the fastest workers only."""
-    fast = replace(run, workers=run.paces().count(1.0), speeds="")
-    return streaming_diloco(fast) if fast.workers > 1 else data_parallel(fast)
-
-
 def sparse_loco(run: Run) -> Result:
     """Every 15 steps, send the largest entries of an error memory in 2 bits (Sarfi et al., arXiv
     2508.15706); more often if the link then carries all of them. The memory decays by 0.95, and the
@@ -189,101 +178,8 @@ def _in_two_bits(values: Array) -> Array:
     return (np.sign(values) * np.where(large, means[1], means[0])).astype(values.dtype)
 
 
-def gossip(run: Run) -> Result:
-    """Run decent's workers in pairs, at Poisson times, in 8 bits, as often as the link allows."""
-    rate = min(1.0, 0.8 * run.bits / 8)
-    words = ["topology=complete", f"topology.rate={rate}", "dynamics=gossip", "exchange.codec=int8"]
-    return _with_workers(run, words)
-
-
-def sparse_pairs(run: Run) -> Result:
-    """Let each worker keep a public copy of its model at 4 neighbours, and send them the largest
-    differences to it after each step (Koloskova et al., arXiv 1907.09356). A model moves towards
-    its neighbours' copies by the share `option`. One mean in 8 bits ends the run."""
-    learners = run.learners()
-    public = np.stack([each.vector for each in learners])
-    far = round(math.sqrt(run.workers))
-    share = sparse.density_for_bits(0.9 * run.bits / 4)
-    for _ in range(run.steps):
-        around = sum(np.roll(public, by, axis=0) for by in (1, -1, far, -far)) / 4
-        for learner, own, target in zip(learners, public, around, strict=True):
-            learner.step()
-            learner.vector += run.option * (target - own)
-            if not np.isfinite(learner.vector).all():
-                return Result(math.inf, run.steps)
-            if sent := sparse.encode(learner.vector - own, share, UNIT):
-                own[sent.vector.positions] += sent.vector.integers * UNIT
-    mean = np.mean([each.vector for each in learners], axis=0)
-    return Result(learners[0].loss_of(mean), run.steps + run.all_reduce_s(8))
-
-
-def sparse_edges(run: Run) -> Result:
-    """After each step, let random pairs average the values that either has changed most since it
-    last averaged them. A position takes 7 bits, and a value 8 in each direction. One mean in 8 bits
-    ends the run. `option` is how much further the second sequence of A²CiD² moves than the model.
-    """
-    learners = run.learners()
-    averaged = np.stack([each.vector for each in learners])
-    ahead = np.zeros_like(averaged)  # the second sequence, minus the model
-    count = round(0.9 * run.bits / (7 + 2 * 8) * averaged.shape[1])
-    draws = stream(run.seed, "edges")
-    for _ in range(run.steps):
-        for learner, own in zip(learners, ahead, strict=True):
-            learner.step()
-            learner.vector += MIXING * own
-            own *= 1 - 2 * MIXING
-        for pair in draws.permutation(run.workers).reshape(-1, 2):
-            changes = np.abs([learners[me].vector - averaged[me] for me in pair])
-            named = np.unique(np.argpartition(changes, -count)[:, -count:])
-            first, second = (_rounded(learners[me].vector[named], 127) for me in pair)
-            for me, move in zip(pair, [(second - first) / 2, (first - second) / 2], strict=True):
-                learners[me].vector[named] += move
-                ahead[me, named] += run.option * move
-                averaged[me, named] = learners[me].vector[named]
-    mean = np.mean([each.vector for each in learners], axis=0)
-    return Result(learners[0].loss_of(mean), run.steps + run.all_reduce_s(8))
-
-
-def without_collectors(run: Run) -> Result:
-    """Run decent's workers with updates that go straight to all peers."""
-    return _with_workers(run, [], has_collectors=False)
-
-
-def whole_means(run: Run) -> Result:
-    """Run decent's workers with means of the whole model, and outer steps."""
-    return _with_workers(run, ["schedule=everyone"])
-
-
-def default(run: Run) -> Result:
-    """Run decent's workers with nothing set."""
-    return _with_workers(run, [])
-
-
-def _with_workers(run: Run, words: list[str], **limits: bool) -> Result:
-    """Run the workers of a real run with these settings."""
-    learners = run.learners()
-    outcome = virtual_workers.train(
-        learners,
-        [f"work.data={run.data}", *words],
-        steps=run.steps,
-        bits=run.bits,
-        seed=run.seed,
-        speeds=run.paces(),
-        **limits,
-    )
-    loss = math.inf if outcome.model is None else learners[0].loss_of(outcome.model)
-    return Result(loss, outcome.seconds)
-
-
-CONTENDERS: dict[str, Callable[[Run], Result]] = {
+RIVALS: dict[str, Callable[[Run], Result]] = {
     "data parallel": data_parallel,
     "Streaming DiLoCo": streaming_diloco,
-    "DiLoCo without the slow": diloco_without_the_slow,
     "SparseLoCo": sparse_loco,
-    "gossip": gossip,
-    "sparse pairs": sparse_pairs,
-    "sparse edges": sparse_edges,
-    "whole means": whole_means,
-    "without collectors": without_collectors,
-    "default": default,
 }
