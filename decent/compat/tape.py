@@ -71,7 +71,12 @@ _FIELDS_5 = _FIELDS_4 | {
     "proposal": ("src", "dst", "epoch", "root", "seq", "block", "layers", "cut"),
 }
 
-_LIMITS_5: dict[str, Any] = {"dense_from": math.inf, "holds_own_part": False, "overtime": 0.0}
+_LIMITS_5: dict[str, Any] = {
+    "dense_from": math.inf,
+    "holds_own_part": False,
+    "overtime": 0.0,
+    "prompt_statuses": 0,
+}
 _LIMITS_4 = _LIMITS_5 | {
     "allows_for_delays": False,
     "corrects_drift": False,

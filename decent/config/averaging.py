@@ -47,8 +47,9 @@ MOST_CONNECTED = 16
 """the largest run in which all workers are connected to each other for whole means"""
 
 RATES = ("topology.rate", "topology.models")
+OPTIONS_OF_CONTINUOUS = ("schedule.scale_lr", "schedule.correct_drift")
 OPTIONS_OF_MEANS = (
-    "schedule.scale_lr",
+    *OPTIONS_OF_CONTINUOUS,
     "schedule.every",
     "schedule.base",
     "dynamics.lr",
@@ -164,7 +165,7 @@ def fill_in_defaults(
 def _fits_continuous(keys: Keys, workers: int | None, method: str) -> bool:
     """Return whether the settings allow the default method, continuous means. Options of periodic
     averaging, an incomplete graph or too many workers rule it out."""
-    fitting = ("averaging", "schedule.scale_lr", "topology.name", "exchange.codec")
+    fitting = ("averaging", *OPTIONS_OF_CONTINUOUS, "topology.name", "exchange.codec")
     return (
         method == "network"
         and (workers or 0) <= MOST_CONTINUOUS

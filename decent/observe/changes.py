@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from decent.files.records import WorkerResult
 from decent.observe.formatting import format_workers
+from decent.worker.continuous.drift import describe_drift
 from decent.worker.continuous.sender import MUCH_UNSENT
 
 CHECK = "Check its learning rate and its data"
@@ -50,6 +51,7 @@ def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
         for each in results
         if (share := (each.get("stats") or {}).get("unsent_share", 0)) > MUCH_UNSENT
     ]
+    found += sorted({describe_drift(each.get("stats") or {}) for each in results} - {""})
     unchanged = [each["id"] for each in results if each.get("unchanged")]
     if unchanged:
         found.append(

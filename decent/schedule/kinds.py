@@ -123,9 +123,18 @@ class Continuous:
 
     A worker sends as many as its links carry. The schedule needs the complete graph. With
     `scale_lr`, the optimizers' learning rates are raised with the number of workers.
+    `correct_drift` helps SGD with momentum if each worker has only one or two of the classes.
     """
 
     scale_lr: bool = True
+    correct_drift: bool = False
+
+    def __post_init__(self) -> None:
+        if self.correct_drift and not self.scale_lr:
+            raise ScheduleError(
+                "correct_drift changes the learning rate, which scale_lr=false forbids",
+                remedy="remove one of the two",
+            )
 
     def contacts(self, view: View) -> Iterator[Contact]:
         raise ScheduleError(

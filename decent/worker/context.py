@@ -74,7 +74,7 @@ class Limits:
     allows_for_delays: bool = True
     """whether continuous means allow for changes that a busy worker measures or judges late"""
     corrects_drift: bool = True
-    """whether continuous means set unsent changes aside if workers oppose each other"""
+    """whether continuous means may correct drift, if their schedule asks for it"""
     has_collectors: bool = True
     """whether a large run with continuous means may send its changes through collectors"""
     merges_whole: bool = True
@@ -95,6 +95,8 @@ class Limits:
     """whether the share of a worker in continuous means follows from its speed and its data"""
     alone: bool = False
     """whether one worker of several may end with a merge of its own model only"""
+    prompt_statuses: int = 16
+    """A large run does not space out so many first statuses, by which peers find their rates."""
 
 
 class LocalPeers:
@@ -130,6 +132,8 @@ class Stats(Checkpointed):
     proposals: int = 0  # that they have sent to collectors
     dense_rounds: int = 0  # rounds that they have sent in the dense code
     drift_rounds: int = 0  # rounds in which they have set unsent changes aside
+    opposed_rounds: int = 0  # rounds in which that might have helped
+    wants_drift_correction: bool = False
     sent_squared: float = 0.0  # the sum of the squared norms of the changes that they have sent
     unsent_share: float = 0.0  # the squared norm of the rest, as a share of both
     speed: float = 1.0  # its samples in a second, divided by those of the fastest worker

@@ -122,6 +122,7 @@ class Worker:
                 settings.lr_power,
                 settings.first_step,
             )
+            self.means.replica.drift.is_wanted = schedule.correct_drift
         else:
             kind = PeriodicAveraging if context.limits.calls_to_means else UncalledMeans
             self.means = kind(context, topology, self.peers, slots.freeze, codec=codec, slots=slots)

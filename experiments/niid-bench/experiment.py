@@ -1,8 +1,7 @@
-"""Ten parties with few labels each: decent's default, next to whole means and FedAvg."""
+"""Ten parties with few labels each: decent's default, next to whole means."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from dataclasses import astuple, replace
 from pathlib import Path
@@ -12,13 +11,15 @@ from typing import Any
 from parties import DIRICHLET, METHODS, Result, Run
 
 from decent.dev.reproduce import style
+from decent.dev.reproduce.provenance import KeptResults, digest_experiment
 
 Row = dict[str, Any]
 SEARCH_SEED = 100
+CODE = digest_experiment(Path(__file__).parent)
 
 
 def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) -> dict[str, Any]:
-    kept = Path(settings["keep"]) if settings["keep"] else None
+    kept = KeptResults(settings["keep"])
     rows = []
     for number, entry in enumerate(settings["runs"]):
         for labels in entry["labels"]:
@@ -39,19 +40,29 @@ def measure(settings: dict[str, Any], progress: Callable[[str, float], None]) ->
         for row in rows
     }
     most_bytes = max(row["traffic"] for row in rows if row["method"] == "default")
-    return {"rows": rows, "accuracy": accuracy, "most bytes": most_bytes, "table": table}
+    lead = {
+        name: own - accuracy[rival]
+        for name, own in accuracy.items()
+        if (rival := name.replace("default", "whole means")) != name and rival in accuracy
+    }
+    return {
+        "rows": rows,
+        "accuracy": accuracy,
+        "lead": lead,
+        "most bytes": most_bytes,
+        "table": table,
+    }
 
 
 def _name_of(labels: int) -> str:
     return {DIRICHLET: "Dirichlet", 1: "1 label"}.get(labels, f"{labels} labels")
 
 
-def _row(entry: dict[str, Any], labels: int, kept: Path | None) -> Row:
+def _row(entry: dict[str, Any], labels: int, kept: KeptResults) -> Row:
     """Select a learning rate on a split of its own, and measure it on those of the `seeds`."""
     options = {key: entry[key] for key in ("optimizer", "outer_momentum") if key in entry}
-    decay = entry.get("decay", True)
     runs = [
-        Run(entry["method"], labels, entry["steps"], lr, decay, SEARCH_SEED, **options)
+        Run(entry["method"], labels, entry["steps"], lr, SEARCH_SEED, **options)
         for lr in entry["lrs"]
     ]
     best = _best_of(runs, kept)
@@ -67,7 +78,7 @@ def _row(entry: dict[str, Any], labels: int, kept: Path | None) -> Row:
     }
 
 
-def _best_of(runs: list[Run], kept: Path | None) -> Run:
+def _best_of(runs: list[Run], kept: KeptResults) -> Run:
     """Return a run that is better than its neighbours, searching from the middle."""
     at = (len(runs) - 1) // 2
     while len(runs) > 1:
@@ -79,19 +90,8 @@ def _best_of(runs: list[Run], kept: Path | None) -> Run:
     return runs[at]
 
 
-def _result(run: Run, kept: Path | None) -> Result:
-    """Return the result of a run. Those in the file `kept` are not computed again."""
-    if kept is None:
-        return METHODS[run.method](run)
-    kept.parent.mkdir(parents=True, exist_ok=True)
-    kept.touch()
-    for fields, result in map(json.loads, kept.read_text().splitlines()):
-        if Run(*fields) == run:
-            return Result(*result)
-    result = METHODS[run.method](run)
-    with kept.open("a") as file:
-        print(json.dumps([astuple(run), result]), file=file)
-    return result
+def _result(run: Run, kept: KeptResults) -> Result:
+    return Result(*kept.get(CODE, astuple(run), lambda: METHODS[run.method](run)))
 
 
 def plot(figures: dict[str, Any], folder: Path) -> None:
@@ -105,7 +105,7 @@ def plot(figures: dict[str, Any], folder: Path) -> None:
         bars = axes.barh(
             [f"{row['data']}: {row['method']}" for row in shown],
             [100 * fmean(row["accuracies"]) for row in shown],
-            color=["C0" if row["method"] == "default" else "0.7" for row in shown],
+            color=["C0" if row["method"] in ("default", "corrected") else "0.7" for row in shown],
         )
         axes.bar_label(bars, fmt="%.1f", padding=2)
         axes.set_xlim(0, 100)

@@ -33,14 +33,13 @@ FAST_LINK = 64.0
 
 @dataclass(frozen=True)
 class Run:
-    """One training, in which a party makes so many `steps` on average. The learning rate is
-    constant, or with `decay` a cosine. `labels` is described in `split`."""
+    """One training, in which a party makes so many `steps` on average. The learning rate
+    follows a cosine. `labels` is described in `split`."""
 
     method: str
     labels: int
     steps: int
     lr: float
-    decay: bool
     seed: int
     optimizer: str = "SGD"
     outer_momentum: float = 0.9
@@ -111,7 +110,7 @@ class Party:
             self._unread = self._draws.permutation(self._rows)
         rows, self._unread = np.split(self._unread, [BATCH])
         factor = (1 + math.cos(math.pi * self.done / self._run.steps)) / 2
-        self.optimizer.param_groups[0]["lr"] = self._run.lr * (factor if self._run.decay else 1)
+        self.optimizer.param_groups[0]["lr"] = self._run.lr * factor
         self.done += 1
         pixels, labels = images("train")
         self.optimizer.zero_grad()
@@ -128,32 +127,14 @@ class Party:
         return float((scores.argmax(1) == labels).float().mean())
 
 
-def fedavg(run: Run) -> Result:
-    """Average the models after each of `ROUNDS` rounds, weighted by the images of the parties. A
-    round has equally many epochs at all parties, and begins without momentum."""
-    parts = split(run.labels, run.seed)
-    parties = [Party(run, rows, me) for me, rows in enumerate(parts)]
-    shares = np.float32([rows.size for rows in parts]) / sum(rows.size for rows in parts)
-    model = parties[0].vector.copy()
-    for number in range(ROUNDS):
-        for party, share in zip(parties, shares, strict=True):
-            party.vector[:] = model
-            party.optimizer.state.clear()
-            for _ in range(round(run.steps / ROUNDS * PARTIES * share)):
-                party.done = number * run.steps // ROUNDS
-                party.step()
-        model = shares @ np.stack([party.vector for party in parties])
-    return Result(parties[0].accuracy_of(model), 1.0)
-
-
 def default(run: Run) -> Result:
     """Run decent's workers with nothing set, on uplinks that carry just the `BUDGET`."""
     return _with_workers(run, [], bits=BUDGET / run.steps)
 
 
-def uncorrected(run: Run) -> Result:
-    """Do the same without the correction of drift."""
-    return _with_workers(run, [], bits=BUDGET / run.steps, corrects_drift=False)
+def corrected(run: Run) -> Result:
+    """Do the same with the correction of drift."""
+    return _with_workers(run, ["schedule.correct_drift=true"], bits=BUDGET / run.steps)
 
 
 def whole_means(run: Run) -> Result:
@@ -167,10 +148,10 @@ def whole_means(run: Run) -> Result:
     return _with_workers(run, words, bits=FAST_LINK)
 
 
-def _with_workers(run: Run, words: list[str], bits: float, **limits: bool) -> Result:
+def _with_workers(run: Run, words: list[str], bits: float) -> Result:
     parties = [Party(run, rows, me) for me, rows in enumerate(split(run.labels, run.seed))]
     outcome = virtual_workers.train(
-        parties, ["work.data=private", *words], steps=run.steps, bits=bits, seed=run.seed, **limits
+        parties, ["work.data=private", *words], steps=run.steps, bits=bits, seed=run.seed
     )
     traffic = 8 * outcome.bytes_sent / (BUDGET * PARTIES * parties[0].vector.size)
     if outcome.model is None:
@@ -187,9 +168,8 @@ def pooled(run: Run) -> Result:
 
 
 METHODS: dict[str, Callable[[Run], Result]] = {
-    "FedAvg": fedavg,
     "default": default,
-    "uncorrected": uncorrected,
+    "corrected": corrected,
     "whole means": whole_means,
     "pooled": pooled,
 }

@@ -2,7 +2,7 @@
 
 All are digits. `3ad193f/recorded-run` and those since 04b5e068 have one chunk, the others three or
 five. The links of `2bbe3a4/recorded-slow-means` were so slow that its means were sent as
-differences in 8 bits.
+differences in 8 bits. `recorded-adam` and `recorded-drift` use the earlier rules for step sizes.
 """
 
 from __future__ import annotations

@@ -156,7 +156,7 @@ def test_adams_rate_is_raised_in_its_steps_if_workers_move_independently(project
     for me in (0, 1):
         assert run.said(me, "highest")[0] < 2.4 * STRIDE
         assert run.said(me, "outside") == [STRIDE]
-        assert "the learning rate of Adam is raised up to 2.4 times" in run.log(me)
+        assert "the learning rate of Adam is raised up to 1.7 times" in run.log(me)
 
 
 TWO_TRAININGS = """

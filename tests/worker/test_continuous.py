@@ -91,7 +91,7 @@ def make(n: int = 3, learner: Callable[[Worker], None] = wander, **options: Any)
     return cluster(
         topology,
         Gossip(),
-        Continuous(),
+        options.pop("schedule", Continuous()),
         network=network,
         clock=StepClock,
         learner=learner,

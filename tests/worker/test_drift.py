@@ -11,8 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.errors import ScheduleError
 from decent.observe.audit.balance import audit
-from decent.schedule import stream
+from decent.observe.changes import warn_of_changes
+from decent.schedule import Continuous, stream
 from decent.testing import Cluster, Pace, kill, resume
 from decent.worker import Worker
 from decent.worker.continuous import drift, step_size
@@ -26,6 +28,7 @@ from .test_continuous import LIMITS, START, STEP_S, STEPS, VALUES, make, means, 
 
 WORKERS = 3
 LONG = 300
+CORRECTED = Continuous(correct_drift=True)
 AWAY = stream(0, "away").normal(size=(WORKERS, VALUES))
 AWAY -= AWAY.mean(0)
 CURVATURES = stream(0, "curvatures").uniform(0.2, 1.0, (WORKERS, VALUES))
@@ -62,7 +65,7 @@ class Descent:
 
 
 def private(learner: Callable[[Worker], None], lag: int, **options: object) -> Cluster:
-    c = make(WORKERS, learner, **options)
+    c = make(WORKERS, learner, **({"schedule": CORRECTED} | options))
     for worker in c.workers.values():
         worker.run_progress.training = Training(data=2 + worker.me)
         worker.context.handover = late = Late()
@@ -73,6 +76,11 @@ def private(learner: Callable[[Worker], None], lag: int, **options: object) -> C
 
 def rounds_aside(c: Cluster) -> list[int]:
     return [worker.context.stats.drift_rounds for worker in c.workers.values()]
+
+
+def warnings_of(c: Cluster) -> list[str]:
+    stats = [worker.context.stats.as_dict() for worker in c.workers.values()]
+    return warn_of_changes([{"id": me, "stats": each} for me, each in enumerate(stats)])
 
 
 def error_of(lr: float, lag: int, momentum: float, corrects: bool) -> float:
@@ -89,8 +97,16 @@ def oppose(worker: Worker) -> None:
     ("lr", "momentum", "lag"), [(0.01, 0.9, 0), (0.1, 0.9, 1), (1.0, 0.5, 1), (0.1, 0.5, 2)]
 )
 def test_the_model_ends_nearer_to_the_optimum(lr: float, momentum: float, lag: int) -> None:
+    """No larger gain is required, because on a quadratic function the uncorrected method converges
+    too, as its rate falls. tests/quality checks a network, where it does not."""
     before = error_of(lr, lag, momentum, corrects=False)
     assert error_of(lr, lag, momentum, corrects=True) < 0.9 * before
+
+
+@pytest.mark.parametrize(("lr", "momentum"), [(0.5, 0.0), (1.0, 0.0), (0.03, 0.9), (0.3, 0.9)])
+def test_the_correction_does_no_harm_at_high_rates(lr: float, momentum: float) -> None:
+    before = error_of(lr, 1, momentum, corrects=False)
+    assert error_of(lr, 1, momentum, corrects=True) < 1.2 * before
 
 
 def test_a_step_that_is_far_too_long_is_shortened() -> None:
@@ -116,7 +132,7 @@ def test_what_is_set_aside_is_not_lost(lag: int, uplink_bps: float | None, seed:
         patch.setattr(drift, "DELAY_TO_BEGIN", 10.0)
         patch.setattr(drift, "DELAY_TO_END", 10.0)
         patch.setattr(drift, "next_error_feedback", set_aside_without_cutting)
-        patch.setattr(step_size, "MOST_RATIO", 1.0)
+        patch.setattr(step_size, "MOST_SCALE", 1.0)
         limits = replace(LIMITS, merges_whole=True)
         c = private(oppose, lag, limits=limits, uplink_bps=uplink_bps, seed=seed)
         noise = sum(step_of(me, step) for me in range(WORKERS) for step in range(STEPS))
@@ -134,7 +150,7 @@ def test_a_fault_during_the_correction_leaves_a_sound_model(faults: list[Any]) -
         x += 0.1 * worker.context.stats.lr_factor * (START + AWAY[worker.me] - x)
 
     ledgers: Ledgers = {}
-    c = make(WORKERS, learn, faults=faults, checkpoint_every=7, ledgers=ledgers)
+    c = make(WORKERS, learn, schedule=CORRECTED, faults=faults, checkpoint_every=7, ledgers=ledgers)
     model = merged(c)
     assert np.std(model - START - AWAY[[*c.alive]].mean(0)) < 0.2
     assert rounds_aside(c)[0] > 40
@@ -145,9 +161,32 @@ def test_noise_is_no_drift() -> None:
     def wander(worker: Worker) -> None:
         worker.slots.array[0] += step_of(worker.me, worker.context.clock.steps)
 
-    c = private(wander, 1)
+    c = private(wander, 1, schedule=Continuous())
+    merged(c)
+    assert warnings_of(c) == []
+
+
+def test_the_default_corrects_nothing_and_suggests_the_key() -> None:
+    c = private(oppose, 1, schedule=Continuous())
     merged(c)
     assert rounds_aside(c) == [0] * WORKERS
+    [warning] = warnings_of(c)
+    assert warning.endswith("--set schedule.correct_drift=true")
+
+
+def test_a_run_that_began_to_correct_by_itself_goes_on_after_a_resume() -> None:
+    """0.5.0 had no key, and stored the decision in its checkpoints."""
+    c = private(oppose, 1, schedule=Continuous()).run(5.0)
+    for worker in c.workers.values():
+        means(worker).restore(means(worker).state() | {"drifts": True})
+    merged(c)
+    assert min(rounds_aside(c)) > 10
+    assert warnings_of(c) == []
+
+
+def test_the_correction_is_refused_if_rates_must_stay() -> None:
+    with pytest.raises(ScheduleError, match="scale_lr=false"):
+        Continuous(scale_lr=False, correct_drift=True)
 
 
 def test_nothing_is_set_aside_where_that_does_not_help() -> None:
@@ -160,3 +199,4 @@ def test_nothing_is_set_aside_where_that_does_not_help() -> None:
     for c in (same, adam, clamped, slow):
         merged(c)
         assert rounds_aside(c) == [0] * WORKERS
+        assert any("correct_drift has no effect" in each for each in warnings_of(c))

@@ -34,20 +34,21 @@ def test_the_rate_grows_on_fast_links_and_the_gain_on_slow_ones() -> None:
     """On fast links the rate does it all, and updates are added unchanged."""
     fast = after_rounds(4, 0.0)
     slow = after_rounds(4, 0.0, share=0.002)
-    assert fast.lr_factor > 3.5
+    assert fast.lr_factor == pytest.approx(4**0.8, rel=0.05)
     assert fast.gain == 1
     assert slow.lr_factor == 1
-    assert slow.gain > 2
+    assert slow.gain == pytest.approx(fast.lr_factor)
 
 
-def test_the_rate_of_adam_grows_over_the_first_steps() -> None:
-    step_size = after_rounds(4, 0.0)
+@pytest.mark.parametrize("power", [0.5, 1.0])
+def test_the_rate_grows_over_the_first_steps(power: float) -> None:
+    step_size = after_rounds(4, 0.0, power=power)
     factors = []
     for step in (0, 100, 300, 1000):
         step_size.on_round(0.5, 1, 4, warmup_progress(step, planned=1000))
         factors.append(step_size.lr_factor)
     assert factors[0] == 1 < factors[1] < 2
-    assert factors[2:] == [largest_lr_factor(4, 1.0)] * 2
+    assert factors[2:] == pytest.approx([largest_lr_factor(4, 1.0)] * 2, rel=0.05)
 
 
 def test_nothing_changes_for_an_optimizer_that_is_not_scaled() -> None:

@@ -56,6 +56,7 @@ from decent.runtime.shared.locks import ChunkLock
 from decent.runtime.shared.shared_state import SharedState
 from decent.system.children import Parent
 from decent.worker import Driver, Packet, TreeAllReduce, Worker
+from decent.worker.continuous.drift import ROUNDS_TO_ADVISE, describe_drift
 from decent.worker.continuous.means import ContinuousMeans
 from decent.worker.slots import copy_in_slices
 from decent.worker.wire.messages import Training
@@ -333,7 +334,7 @@ class Communicator:
             for finding in self._connection_events():
                 finding.deliver_to(self.worker)
             self._log_excluded_workers()
-            self._log_drift_correction()
+            self._log_drift_advice()
 
     def _log_excluded_workers(self) -> None:
         """Log, once for each worker, that its updates are left out of the average as outliers."""
@@ -345,15 +346,13 @@ class Communicator:
                 flush=True,
             )
 
-    def _log_drift_correction(self) -> None:
-        """Log once that the correction for workers with dissimilar data has been turned on."""
-        if self.worker.context.stats.drift_rounds and not self._has_mentioned_drift:
+    def _log_drift_advice(self) -> None:
+        """Log once that the correction of drift is missing, or has no effect."""
+        stats = self.worker.context.stats
+        advice = describe_drift(vars(stats))
+        if advice and stats.means >= ROUNDS_TO_ADVISE and not self._has_mentioned_drift:
             self._has_mentioned_drift = True
-            print(
-                f"worker {self.spec.me}: the workers' data pull the model apart, so gradients are "
-                "now computed at the common model. The training loss may look higher",
-                flush=True,
-            )
+            print(f"worker {self.spec.me}: {advice}", flush=True)
 
     def _deliver_mean(
         self, round: int, result: np.ndarray[Any, Any], reduction: TreeAllReduce

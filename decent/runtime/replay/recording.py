@@ -167,6 +167,10 @@ class RecordingReader:
                 self._limits["costs"] = msgspec.convert(self._limits["costs"], Costs)
             self.advance()
 
+    @property
+    def is_of_earlier_release(self) -> bool:
+        return self._protocol is not None
+
     def as_recorded(self, spec: CommunicatorSpec) -> CommunicatorSpec:
         """Return the worker settings `spec`, adapted to the recording's protocol version."""
         dynamics = spec.dynamics

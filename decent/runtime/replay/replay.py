@@ -35,6 +35,7 @@ from decent.model.model_file import load_state
 from decent.runtime.communicator.communicator import Communicator
 from decent.runtime.communicator.connections import ConnectionEvent
 from decent.runtime.communicator.network import Network
+from decent.runtime.replay.earlier_rules import use_earlier_rules
 from decent.runtime.replay.mailbox import Mailbox, ReplayEnded
 from decent.runtime.replay.recording import Line, RecordingReader, describe_event, same_message
 from decent.runtime.replay.retraining import (
@@ -204,6 +205,8 @@ class ReplayedWorker(Communicator):
         self._exact = exact
         self._until = until if until.worker == me else StopCondition()
         super().__init__(spec, shared, cast(Connection, None))
+        if self.tape.is_of_earlier_release:
+            use_earlier_rules(self.worker)
 
     def run_in_thread(self) -> None:
         """Repeat what the worker did, from its start to its end."""

@@ -7,8 +7,9 @@ Such *drift* shows in the sums u_j of each worker's recent updates. Their *oppos
 
     O = Σ ‖u_j‖² / ‖Σ u_j‖²
 
-O is 1 for noise, less if the workers agree, and far more if they undo each other's work. Once it is
-high, a worker corrects the drift:
+O is 1 for noise, less if the workers agree, and far more if they undo each other's work. If it
+stays high, the run suggests `schedule.correct_drift`. That is no default, because it slows down
+training on mildly different data. With it, a worker does this:
 
 1. It *sets its unsent changes aside*, and so computes its gradients at a. They are sent as before
    (error feedback: Karimireddy et al., arXiv 1901.09847). The step that training makes meanwhile is
@@ -22,19 +23,16 @@ This is for SGD with momentum; it does not help Adam. experiments/niid-bench has
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from decent.worker.continuous.step_size import RecentUpdates
 from decent.worker.slots import Array
 
-MEMORY = 0.98
-"""the weight of an update in u_j after one more round"""
-FIRST_ROUNDS = 4
-"""the rounds to observe before the opposition O is trusted"""
-BEGINS = 2.0
-"""the opposition above which workers count as drifting"""
+OPPOSED = 3.0
+"""the opposition above which a round counts towards that suggestion"""
+ROUNDS_TO_ADVISE = 50
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
 """the maximum staleness of updates, in steps, for the correction to begin and to continue"""
 
@@ -46,22 +44,39 @@ LOST_ROUNDS = 3
 """The first rounds send nothing, because their steps were made without `LR_FACTOR`."""
 LOOK_AHEAD = 3.0
 """the multiple of the latest round's updates by which the parameters lead the common model"""
-
 LONGEST = 1.5
 """a step is shortened to this multiple of the usual length"""
 ADAPTATION = 0.02
 """the weight of the latest step in the usual length"""
 MOST_GROWTH = 1.03
 """the maximum factor by which the usual step length grows in a round, as in a warm-up"""
+FIRST_ROUNDS = 4
+"""the rounds to observe before the staleness, or the usual length of a step, is trusted"""
 
 
-class ClientDriftDetector:
-    """Detects client drift from the workers' recent updates, and decides when to correct it."""
+def describe_drift(stats: Mapping[str, Any]) -> str:
+    """Return advice if a worker's `stats` show that the correction is missing, or has no effect."""
+    if stats.get("drift_rounds"):
+        return ""
+    if stats.get("wants_drift_correction"):
+        return (
+            "schedule.correct_drift has no effect. It needs work.data=private, SGD with momentum, "
+            "machines of similar speed, and steps that take longer than a message"
+        )
+    if 2 * stats.get("opposed_rounds", 0) > max(ROUNDS_TO_ADVISE, stats.get("means") or 0):
+        return (
+            "the workers' data pull the model apart. If it learns badly, "
+            "add --set schedule.correct_drift=true"
+        )
+    return ""
 
-    def __init__(self, workers: int, values: int) -> None:
-        self.is_strong = False
-        self._updates = RecentUpdates(workers, values)
-        self._watched_rounds = 0
+
+class DriftCorrection:
+    """Decides in which rounds drift is corrected."""
+
+    def __init__(self) -> None:
+        self.is_wanted = False
+        self.watched_rounds = 0
         self._corrected_rounds = 0  # in a row, with the next one
 
     @property
@@ -79,19 +94,11 @@ class ClientDriftDetector:
         """The factor that scales updates up, to compensate for the reduced learning rate."""
         return GAIN if self.has_short_steps else 1.0
 
-    def on_update(self, origin: int, positions: Array | range, values: Array) -> None:
-        """Record a sparse update from worker `origin`, to estimate client drift."""
-        if self._watched_rounds and not self.is_strong:
-            self._updates.add(origin, positions, values)
-
     def on_round(self, delay: float) -> None:
         """Decide whether the next round corrects drift. Updates are `delay` steps stale."""
-        self._watched_rounds += 1
-        if not self.is_strong and self._watched_rounds > FIRST_ROUNDS:
-            each, together = self._updates.norms()
-            self.is_strong = float(each @ each) > BEGINS * together**2
-            self._updates.decay(MEMORY)
-        if self.is_strong and delay <= (DELAY_TO_END if self.is_corrected else DELAY_TO_BEGIN):
+        self.watched_rounds += 1
+        is_prompt = delay <= (DELAY_TO_END if self.is_corrected else DELAY_TO_BEGIN)
+        if self.is_wanted and is_prompt and self.watched_rounds > FIRST_ROUNDS:
             self._corrected_rounds += 1
         else:
             self.stop()

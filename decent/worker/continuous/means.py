@@ -83,6 +83,7 @@ class ContinuousMeans:
         """by origin, its next update"""
         self._status_s = -math.inf  # when the latest status was sent
         self._has_news = False  # since then
+        self._statuses_with_news = 0
         self._pause_s = STATUS_S  # until news are sent
         self._look_for_gaps_s = -math.inf
         self._announced: tuple[object, ...] = ()  # what peers have to learn of at once
@@ -190,6 +191,8 @@ class ContinuousMeans:
     def _min_status_interval_s(self) -> float:
         """The minimum interval between status messages while a large run trains. It grows with the
         number of workers, so that the message rate stays constant."""
+        if self._statuses_with_news < self.context.limits.prompt_statuses:
+            return 0.0
         is_usual = self.replica.is_large and not (self.sender.ending or self.replica.screen.holds)
         return STATUS_S * self.replica.workers if is_usual else 0.0
 
@@ -211,6 +214,7 @@ class ContinuousMeans:
         replica = self.replica
         history = replica.history
         self._status_s = context.now_s
+        self._statuses_with_news += self._has_news
         self._has_news = False
         self._announced = self._urgent_status_fields()
         fields: dict[str, Any] = {
@@ -500,7 +504,7 @@ class ContinuousMeans:
             "dense pieces": replica.has_dense_pieces,
             "usual": replica.screen.usual,
             "ratio": replica.step_size.ratio,
-            "drifts": replica.drift.is_strong,
+            "drifts": replica.drift.is_wanted,
             "aside": [[piece, *aside] for piece, aside in replica.aside.items()],
             "proposed": [[piece, *vector] for piece, vector in replica.proposed.items()],
             "held": [
@@ -517,7 +521,7 @@ class ContinuousMeans:
         replica.divide_model(state.get("dense pieces", False))
         replica.screen.usual = state["usual"]
         replica.step_size.ratio = state["ratio"]
-        replica.drift.is_strong = state.get("drifts", False)
+        replica.drift.is_wanted |= state.get("drifts", False)  # 0.5.0 began by itself
         replica.aside = {piece: ErrorFeedback(*fields) for piece, *fields in state.get("aside", [])}
         replica.proposed = {piece: (at, values) for piece, at, values in state.get("proposed", [])}
         replica.sums.restore(state)

@@ -16,7 +16,7 @@ from decent.worker.continuous.blocks import LEAST_COLLECTORS, Block, BlockSums, 
 from decent.worker.continuous.breaks import PeerOutages
 from decent.worker.continuous.common import UNIT, CommonModel
 from decent.worker.continuous.dense import Changes, DenseVector
-from decent.worker.continuous.drift import LOOK_AHEAD, ClientDriftDetector, ErrorFeedback
+from decent.worker.continuous.drift import LOOK_AHEAD, DriftCorrection, ErrorFeedback
 from decent.worker.continuous.held import HeldPart, HeldParts
 from decent.worker.continuous.history import StoredUpdate, UpdateHistory, history_capacity_bytes
 from decent.worker.continuous.screen import OutlierScreen
@@ -70,7 +70,7 @@ class Replica:
         )
         self.breaks = PeerOutages(context)
         self.step_size = StepSize(self.workers, slots.values, power)
-        self.drift = ClientDriftDetector(self.workers, slots.values)
+        self.drift = DriftCorrection()
         self.is_large = context.limits.has_collectors and self.workers >= LEAST_COLLECTORS
         """whether the run has enough workers for collectors"""
         self.data_differ = False
@@ -156,11 +156,7 @@ class Replica:
         """Accumulate the update that worker `origin` sent for a block that is aggregated here."""
         self.sums.add(block, proposal, self.context.now_s)
         positions = proposal.positions + self.blocks.start(block)
-        self._note_changes(origin, positions, proposal.integers * UNIT)
-
-    def _note_changes(self, origin: int, positions: Array | range, values: Array) -> None:
-        self.step_size.on_update(origin, positions, values)
-        self.drift.on_update(origin, positions, values)
+        self.step_size.on_update(origin, positions, proposal.integers * UNIT)
 
     def decode(self, content: m.Content, payload: Array) -> SparseVector | DenseVector:
         """Decode an update. Raises ProtocolError if it is malformed."""
@@ -178,7 +174,7 @@ class Replica:
     def set_aside(self, piece: int, aside: ErrorFeedback | None, cut: Array | float = 0.0) -> None:
         """Replace the error-feedback buffer of the model piece `piece` with `aside`.
 
-        The old buffer is added back to the parameters, and the new one is subtracted. The clipped
+        The old buffer is added back to the parameters, and the new one is subtracted. The
         changes `cut` are subtracted permanently.
         """
         before = self.aside.pop(piece, None)
@@ -304,7 +300,7 @@ class Replica:
             self._add_to_parameters(piece, held, factor)
 
     def _observe(self, entry: StoredUpdate, piece: int, update: SparseVector | DenseVector) -> None:
-        """Show an update to the ledger, and to what estimates the step size and the drift."""
+        """Show an update to the ledger, and to what estimates the step size."""
         content = entry.content
         check = self.history.origins[content.origin].check
         instrument = self.context.instrument
@@ -320,7 +316,7 @@ class Replica:
             values = self._as_floats(update)
             instrument.on_update(content, check, positions, values)
         if content.piece == piece:  # a collector's update has the changes of many workers
-            self._note_changes(content.origin, positions, values)
+            self.step_size.on_update(content.origin, positions, values)
 
     def _as_floats(self, update: SparseVector) -> Array:
         values = update.integers.astype(self.slots.array.dtype)

@@ -517,15 +517,20 @@ class Sender:
     def _watch_drift(self, round: SendRound) -> None:
         """Decide after a round whether the next one corrects drift."""
         replica = self._replica
+        stats = self._context.stats
+        stats.wants_drift_correction = replica.drift.is_wanted
         replica.data_differ = self._progress.data_differ
         is_sgd = 0 < replica.step_size.power < 1
         is_allowed = self._context.limits.corrects_drift and not self._has_script_written
         if is_sgd and is_allowed and replica.data_differ:
-            replica.drift.on_round(self._staleness() + bool(round.collectors) * self._planned_steps)
+            delay = self._staleness() + bool(round.collectors) * self._planned_steps
+            replica.drift.on_round(delay)
+            is_opposed = replica.step_size.opposition > drift.OPPOSED
+            stats.opposed_rounds += is_opposed and delay <= drift.DELAY_TO_BEGIN
         else:
             replica.drift.stop()
         replica.screen.scale = 1 / drift.LR_FACTOR if replica.drift.has_short_steps else 1.0
-        self._context.stats.drift_rounds += replica.drift.is_corrected
+        stats.drift_rounds += replica.drift.is_corrected
 
     # rounds
 

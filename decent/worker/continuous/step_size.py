@@ -7,14 +7,14 @@ in the updates u_j that each worker j has recently sent:
     R = (Σ ‖u_j‖)² / ‖Σ u_j‖²
 
 R is 1 if all workers move in the same direction, as they do at the start of a training, or if it
-oscillates. It is N if their steps are independent. The common model moves up to R times as far as
-the plain mean would, by two factors:
+oscillates. It is N if their steps are independent. The common model moves R^0.8 times as far as the
+plain mean would, and that is divided between two factors:
 
     f   of the optimizer's learning rate. It helps while the means come promptly; otherwise the
         workers only move further apart
     g   of an update, as it is added to the common model. It helps if values are sent rarely
 
-experiments/worth has the measurements.
+experiments/quality has the measurements.
 """
 
 from __future__ import annotations
@@ -23,38 +23,26 @@ import math
 
 import numpy as np
 
-from decent.worker.continuous.blocks import LEAST_COLLECTORS
 from decent.worker.slots import Array
 
 SAMPLE = 32_768
 """the approximate number of parameters that are sampled to measure R"""
 MEMORY = 0.6
 """the weight of an update in u_j after one more round"""
-SMOOTHING = 0.1
-"""the weight of the latest round in R"""
+EXPONENT = 0.8
+MOST_SCALE = 4.0
+"""the exponent of R in f·g, and the largest f·g"""
 PROMPT, RARE = 2.0, 400.0
 """local steps from one update of a value to the next, between which f gives way to g"""
-NORMALISED = (1.25, 0.0), (0.0, 0.8)
-"""the exponents of R in f and g at `PROMPT` and at `RARE`, for Adam and the like"""
-WITH_MOMENTUM = (0.75, 0.0), (0.35, 0.45)
-"""the exponents of R in f and g at `PROMPT` and at `RARE`, for SGD with momentum"""
-MOST_RATIO = 4.0
-"""the largest R that is used, and the largest f"""
-COLLECTED = 0.55, 0.0
-MOST_COLLECTED_RATIO = 40.0
-"""the exponents and the largest R with collectors. After their second hop, a gain overshoots"""
 WARM_SHARE = 0.3
-"""with Adam and the like, f reaches its full size after this share of the planned steps"""
+"""f reaches its full size after this share of the planned steps"""
 WARM_STEPS = 300
 """the length of the warm-up of f if the number of steps is not known"""
 
 
 def largest_lr_factor(workers: int, power: float) -> float:
     """Return the maximum learning-rate factor for `workers`. For `power`, see `StepSize`."""
-    (exponent, _), _ = NORMALISED if power == 1 else WITH_MOMENTUM
-    collected = min(MOST_COLLECTED_RATIO, workers) ** COLLECTED[0]
-    direct = min(MOST_RATIO, min(MOST_RATIO, workers) ** exponent)
-    return float(max(direct, collected) if workers >= LEAST_COLLECTORS else direct)
+    return float(min(MOST_SCALE, workers**EXPONENT)) if power else 1.0
 
 
 def warmup_progress(step: int, planned: int) -> float:
@@ -100,13 +88,15 @@ class RecentUpdates:
 class StepSize:
     """Adapts the factors for the learning rate (`lr_factor`, f) and for updates (`gain`, g).
 
-    `power` stands for the optimizer (see `learning.scaled_rates`): 1 for Adam and the like, less
-    for SGD with momentum. With 0, both factors stay 1.
+    `power` stands for the optimizer (see `learning.scaled_rates`). It is the largest part that g
+    takes over: 1 for Adam and the like, ½ for SGD with momentum. With 0, both factors stay 1.
     """
 
     def __init__(self, workers: int, values: int, power: float) -> None:
         self.power = power
         self.ratio = 1.0
+        self.opposition = 1.0
+        """how far the latest updates undo each other (see `drift`)"""
         self.lr_factor = 1.0
         self.gain = 1.0
         self._recent = RecentUpdates(workers, values)
@@ -131,21 +121,15 @@ class StepSize:
         """
         if not self.power:
             return
-        most = MOST_COLLECTED_RATIO if is_collected else MOST_RATIO
         each, total = self._recent.norms()
-        if 0 < total < math.inf:
-            ratio = (float(each.sum()) / total) ** 2
-            self.ratio += SMOOTHING * (min(ratio, most) - self.ratio)
-        self.ratio = min(self.ratio, machines, most)
         self._recent.decay(MEMORY)
+        if 0 < total < math.inf:
+            self.ratio = (float(each.sum()) / total) ** 2
+            self.opposition = float(each @ each) / total**2
+        self.ratio = min(self.ratio, machines)
+        scale = min(MOST_SCALE, self.ratio**EXPONENT)
 
         interval = min(RARE, max(PROMPT, steps / share))
         rarity = math.log(interval / PROMPT) / math.log(RARE / PROMPT)
-        prompt, rare = NORMALISED if self.power == 1 else WITH_MOMENTUM
-        of_rate, of_gain = (a + rarity * (b - a) for a, b in zip(prompt, rare, strict=True))
-        if is_collected:
-            of_rate, of_gain = COLLECTED
-        if self.power == 1:
-            of_rate *= warm
-        self.lr_factor = min(most, self.ratio**of_rate)
-        self.gain = self.ratio**of_gain
+        self.gain = 1.0 if is_collected else scale ** (rarity * self.power)
+        self.lr_factor = (scale / self.gain) ** warm
