@@ -169,7 +169,7 @@ class Closed(Entry):
 
 
 class Gap(Entry):
-    """Entries are missing here, because the disk was full."""
+    """Entries are missing here, because they could not be written."""
 
 
 def decode_array(kind: Any, value: Any) -> Any:
