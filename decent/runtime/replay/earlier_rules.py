@@ -62,7 +62,10 @@ class EarlierStepSize(StepSize):
 
 
 class EarlierDriftCorrection(DriftCorrection):
-    """Begins by itself when updates oppose each other."""
+    """Begins by itself when updates oppose each other, and makes longer steps."""
+
+    lr_factor = 0.25
+    gain = 6.0
 
     def __init__(self, workers: int, values: int) -> None:
         super().__init__()

@@ -36,10 +36,9 @@ ROUNDS_TO_ADVISE = 50
 DELAY_TO_BEGIN, DELAY_TO_END = 2.5, 4.0
 """the maximum staleness of updates, in steps, for the correction to begin and to continue"""
 
-LR_FACTOR = 0.25
-"""Setting a step aside in advance is stable up to a quarter of the highest rate of one machine."""
-GAIN = 1.5 / LR_FACTOR
-"""the factor for updates, so that the common model makes somewhat longer steps than one machine"""
+LR_FACTOR = 0.125
+"""Setting a step aside in advance is unstable above a quarter of the highest rate of one machine.
+Updates are divided by this factor, so that the common model makes the steps of one machine."""
 LOST_ROUNDS = 3
 """The first rounds send nothing, because their steps were made without `LR_FACTOR`."""
 LOOK_AHEAD = 3.0
@@ -74,6 +73,9 @@ def describe_drift(stats: Mapping[str, Any]) -> str:
 class DriftCorrection:
     """Decides in which rounds drift is corrected."""
 
+    lr_factor = LR_FACTOR
+    gain = 1 / LR_FACTOR
+
     def __init__(self) -> None:
         self.is_wanted = False
         self.watched_rounds = 0
@@ -92,7 +94,7 @@ class DriftCorrection:
     @property
     def update_scale(self) -> float:
         """The factor that scales updates up, to compensate for the reduced learning rate."""
-        return GAIN if self.has_short_steps else 1.0
+        return self.gain if self.has_short_steps else 1.0
 
     def on_round(self, delay: float) -> None:
         """Decide whether the next round corrects drift. Updates are `delay` steps stale."""

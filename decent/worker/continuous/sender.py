@@ -529,7 +529,7 @@ class Sender:
             stats.opposed_rounds += is_opposed and delay <= drift.DELAY_TO_BEGIN
         else:
             replica.drift.stop()
-        replica.screen.scale = 1 / drift.LR_FACTOR if replica.drift.has_short_steps else 1.0
+        replica.screen.scale = 1 / replica.drift.lr_factor if replica.drift.has_short_steps else 1.0
         stats.drift_rounds += replica.drift.is_corrected
 
     # rounds
@@ -631,5 +631,5 @@ class Sender:
         step_size.on_round(round.share, round.length, machines, warm, bool(round.collectors))
         stats = self._context.stats
         stats.speed = part.speed if self._progress.is_speed_known else 1.0
-        stats.lr_factor = drift.LR_FACTOR if corrects_drift else step_size.lr_factor
+        stats.lr_factor = self._replica.drift.lr_factor if corrects_drift else step_size.lr_factor
         self._context.set_lr_factor(stats.lr_factor)
