@@ -259,6 +259,8 @@ class StepDivision:
         if not (pace and others_s):
             return ""
         own_s = pace.step_s(grid.least / grid.items) + 1e-6 * pace.pause
+        if own_s < max(others_s):
+            return "its part would save too little time. It may help with a larger batch"
         return (
             f"a step takes {max(others_s):.2g} s without it, and its smallest part about "
             f"{own_s:.2g} s. It may help with a larger batch"
