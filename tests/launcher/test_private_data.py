@@ -100,10 +100,12 @@ print("accuracy", (model(x).argmax(1) == labels).float().mean().item())
 """
 
 
-def outputs_of_two_sites(project: Project, place: RendezvousAddress, data: str) -> list[str]:
+def outputs_of_two_sites(
+    project: Project, place: RendezvousAddress, data: str, *more: str
+) -> list[str]:
     """Run `CLASSES` on two machines. The code in `data` chooses each one's `own` samples."""
     project.write(CLASSES.format(data=f"import decent; me = decent.world().me\n{data}"))
-    options = "-n", "2", "--rendezvous", f"{place.host}:{place.port}", "train.py"
+    options = "-n", "2", "--rendezvous", f"{place.host}:{place.port}", *more, "train.py"
     commands = [project.start("worker", "--place", me, "-o", me, *options) for me in "01"]
     for command in commands:
         project.check_exit(command, 0)
@@ -111,10 +113,12 @@ def outputs_of_two_sites(project: Project, place: RendezvousAddress, data: str) 
 
 
 def test_sites_with_other_classes_learn_all(project: Project, place: RendezvousAddress) -> None:
-    outputs = outputs_of_two_sites(project, place, "own = x[me::2], labels[me::2]")
+    data = "own = x[me::2], labels[me::2]"
+    outputs = outputs_of_two_sites(project, place, data, "--set", "schedule.correct_drift=true")
     for me, output in enumerate(outputs):
-        log = Run(project.folder / str(me)).files.worker(me).log.read_text()
-        assert "gradients are now computed at the common model" in log
+        run = Run(project.folder / str(me))
+        log = run.log(me)
+        assert run.result_of(me)["stats"]["drift_rounds"]
         assert float(re.search(r"accuracy ([\d.]+)", log)[1]) > 0.9
         assert "harms" not in output
 
