@@ -96,7 +96,7 @@ class Limits:
     alone: bool = False
     """whether one worker of several may end with a merge of its own model only"""
     prompt_statuses: int = 16
-    """A large run does not space out so many first statuses, by which peers find their rates."""
+    """how many statuses a large run sends without its usual pause, so that link rates rise early"""
 
 
 class LocalPeers:
@@ -132,7 +132,7 @@ class Stats(Checkpointed):
     proposals: int = 0  # that they have sent to collectors
     dense_rounds: int = 0  # rounds that they have sent in the dense code
     drift_rounds: int = 0  # rounds in which they have set unsent changes aside
-    opposed_rounds: int = 0  # rounds in which that might have helped
+    opposed_rounds: int = 0  # rounds in which correcting drift might have helped
     wants_drift_correction: bool = False
     sent_squared: float = 0.0  # the sum of the squared norms of the changes that they have sent
     unsent_share: float = 0.0  # the squared norm of the rest, as a share of both

@@ -106,7 +106,8 @@ def main(words: list[str]) -> None:
     print("| change | cell | loss | after the change | standard error of the difference |")
     print("|---|---|--:|--:|--:|")
     for name, (change, cells) in CHANGES.items():
-        if words and not any(word in name for word in words):
+        is_selected = not words or any(word in name for word in words)
+        if not is_selected:
             continue
         for cell in cells:
             before = unchanged(cell)

@@ -117,7 +117,8 @@ class StepSize:
         """Recompute `lr_factor` and `gain` after a round that sent a fraction `share` of values.
 
         The round covered `steps` local steps. `machines` is the effective number of workers, and
-        `warm` the result of `warmup_progress`. A round that `is_collected` went through collectors.
+        `warm` the result of `warmup_progress`. A round that `is_collected` went through collectors,
+        and gets no gain, which would overshoot after their second hop.
         """
         if not self.power:
             return
