@@ -42,6 +42,14 @@ def format_value(value: float | None, form: str) -> str:
     return ABSENT if value is None else format(value, form)
 
 
+def format_metric(name: str, value: float | None) -> str:
+    """Return the value of a metric in a readable format: an accuracy in percent, for example."""
+    if value is not None and "accuracy" in name and 0 <= value <= 1:
+        return f"{100 * value:.1f} %"
+    readable = value is not None and 0.01 <= abs(value) < 1000
+    return format_value(value, ".3f" if readable else ".3g")
+
+
 def format_count(number: int, noun: str) -> str:
     """Return the number with its noun, such as "1 worker" or "2,000 workers"."""
     ending = "" if number == 1 else "s"

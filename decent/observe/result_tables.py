@@ -17,12 +17,20 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from decent.files.records import Fault, HeldOut, IdealSummary, Summary, WorkerSummary
+from decent.files.records import IdealSummary, Summary, WorkerSummary
 from decent.files.text_files import make_printable
 from decent.inputs.credentials import hide_in_arguments
 from decent.observe import machines, sites, sooner
 from decent.observe.console import make_console
-from decent.observe.formatting import format_count, format_share, format_value, make_table
+from decent.observe.formatting import (
+    format_count,
+    format_metric,
+    format_share,
+    format_value,
+    make_table,
+)
+from decent.observe.sites import has_metrics, held_out_table, metrics_table, sites_table
+from decent.observe.summary import describe_faults, known_workers
 
 Columns = dict[str, Callable[[WorkerSummary], str]]
 """heading → function that returns a worker's cell"""
@@ -102,13 +110,6 @@ def _with_printable_texts(value: Any) -> Any:
     if isinstance(value, dict):
         return {_with_printable_texts(k): _with_printable_texts(v) for k, v in value.items()}
     return [*map(_with_printable_texts, value)] if isinstance(value, list) else value
-
-
-def known_workers(summary: Summary) -> list[WorkerSummary]:
-    """Return the summary's workers, except unused slots and remote workers without a result."""
-    if "machines" not in summary:
-        return summary["workers"]
-    return [each for each in summary["workers"] if each["ended"] is not None]
 
 
 def describe_work(summary: Summary) -> str:
@@ -215,103 +216,6 @@ def describe_duration(summary: Summary) -> str:
     return text
 
 
-def describe_faults(summary: Summary) -> list[str]:
-    """Return a sentence for each fault, such as "worker 2 died after 3.1 s: killed by signal 9;
-    the others were merged without it"."""
-    return [_describe_fault(summary, fault) for fault in summary["faults"]]
-
-
-def _describe_fault(summary: Summary, fault: Fault) -> str:
-    worker = fault["worker"]
-    if worker is None:
-        return str(fault["what"])
-    name = next((each["name"] for each in summary["workers"] if each["id"] == worker), worker)
-    at_s = fault.get("at_s")
-    if at_s is None:
-        return f"worker {name} {fault['what']}"
-    text = f"worker {name} died after {at_s:.1f} s: {fault['what']}"
-    if summary["merged_among"] and worker not in summary["merged_among"]:
-        text += "; the others were merged without it"
-    return text
-
-
-def has_metrics(summary: Summary) -> bool:
-    """Return whether a run's results should include the table of metrics.
-
-    Next to a table of held-out losses, it is needed only for a comparison with all-reduce.
-    """
-    has_other_methods = "all-reduce" in (summary["compare"] or {})
-    if summary.get("held_out"):
-        return has_other_methods
-    return bool(summary["local_mean"] or summary["merged"] or has_other_methods)
-
-
-def metrics_table(summary: Summary) -> Table:
-    """Return a table of the metrics of the workers' models, the merged model and the baselines."""
-    among = summary["merged_among"]
-    compare = summary["compare"] or {}
-    merged = "merged model"
-    if among:
-        counted = len(among) - len(summary["left_out"])
-        took_part = {*among, *(each["id"] for each in known_workers(summary))}
-        merged += f" ({counted} of {format_count(len(took_part), 'worker')})"
-    alone = compare.get("alone", {})
-    isolated = compare.get("isolated", {})
-    all_reduce = compare.get("all-reduce", {})
-    synchronous = "synchronous all-reduce"
-    if all_reduce.get("rate"):
-        synchronous += f" (best of 3 learning rates: × {all_reduce['rate']:.3g})"
-    rows = [
-        ("workers' own models, mean", summary["local_mean"], ""),
-        (merged, summary["merged"], "bold green"),
-        ("one machine alone, as many steps on all data", alone.get("merged"), "dim"),
-        ("merged, without exchanges before", isolated.get("merged"), "dim"),
-        (synchronous, all_reduce.get("merged"), "dim"),
-    ]
-    known = [(label, metrics, style) for label, metrics, style in rows if metrics]
-    names = list(dict.fromkeys(name for _, metrics, _ in known for name in metrics))
-    table = make_table("", *names)
-    table.box = None
-    table.show_header = bool(names)
-    for label, metrics, style in known:
-        table.add_row(
-            label, *(format_metric(name, metrics.get(name)) for name in names), style=style
-        )
-    return table
-
-
-def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Table:
-    """Return a table of each model's held-out loss: overall, and per worker if `width` allows."""
-    names = {str(each["id"]): each["name"] for each in summary["workers"]}
-    workers = [*held_out["predictions"]]
-    labels = {"initial": "before training", "merged": "merged model"}
-    labels |= {f"worker {me}": f"worker {name} before the merge" for me, name in names.items()}
-    counts = held_out["predictions"]
-    for columns in (workers, []):
-        headings = [f"worker {names.get(me, me)}" for me in columns]
-        table = make_table(f"held-out data, {held_out['unit']}", "all", *headings)
-        for each in held_out["models"]:
-            losses = [each["loss"], *(each["of_workers"][me] for me in columns)]
-            style = "bold green" if each["model"] == "merged" else ""
-            cells = [format_metric("loss", loss) for loss in losses]
-            table.add_row(labels.get(each["model"], each["model"]), *cells, style=style)
-        numbers = [sum(counts.values()), *(counts[me] for me in columns)]
-        table.add_row("predictions", *(f"{number:,}" for number in numbers), style="dim")
-        if make_console(width=1000).measure(table).maximum <= width:
-            break
-    return table
-
-
-def sites_table(summary: Summary) -> Table:
-    """Return a table of each worker's metrics: at the start, trained alone, and after the merge."""
-    table = make_table("measured by", "", "at its start", "alone", "together")
-    table.columns[1].justify = "left"
-    table.columns[-1].style = "bold green"
-    for worker, name, *values in sites.site_metrics(summary):
-        table.add_row(f"worker {worker}", name, *(format_metric(name, each) for each in values))
-    return table
-
-
 def _shown_workers(workers: list[WorkerSummary]) -> list[WorkerSummary]:
     """Return the workers that have a row in the terminal."""
     return workers if len(workers) <= MOST else workers[:FEW]
@@ -395,14 +299,6 @@ def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
     if not (in_pairs or any(each["started"] or each["answered"] for each in counts)):
         del columns["started"], columns["exchanges\nanswered"], columns["skipped"]
     return columns
-
-
-def format_metric(name: str, value: float | None) -> str:
-    """Return the value of a metric in a readable format: an accuracy in percent, for example."""
-    if value is not None and "accuracy" in name and 0 <= value <= 1:
-        return f"{100 * value:.1f} %"
-    readable = value is not None and 0.01 <= abs(value) < 1000
-    return format_value(value, ".3f" if readable else ".3g")
 
 
 def render_tasks(entries: Iterable[Any]) -> RenderableType:

@@ -151,6 +151,13 @@ def read_summary(path: Path) -> Summary:
     return cast(Summary, found)  # with keys that only other versions know
 
 
+def known_workers(summary: Summary) -> list[WorkerSummary]:
+    """Return the summary's workers, except unused slots and remote workers without a result."""
+    if "machines" not in summary:
+        return summary["workers"]
+    return [each for each in summary["workers"] if each["ended"] is not None]
+
+
 def has_failed(summary: Summary, min_workers: int | None) -> bool:
     """Return whether the run has failed.
 
@@ -268,6 +275,26 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
     if merges and not (found or failed or outcome.get("merged_among")):
         found.append(_make_fault(None, "no models were merged"))
     return found
+
+
+def describe_faults(summary: Summary) -> list[str]:
+    """Return a sentence for each fault, such as "worker 2 died after 3.1 s: killed by signal 9;
+    the others were merged without it"."""
+    return [_describe_fault(summary, fault) for fault in summary["faults"]]
+
+
+def _describe_fault(summary: Summary, fault: Fault) -> str:
+    worker = fault["worker"]
+    if worker is None:
+        return str(fault["what"])
+    name = next((each["name"] for each in summary["workers"] if each["id"] == worker), worker)
+    at_s = fault.get("at_s")
+    if at_s is None:
+        return f"worker {name} {fault['what']}"
+    text = f"worker {name} died after {at_s:.1f} s: {fault['what']}"
+    if summary["merged_among"] and worker not in summary["merged_among"]:
+        text += "; the others were merged without it"
+    return text
 
 
 def _reported_results(outcome: Outcome) -> list[WorkerResult]:

@@ -10,7 +10,13 @@ from decent.files.records import Summary
 from decent.files.run_folder import RunFolder
 from decent.observe import sooner
 from decent.observe.audit.render import audit_run, summarise
-from decent.observe.formatting import format_count, format_value, format_workers, make_table
+from decent.observe.formatting import (
+    format_count,
+    format_metric,
+    format_value,
+    format_workers,
+    make_table,
+)
 from decent.observe.live import describe_statuses
 from decent.observe.report import machines, markup, measures, times
 from decent.observe.report.measures import Plot
@@ -18,18 +24,18 @@ from decent.observe.report.previews import render_previews
 from decent.observe.report.runs import ReportedRun
 from decent.observe.result_tables import (
     describe_duration,
-    describe_faults,
     describe_final_metrics,
-    format_metric,
     full_table,
-    has_metrics,
     headline,
+)
+from decent.observe.sites import (
+    has_metrics,
     held_out_table,
-    known_workers,
     metrics_table,
+    site_metrics,
     sites_table,
 )
-from decent.observe.sites import site_metrics
+from decent.observe.summary import describe_faults, known_workers
 from decent.system import shell
 
 FEW = 12
