@@ -5,13 +5,13 @@ from __future__ import annotations
 import signal
 import time
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import NamedTuple, cast
 
 from decent import errors
 from decent.errors import ConfigError, InputError
 from decent.files.records import PartLimits, Status
 from decent.files.run_folder import WorkerFolder
+from decent.runtime.process.failure import describe_last_output
 from decent.runtime.shared.processes import INTERRUPTED
 from decent.system.children import Child
 from decent.system.fork_server import UNKNOWN
@@ -20,8 +20,8 @@ STARTING = ("starting", "ready")
 """states of a worker that does not train yet"""
 ENDED = ("done", "left", "dead")
 """states of a worker whose process has ended"""
-TAIL = 4096
-"""bytes at the end of a log in which its last line is looked for"""
+CRASHES = ("SIGABRT", "SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE")
+"""signals that a process causes itself, so its log may say why"""
 
 
 class ExitReason(NamedTuple):
@@ -88,12 +88,16 @@ class WorkerProcess:
         """Return why the worker has ended, given its exit code and its reports."""
         if self.ended_because:
             return ExitReason(None, self.ended_because, final=True)
-        if code < 0:
-            return ExitReason(None, f"killed by signal {-code} ({signal.Signals(-code).name})")
         if code == INTERRUPTED:
             return ExitReason(None, "stopped by a signal that only this worker has received")
         log = self.folder.log
-        error_type, text = self.status.get("error") or ("", last_line(log))
+        error_type, text = self.status.get("error") or ("", describe_last_output(log))
+        if code < 0:
+            name = signal.Signals(-code).name
+            how = f"killed by signal {-code} ({name})"
+            if name in CRASHES or "error" in self.status:
+                how += f": {text} (see {log})"
+            return ExitReason(None, how)
         if not error_type:
             how = f"ended with exit code {code}"
             if code == UNKNOWN:
@@ -111,15 +115,3 @@ class WorkerProcess:
         """Kill the worker's process and all processes that it has started."""
         self.ended_because = self.ended_because or why
         self.child.kill()
-
-
-def last_line(file: Path) -> str:
-    """Return the last line of a log or trace that is not empty, shortened to 200 characters."""
-    if file.is_file():
-        with file.open("rb") as opened:
-            opened.seek(max(0, file.stat().st_size - TAIL))
-            lines = opened.read().decode(errors="replace").split("\n")
-        for line in reversed(lines):
-            if line.strip():
-                return line.strip()[:200]
-    return "no output"

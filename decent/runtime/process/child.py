@@ -38,6 +38,7 @@ from decent.runtime.process import attaching, communicator_main, opened_files, r
 from decent.runtime.process.comparison import ModelComparison, own_held_out_loss
 from decent.runtime.process.descendants import pass_world_to_children
 from decent.runtime.process.environment import set_environment
+from decent.runtime.process.failure import cause_of_exit, describe_failure
 from decent.runtime.process.input_warnings import collecting_warnings
 from decent.runtime.process.launchers import replace_launchers
 from decent.runtime.process.program import end_program, pose_as_main_process, run_main, show_error
@@ -69,33 +70,20 @@ def run(here: World) -> int:
     try:
         here.stop.install()  # a signal that came before arrives now
         try:
-            if here.config.script.is_set:
-                _run_script(here, threads)
-            else:
-                train(here.config)
-        except Exception as error:
-            is_fault = isinstance(error, DecentError) and not isinstance(error, InputError)
-            if is_fault or isinstance(error, UnfitCheckpoint):  # no line of the script is to blame
-                print(f"{type(error).__name__}: {error}", flush=True)
-            else:
-                show_error(error)
-            raise
+            with _reporting_errors(here):
+                if here.config.script.is_set:
+                    _run_script(here, threads)
+                else:
+                    train(here.config)
         finally:
-            end_program(here.stop)
+            with _reporting_errors(here):
+                end_program(here.stop)
     except KeyboardInterrupt:
         return INTERRUPTED
     except DecentError as error:
-        _report_error(here, str(error), type(error).__name__)
         return MISUSED if isinstance(error, InputError) else FAILED
-    except SystemExit as error:
-        if isinstance(error.code, str):
-            _report_error(here, error.code)
-        raise
-    except Exception as error:
-        if here.stop.leave:  # the signal has caused the error
-            return INTERRUPTED
-        _report_error(here, describe_exception(error))
-        return FAILED
+    except Exception:
+        return INTERRUPTED if here.stop.leave else FAILED  # a signal may cause any error
     return 0
 
 
@@ -105,9 +93,33 @@ def _wait_for_start(here: World, threads: WorkerThreads) -> None:
     threads.update()
 
 
-def _report_error(here: World, text: str, kind: str = "") -> None:
+@contextlib.contextmanager
+def _reporting_errors(here: World) -> Iterator[None]:
+    """Print and report an error at once, because functions of `atexit` may print more, or crash."""
+    try:
+        yield
+    except SystemExit as error:
+        if error.code:
+            _report_error(here, cause_of_exit(error))
+        raise
+    except Exception as error:
+        _report_error(here, error)  # first, because the script's excepthook may exit
+        is_fault = isinstance(error, DecentError) and not isinstance(error, InputError)
+        if is_fault or isinstance(error, UnfitCheckpoint):  # no line of the script is to blame
+            print(f"{type(error).__name__}: {error}", flush=True)
+        else:
+            show_error(error)
+        raise
+
+
+def _report_error(here: World, error: BaseException) -> None:
+    if isinstance(error, DecentError):
+        report = type(error).__name__, str(error)
+    else:
+        log = RunFolder(here.folder).worker(here.me).log if here.folder else None
+        report = "", describe_failure(error, log)
     with contextlib.suppress(RuntimeFault):  # the supervisor has ended
-        here.report({"error": (kind, text)})
+        here.report({"error": report})
 
 
 def train(config: Config) -> None:
@@ -175,6 +187,8 @@ def _run_rank(index: int, assignment: WorkerAssignment) -> None:
     world.set_current(here)
     try:
         _run_as_main(here, WorkerThreads(here))
+    except SystemExit as error:
+        raise cause_of_exit(error) from None  # rank 0 would learn only the exit code
     finally:
         end_program(here.stop)
 

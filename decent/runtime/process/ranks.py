@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 from torch.multiprocessing.spawn import ProcessContext, ProcessException, spawn
 
+from decent.runtime.process.failure import shorten_message
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.world import World
@@ -71,7 +72,7 @@ def _end_if_a_rank_fails(world: World, others: ProcessContext, ended: threading.
     except ProcessException as error:
         if ended.is_set():
             return
-        reason = str(error).strip().splitlines()[-1]
+        reason = shorten_message(str(error))
         text = f"rank {error.error_index + 1} of its {world.ranks} processes failed: {reason}"
         print(text, flush=True)
         world.report({"error": ("", text)})
