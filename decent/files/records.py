@@ -6,6 +6,7 @@ docs/files.md explains each key of `WorkerResult` and `Summary`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, NotRequired, TypedDict
 
@@ -41,6 +42,11 @@ class Fault(TypedDict):
     worker: int | None
     at_s: float | None
     what: str
+
+
+def without_log_path(what: str) -> str:
+    """Return the text of a fault without its "(see LOG)", which differs between workers."""
+    return re.sub(r" \(see (?!.* \(see ).*log\.txt\)", "", what)
 
 
 class MethodNames(TypedDict):
@@ -177,6 +183,8 @@ class WorkerResult(TypedDict, total=False):
     initial: dict[str, float]
     """the metrics that it has logged before its first step"""
     metrics: dict[str, float]
+    measured_at: dict[str, int | None]
+    """the step of each of `metrics` that is not of its last step; None if that is unknown"""
     merged: dict[str, float]
     merged_among: list[int]
     left_to: list[int]
@@ -289,6 +297,7 @@ class WorkerSummary(TypedDict):
     refused_keys: float | None
     mixed_share: float | None
     metrics: Figures
+    measured_at: NotRequired[dict[str, int | None]]
     initial: NotRequired[Figures]
     merged: NotRequired[Figures]
     """its metrics before its first step and of the merged model, if it has logged any"""

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from decent.files.machines import MembershipRecord, write_machines
-from decent.files.records import Fault, Outcome, WorkerResult
+from decent.files.records import Fault, Outcome, WorkerResult, without_log_path
 from decent.files.run_folder import RunFolder
 from decent.files.writing import read_stored, warn_on_os_error
 from decent.launcher.mirror import RunFolderMirror
@@ -44,7 +44,11 @@ def outcome_of_all_machines(
     gone = [each for each in machines if each.state in ENDS and not each.here]
     ended_early = {worker for each in gone for worker in each.workers} - {*merged, *own}
     ordered = [each for each in ordered if each["id"] not in ended_early or _has_left(each)]
-    notices = [_describe_end(each) for each in gone if not _has_reported_leaving(each, ordered)]
+    notices = [
+        _describe_end(each, outcome["faults"])
+        for each in gone
+        if not _has_reported_leaving(each, ordered)
+    ]
 
     faults = [*outcome["faults"]]
     if 0 < len(outcome["merged_among"]) < least:
@@ -111,10 +115,12 @@ def _has_reported_leaving(machine: MembershipRecord, results: Sequence[WorkerRes
     return machine.state == "left" and machine.workers[0] in left
 
 
-def _describe_end(machine: MembershipRecord) -> str:
+def _describe_end(machine: MembershipRecord, own_faults: Sequence[Fault]) -> str:
     """Return a sentence such as "berlin (worker 1) was lost at step 120"."""
     when = f"at step {machine.step}" if machine.visits else "before its first step"
     text = f"{machine.label} {ENDS[machine.state]} {when}"
+    if without_log_path(machine.why) in [without_log_path(each["what"]) for each in own_faults]:
+        return f"{text}, with the same error as this machine"
     return f"{text}: {machine.why}" if machine.why else text
 
 

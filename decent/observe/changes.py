@@ -18,8 +18,11 @@ OFTEN = 3
 """the number of suspect updates at which a worker is named; a single one may be a false alarm"""
 
 
-def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
-    """Return warnings about workers whose updates were outliers, stale or empty."""
+def warn_of_changes(results: Sequence[WorkerResult], is_cut_short: bool = False) -> list[str]:
+    """Return warnings about workers whose updates were outliers, stale or empty.
+
+    If a worker's run `is_cut_short`, unsent changes show a slow link only for those that merged.
+    """
     left_out = _workers_in_counter(results, "left_out")
     found = [
         f"worker {worker} changed the model far more than the other workers, so these changes "
@@ -49,6 +52,7 @@ def warn_of_changes(results: Sequence[WorkerResult]) -> list[str]:
         f"worker {each['id']} could not send {share:.0%} of its changes in time, so the merged "
         "model is worse than it could be. Use fewer workers or a faster link, or train an adapter"
         for each in results
+        if not is_cut_short or len(each.get("merged_among") or []) > 1
         if (share := (each.get("stats") or {}).get("unsent_share", 0)) > MUCH_UNSENT
     ]
     found += sorted({describe_drift(each.get("stats") or {}) for each in results} - {""})

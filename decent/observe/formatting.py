@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from rich import box
 from rich.table import Table
@@ -61,7 +61,7 @@ def format_share(share: float | None) -> str:
     return ABSENT if share is None else f"{math.floor(100 * share)} %"
 
 
-def format_workers(ids: list[int] | tuple[int, ...]) -> str:
+def format_workers(ids: Sequence[int | str]) -> str:
     """Return a list of workers in words, such as "worker 3" or "workers 0, 2"."""
     noun = "worker" if len(ids) == 1 else "workers"
     return f"{noun} {', '.join(map(str, ids))}"

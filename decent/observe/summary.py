@@ -44,6 +44,7 @@ from decent.files.records import (
     TopologySummary,
     WorkerResult,
     WorkerSummary,
+    without_log_path,
 )
 from decent.files.writing import read_stored
 from decent.inputs.script import LINES_TO_ADD
@@ -60,6 +61,10 @@ ENOUGH_DUE = 10
 """the number of scheduled exchanges from which completing none is a fault"""
 MOST_DATA = 0.9
 """A run that has seen less of the data that it was planned for is worth a warning."""
+KNOWN_ENDS = {"left", "stopped", "failed", "removed"}
+"""states of a machine that has ended early, and not because of the network"""
+EARLY_ENDS = {"none", "unsaid", "training", "merging", "left"}
+"""how a worker has `ended` if it has not completed the merge"""
 
 
 def summarise(
@@ -234,6 +239,8 @@ def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> 
         "metrics": result.get("metrics") or {},
         "notes": result.get("notes", []),
     }
+    if result.get("measured_at"):
+        summary["measured_at"] = result["measured_at"]
     if result.get("initial"):
         summary["initial"] = result["initial"]
     if result.get("merged"):
@@ -279,21 +286,27 @@ def find_faults(outcome: Outcome, apart: bool = False) -> list[Fault]:
 
 def describe_faults(summary: Summary) -> list[str]:
     """Return a sentence for each fault, such as "worker 2 died after 3.1 s: killed by signal 9;
-    the others were merged without it"."""
-    return [_describe_fault(summary, fault) for fault in summary["faults"]]
+    the others were merged without it". Workers that died of the same error share a sentence."""
+    groups: dict[int | tuple[str, bool], list[Fault]] = {}
+    for index, fault in enumerate(summary["faults"]):
+        death = without_log_path(fault["what"]), fault["worker"] in summary["merged_among"]
+        groups.setdefault(index if fault.get("at_s") is None else death, []).append(fault)
+    return [_describe_same_faults(summary, faults) for faults in groups.values()]
 
 
-def _describe_fault(summary: Summary, fault: Fault) -> str:
-    worker = fault["worker"]
-    if worker is None:
-        return str(fault["what"])
-    name = next((each["name"] for each in summary["workers"] if each["id"] == worker), worker)
-    at_s = fault.get("at_s")
+def _describe_same_faults(summary: Summary, faults: list[Fault]) -> str:
+    first = faults[0]
+    ids = sorted(each["worker"] for each in faults if each["worker"] is not None)
+    if not ids:
+        return first["what"]
+    names = {each["id"]: each["name"] for each in summary["workers"]}
+    who = format_workers([names.get(me, me) for me in ids])
+    at_s = first.get("at_s")
     if at_s is None:
-        return f"worker {name} {fault['what']}"
-    text = f"worker {name} died after {at_s:.1f} s: {fault['what']}"
-    if summary["merged_among"] and worker not in summary["merged_among"]:
-        text += "; the others were merged without it"
+        return f"{who} {first['what']}"
+    text = f"{who} died after {at_s:.1f} s: {first['what']}"
+    if summary["merged_among"] and ids[0] not in summary["merged_among"]:
+        text += f"; the others were merged without {'it' if len(ids) == 1 else 'them'}"
     return text
 
 
@@ -378,10 +391,15 @@ def _model_file_faults(outcome: Outcome) -> Iterator[Fault]:
 
 
 def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
-    """Return warnings about a run: what is not a fault, but probably not intended either."""
+    """Return warnings about a run: what is not a fault, but probably not intended either.
+
+    What only follows from the early end of a worker or a machine is left out.
+    """
     found: list[str] = []
     readers: dict[str, list[int]] = {}  # digest of a first batch → workers
     others_left = _others_have_left(outcome)
+    died = _dead_workers(outcome)
+    survivors = [each for each in _reported_results(outcome) if each["id"] not in died]
     for each in _reported_results(outcome):
         steps = each.get("steps") or 0
         planned = each.get("planned") or 0
@@ -411,35 +429,54 @@ def find_warnings(outcome: Outcome, apart: bool = False) -> list[str]:
     found += dict.fromkeys(
         text for each in _reported_results(outcome) for text in each.get("notices", [])
     )
-    for because in dict.fromkeys(each.get("whole_because") for each in _reported_results(outcome)):
+    for because in dict.fromkeys(each.get("whole_because") for each in survivors):
         if because:
             found.append(
                 f"the steps took as long as alone, and were not divided, because {because}"
             )
-    found += _warn_of_unseen_data(_reported_results(outcome))
+    if not (died or "failed" in _states_of_other_machines(outcome)):
+        found += _warn_of_unseen_data(survivors)
     found += _warn_of_different_datasets(_reported_results(outcome))
-    found += changes.warn_of_changes(_reported_results(outcome))
-    stats = [each["stats"] for each in _reported_results(outcome) if each.get("stats")]
-    if len(stats) > 1 and not apart and not any(map(_completed_exchanges, stats)):
+    is_cut_short = bool(
+        outcome.get("interrupted")
+        or died
+        or any(each.get("ended") in EARLY_ENDS for each in survivors)
+        or KNOWN_ENDS & _states_of_other_machines(outcome)
+    )
+    found += changes.warn_of_changes(_reported_results(outcome), is_cut_short)
+    if not (apart or is_cut_short):
+        found += _warn_of_few_exchanges(outcome)
+    return found
+
+
+def _warn_of_few_exchanges(outcome: Outcome) -> list[str]:
+    """Return a warning if little of the workers' training has reached the others."""
+    results = _reported_results(outcome)
+    stats = [each["stats"] for each in results if each.get("stats")]
+    if len(stats) > 1 and not any(map(_completed_exchanges, stats)):
         due = sum(map(_planned_exchanges, stats))
         means_due = max(each.get("means_due") or 0 for each in stats)
         if due:
-            found.append(f"no exchange was completed, although {due} were due")
-        elif means_due:
-            found.append(
+            return [f"no exchange was completed, although {due} were due"]
+        if means_due:
+            return [
                 f"no mean over all workers was completed before the merge, although {means_due} "
                 "were due: the links are too slow for so short a run. decent plan estimates how "
                 "long a mean takes"
-            )
-        else:
-            found.append("the schedule did not plan any exchange")
-    elif not (apart or outcome.get("interrupted") or others_left):
-        results = _reported_results(outcome)
-        if len(results) > 1 or len(outcome.get("machines", [])) < 2:  # else they say who has gone
-            found += _warn_if_trained_alone(results) or contribution.warn_of_low_contribution(
-                results
-            )
-    return found
+            ]
+        return ["the schedule did not plan any exchange"]
+    if len(results) < 2 and len(outcome.get("machines", [])) > 1:  # a notice says who has gone
+        return []
+    return _warn_if_trained_alone(results) or contribution.warn_of_low_contribution(results)
+
+
+def _dead_workers(outcome: Outcome) -> set[int | None]:
+    """Return the workers whose process has ended with an error, or was killed."""
+    return {each["worker"] for each in outcome.get("faults") or [] if each.get("at_s") is not None}
+
+
+def _states_of_other_machines(outcome: Outcome) -> set[str]:
+    return {each["state"] for each in outcome.get("machines", []) if not each["here"]}
 
 
 def _describe_early_merge(result: WorkerResult, steps: int, planned: int) -> str:
@@ -482,10 +519,11 @@ def _warn_of_different_datasets(results: list[WorkerResult]) -> list[str]:
 def _others_have_left(outcome: Outcome) -> bool:
     """Return whether all workers but one are known to have ended before the run did."""
     results = _reported_results(outcome)
-    remaining = [each for each in results if each.get("ended") != "left"]
-    others = {each["state"] for each in outcome.get("machines", []) if not each["here"]}
-    have_ended = bool(others) and others <= {"left", "stopped", "failed", "removed"}
-    return len(remaining) == 1 and (len(results) > 1 or have_ended)
+    remaining = [each for each in results if each.get("ended") not in EARLY_ENDS]
+    others = _states_of_other_machines(outcome)
+    if len(remaining) != 1 or others & {"lost", "silent"}:
+        return False
+    return len(results) > 1 or (bool(others) and others <= KNOWN_ENDS)
 
 
 def _warn_if_trained_alone(results: list[WorkerResult]) -> list[str]:
