@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import sys
+import textwrap
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
@@ -32,6 +33,8 @@ RUN_FOLDERS = "runs/*/config.toml", "*/config.toml", "config.toml"
 """where `decent invite` looks for a run"""
 MOST_NAMES = 8
 """the most file names in one sentence"""
+WIDTH = 80
+"""the columns at which sentences are wrapped"""
 
 
 @click.command(short_help="Show a run's invitation; accept or remove a machine.")
@@ -289,7 +292,13 @@ def _choose_invitation_code(
 
 
 def _print_notice(text: str) -> None:
-    print(f"decent: {text}", file=sys.stderr, flush=True)
+    print(_wrap(f"decent: {text}"), file=sys.stderr, flush=True)
+
+
+def _wrap(text: str) -> str:
+    """Wrap each line between words, so that options and addresses stay whole."""
+    wrapper = textwrap.TextWrapper(WIDTH, break_long_words=False, break_on_hyphens=False)
+    return "\n".join(map(wrapper.fill, text.split("\n")))
 
 
 def _list_names(names: Sequence[str]) -> str:
@@ -355,14 +364,14 @@ def _print_invitation(participant: Participant) -> None:
 
     line = participant.invitation_code
     entrance = participant.entrance
-    lines = ["", "To train together, others run this line:", "", f"  decent join {line}", ""]
-    lines.append("They need your version of decent, from its repository (not from PyPI).")
+    command = f"\nTo train together, others run this line:\n\n  decent join {line}\n"
+    lines = ["They need your version of decent, from its repository (not from PyPI)."]
     lines.append(f"They have to reach {' or '.join(line.addresses)}.")
     if entrance.describe_who_can_join() and not participant.offer.has_relay:
         lines.append(entrance.describe_who_can_join())
     if participant.network.is_open:
         lines.append("In this network they can leave out the code; then you are asked to confirm.")
-    print("\n".join(lines) + "\n", file=sys.stderr, flush=True)
+    print(command, *map(_wrap, lines), "", sep="\n", file=sys.stderr, flush=True)
     problem = entrance.describe_problem()
     if participant.offer.has_relay:
         problem = ""

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from contextlib import closing
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from decent.cli import invite
 from decent.launcher.friends import entrance
 from decent.launcher.friends.entrance import ReachableRendezvous
+from decent.launcher.friends.invitation import InvitationCode
 from decent.system import sockets
+from decent.transport.routers import NO_ADDRESS, ForwardingDeclined, NoAnswer
 
 USELESS = [("lo", "127.0.0.1"), ("lo", "::1"), ("eth1", "169.254.3.4"), ("docker0", "172.17.0.1")]
 HOME = ("wlan0", "192.168.1.2")
@@ -42,6 +47,44 @@ def test_the_addresses_of_a_machine(
         assert opened.addresses == [f"{host}:{opened.server.port}" for host in hosts]
         assert problem in opened.describe_problem()
         assert bool(problem) == bool(opened.describe_problem())
+
+
+@pytest.mark.parametrize("router", [None, NoAnswer(), ForwardingDeclined(NO_ADDRESS)])
+@pytest.mark.parametrize(("wants_port", "in_wsl"), [(False, False), (True, False), (False, True)])
+def test_an_invitation_warns_only_if_something_fails_that_the_user_wants(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    router: Exception | None,
+    wants_port: bool,
+    in_wsl: bool,
+) -> None:
+    """The router is a mock that raises; with None, discovery is turned off."""
+
+    def ask(*addresses: str, port: int = 0) -> None:
+        assert router is not None
+        raise router
+
+    monkeypatch.setattr(entrance, "map_port", ask)
+    monkeypatch.setattr(entrance, "address_of_router", ask)
+    monkeypatch.setattr(entrance, "discovery_is_allowed", lambda: router is not None)
+    monkeypatch.setattr(entrance, "outer_address", lambda: HOME[1])
+    monkeypatch.setattr(sockets, "all_addresses", lambda: [HOME])
+    monkeypatch.setattr(sockets, "default_gateway", lambda: "192.168.1.1")
+    monkeypatch.setattr(sockets, "is_hidden_in_wsl", lambda: in_wsl)
+    with closing(ReachableRendezvous("secret", maps_port=wants_port)) as opened:
+        opened.find_outer_address()
+        code = InvitationCode(tuple(opened.addresses), "run", "secret" * 9)
+        participant: Any = SimpleNamespace(
+            invitation_code=code,
+            entrance=opened,
+            offer=SimpleNamespace(has_relay=False),
+            network=SimpleNamespace(is_open=True),
+        )
+        invite._print_invitation(participant)
+    text = capsys.readouterr().err
+    assert ("warning" in text) == ("Tailscale" in text) == (wants_port or in_wsl)
+    assert text.lower().count("only machines in this network can join") == 1
+    assert [line for line in text.splitlines() if len(line) > 80] == [f"  decent join {code}"]
 
 
 WINDOWS = """Active Routes:

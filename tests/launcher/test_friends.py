@@ -115,7 +115,7 @@ def test_two_homes_meet_with_one_command_each(three: Homes, tmp_path: Path) -> N
 
 def test_without_a_mapping_both_read_what_to_do(three: Homes, tmp_path: Path) -> None:
     first, friend = Person(three, "1", tmp_path), Person(three, "2", tmp_path)
-    first.start(*from_the_readme(first))
+    first.start("launch", "--port-mapping", *from_the_readme(first)[1:])
     advice = first.reads(r"(?s)For friends elsewhere.*HOST:29400")
     advice_s = first.seconds
     friend.start("join", first.reads(LINE))

@@ -186,7 +186,7 @@ def test_a_friend_gets_all_that_the_script_needs_and_no_secret(two: Two) -> None
         files = filter(Path.is_file, (person.folder / "runs").rglob("*"))
         assert [each for each in files if TOKEN.encode() in each.read_bytes()] == []
         assert TOKEN not in person.screen
-        assert not re.search("warning: (?!only machines in this network)", person.screen)
+        assert "warning:" not in person.screen
 
 
 def test_a_secret_in_a_file_that_the_script_opens_stops_the_invitation(two: Two) -> None:

@@ -118,6 +118,7 @@ class ReachableRendezvous:
         self._why_unmapped = "" if discovery_is_allowed() else f"{NO_DISCOVERY} is set"
         self._closing = threading.Event()
         self._waiting: threading.Thread | None = None
+        self._is_port_wanted = maps_port
         if maps_port:
             self._map_port()
 
@@ -162,7 +163,7 @@ class ReachableRendezvous:
             if sum(map(sockets.is_in_local_network, visitors)) >= friends:
                 return
             self._map_port()
-            tell(self.describe_mapping() or f"warning: {self.describe_problem()}")
+            tell(self.describe_mapping() or self._describe_limit())
             if self.mapping is not None and self.mapping.outer[1] != self.server.port:
                 tell("the router chose another port; `decent invite` prints the updated invitation")
 
@@ -221,19 +222,25 @@ class ReachableRendezvous:
                 f"Unless they come from this network within {NEARBY_S:.0f} s, your router is asked "
                 "to forward the port (--no-port-mapping turns that off)."
             )
-        elif not (self._is_public or self._router_address or self._why_unmapped):
-            sentences.append(
-                f"Only machines {self._who_can_join} can join. For a friend elsewhere, repeat the "
-                "command with --port-mapping."
-            )
+        elif not (self._is_public or self._has_public_router or self.describe_problem()):
+            sentences.append(self._describe_limit())
         if WINDOWS:
             sentences.append(f"{FIREWALL}.")
         return "\n".join(filter(None, sentences))
 
+    def _describe_limit(self) -> str:
+        """Say who can join without a forwarded port. Within one home, that is all one needs."""
+        remedy = "for others, use --port-mapping"
+        if self._why_unmapped or self._router_address:
+            remedy = "others need a VPN or `decent relay`"
+        return f"Only machines {self._who_can_join} can join; {remedy}."
+
     def describe_problem(self) -> str:
-        """Return why machines in other networks may not reach this one, and what to do; empty if
-        they can, or if the router has not been asked."""
+        """Return a warning with advice if the port that the user wants is not forwarded, or if not
+        even this network can reach this machine; otherwise an empty text."""
         if self._is_public or self._has_public_router:
+            return ""
+        if not (self._is_port_wanted or sockets.is_hidden_in_wsl()):
             return ""
         why = self._why_unmapped
         is_behind_provider = self._is_behind_provider or bool(self._router_address)
@@ -270,12 +277,12 @@ def nat_advice(port: int, own: str, router_can_help: bool = True) -> str:
     if router_can_help:
         at_router = (
             "  - add --port-mapping, with UPnP turned on in the router\n"
-            f"  - forward TCP port {port} to {own} there, and add --announce with the router's\n"
-            "    public address\n"
+            f"  - forward TCP port {port} to {own} there, and add --announce\n"
+            "    with the router's public address\n"
         )
     return (
-        "For friends elsewhere, the person who invites does one of these, and starts again:\n"
+        "For friends elsewhere, whoever invites does one of these, and starts again:\n"
         f"{at_router}"
         "  - install Tailscale, on all machines\n"
-        "  - run `decent relay` on a machine that all can reach, and add --rendezvous HOST:29400"
+        "  - run `decent relay` where all can reach it, and add --rendezvous HOST:29400"
     )
