@@ -74,6 +74,7 @@ class ResultWriter:
         self._frozen = frozen
         self._is_attached = is_attached
         self._metrics = {} if metrics is None else metrics
+        self._measured_at: dict[str, int | None] = dict.fromkeys(self._metrics)
         self._merged_metrics: dict[str, float] = {}
         self._result: WorkerResult = {"id": me, "planned": planned}
         self._unwritten = set[str]()
@@ -102,6 +103,10 @@ class ResultWriter:
         else:
             self._metrics.update(metrics)
         self._only_initial -= metrics.keys()
+
+    def record_step(self, names: Collection[str], step: int | None) -> None:
+        """Record at which step these metrics of the local model were measured, if that is known."""
+        self._measured_at |= dict.fromkeys(names, step)
 
     def record_initial(self, metrics: Mapping[str, float]) -> None:
         """Mark these metrics as measured before the first training step."""
@@ -250,6 +255,13 @@ class ResultWriter:
             "ended": self.ended,
             "merged_among": [] if self.ended == "apart" else self.among,
         }
+        earlier = {
+            name: step
+            for name, step in self._measured_at.items()
+            if name in self._metrics and step != result.get("steps")
+        }
+        if earlier:
+            result["measured_at"] = earlier
         if self._unwritten:
             result["unwritten"] = sorted(self._unwritten)
         if self._folder is not None:

@@ -6,14 +6,19 @@ after the merge.
 
 from __future__ import annotations
 
+from math import isclose
+from statistics import fmean
 from typing import NamedTuple
 
 from rich.table import Table
 
-from decent.files.records import Figures, HeldOut, Summary
+from decent.files.records import Figures, HeldOut, Summary, WorkerSummary
 from decent.observe.console import make_console
-from decent.observe.formatting import format_count, format_metric, make_table
+from decent.observe.formatting import format_count, format_metric, format_workers, make_table
 from decent.observe.summary import known_workers
+
+MOST_SITES = 32
+"""If a task has more workers, only their mean is shown."""
 
 
 class SiteMetric(NamedTuple):
@@ -52,8 +57,10 @@ def metrics_table(summary: Summary) -> Table:
     synchronous = "synchronous all-reduce"
     if all_reduce.get("rate"):
         synchronous += f" (best of 3 learning rates: × {all_reduce['rate']:.3g})"
+    each_alone = isolated.get("local_mean") if "sites" in compare else None
     rows = [
-        ("workers' own models, mean", summary["local_mean"], ""),
+        ("each worker alone on its own data, mean", each_alone, ""),
+        *((label, metrics, "") for label, metrics in _own_model_rows(summary).items()),
         (merged, summary["merged"], "bold green"),
         ("one machine alone, as many steps on all data", alone.get("merged"), "dim"),
         ("merged, without exchanges before", isolated.get("merged"), "dim"),
@@ -68,7 +75,52 @@ def metrics_table(summary: Summary) -> Table:
         table.add_row(
             label, *(format_metric(name, metrics.get(name)) for name in names), style=style
         )
+    if (
+        summary["task"] == "digits"
+        and summary["method"] == "network"
+        and len(among) > 1
+        and not compare
+    ):
+        table.caption = "--compare adds each worker trained alone"
+        table.caption_justify = "left"
     return table
+
+
+def _own_model_rows(summary: Summary) -> dict[str, Figures]:
+    """Return the mean metrics of the workers' own models, by a label that says whose, and when."""
+    if summary["script"] is None:  # a task tests all models at the end, on the same data
+        return {"workers' own models, mean": summary["local_mean"]}
+    rows: dict[str, dict[str, float | None]] = {}
+    for name in summary["local_mean"]:
+        measured = [each for each in summary["workers"] if name in each["metrics"]]
+        workers = [each for each in measured if _is_comparable(summary, each, name)]
+        if not workers:
+            continue
+        label = "workers' own models, mean"
+        steps = {each.get("measured_at", {}).get(name, "last") for each in workers}
+        if len(workers) < len(measured):
+            label = f"{format_workers([each['name'] for each in workers])} before the merge"
+        elif len(steps) > 1 or None in steps:
+            label = "as last logged by the workers, mean"
+        elif steps != {"last"}:
+            label = f"workers' own models at step {steps.pop()}, mean"
+        values = [value for each in workers if (value := each["metrics"][name]) is not None]
+        rows.setdefault(label, {})[name] = fmean(values) if len(values) == len(workers) else None
+    return {**rows}
+
+
+def _is_comparable(summary: Summary, worker: WorkerSummary, name: str) -> bool:
+    """Return whether a worker's own value of a metric may be shown next to the merged model's.
+
+    It has to be of the last step, and of the same data. Only the same value for the merged model
+    shows that a worker has the same data.
+    """
+    merged = summary["merged"].get(name)
+    if merged is None:
+        return True
+    own = worker.get("merged", {}).get(name)
+    has_same_data = own is not None and isclose(own, merged, rel_tol=1e-3)
+    return has_same_data and name not in worker.get("measured_at", {})
 
 
 def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Table:
@@ -95,11 +147,20 @@ def held_out_table(summary: Summary, held_out: HeldOut, width: int = 1000) -> Ta
 
 def sites_table(summary: Summary) -> Table:
     """Return a table of each worker's metrics: at the start, trained alone, and after the merge."""
-    table = make_table("measured by", "", "at its start", "alone", "together")
+    rows = site_metrics(summary)
+    columns = {
+        "at its start": [each.initial for each in rows],
+        "alone": [each.alone for each in rows],
+        "together": [each.together for each in rows],
+    }
+    known = {heading: values for heading, values in columns.items() if {*values} != {None}}
+    has_own_tests = summary["script"] or summary.get("held_out")
+    table = make_table("measured by" if has_own_tests else "same test data", "", *known)
     table.columns[1].justify = "left"
     table.columns[-1].style = "bold green"
-    for worker, name, *values in site_metrics(summary):
-        table.add_row(f"worker {worker}", name, *(format_metric(name, each) for each in values))
+    for row, *values in zip(rows, *known.values(), strict=True):
+        cells = [format_metric(row.name, each) for each in values]
+        table.add_row(f"worker {row.worker}", row.name, *cells)
     return table
 
 
@@ -110,7 +171,7 @@ def site_metrics(summary: Summary) -> list[SiteMetric]:
     """
     alone = (summary["compare"] or {}).get("sites", {})
     if summary["script"] is None:
-        return _held_out_losses(summary, alone)
+        return _metrics_of_task(summary, alone)
     found = [
         SiteMetric(
             each["name"],
@@ -127,13 +188,16 @@ def site_metrics(summary: Summary) -> list[SiteMetric]:
     return found if alone or has_initial or differ else []
 
 
-def _held_out_losses(summary: Summary, alone: dict[str, Figures]) -> list[SiteMetric]:
-    """Return each worker's held-out loss at the start, after training alone, and after merging."""
+def _metrics_of_task(summary: Summary, alone: dict[str, Figures]) -> list[SiteMetric]:
+    """Return each worker's held-out loss, or else the task's first metric on its test data."""
+    names = {str(each["id"]): each["name"] for each in summary["workers"]}
     held_out = summary.get("held_out")
     if not held_out:
-        return []
+        if not summary["merged"] or len(alone) > MOST_SITES:
+            return []
+        name, merged = next(iter(summary["merged"].items()))
+        return [SiteMetric(names[me], name, None, alone[me].get(name), merged) for me in alone]
     losses = {each["model"]: each["of_workers"] for each in held_out["models"]}
-    names = {str(each["id"]): each["name"] for each in summary["workers"]}
     return [
         SiteMetric(names[me], "loss", losses["initial"][me], own["loss"], losses["merged"][me])
         for me, own in alone.items()

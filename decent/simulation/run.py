@@ -100,7 +100,8 @@ def compare(config: Config) -> dict[str, Any]:
 
     `alone` is one machine that has the data of all. `isolated` has no exchanges before the merge.
     `all-reduce` is synchronous data-parallel SGD at the best of several learning rates. `sites`
-    has the loss of each isolated worker on its own held-out data, if the task has such data.
+    has the loss of each isolated worker on its own held-out data, if the task has such data, and
+    otherwise its metrics on the task's test data.
     """
     isolated = simulate(_without_averaging(config))
     workers = config.make_topology().n
@@ -120,6 +121,8 @@ def compare(config: Config) -> dict[str, Any]:
     }
     if "held_out" in isolated:
         found["sites"] = own_losses(isolated["held_out"])
+    elif config.method.name == "network":  # other methods may ignore the schedule
+        found["sites"] = {str(each["id"]): each["metrics"] for each in isolated["results"]}
     return found
 
 

@@ -183,7 +183,11 @@ def plot_results(runs: Runs) -> Plot | None:
 
     def draw(axes: Any) -> None:
         for row, run in enumerate(rows):
-            metrics = [worker["metrics"].get(name) for worker in run.workers]
+            metrics = [
+                worker["metrics"].get(name)
+                for worker in run.workers
+                if name not in worker.get("measured_at", {})
+            ]
             own = [value for value in metrics if value is not None]
             labels = ("", "") if row else ("a worker's own model", "merged model")
             axes.plot(own, [row] * len(own), "o", color=style.BLUE, alpha=0.5, label=labels[0])

@@ -269,6 +269,8 @@ class Gossip:
             state.result.add_notice(CHANGED_AFTER_MERGE)
         numbers = state.metrics.log(self.steps, merged, metrics)
         state.result.record_metrics(numbers, merged)
+        if not merged:  # after the merge, the script may have loaded a model of any step
+            state.result.record_step(numbers, None if is_over else self.steps)
         if not (state.has_stepped or state.resumed or is_over):
             state.result.record_initial(numbers)
         if is_over or state.is_closed:
