@@ -180,6 +180,22 @@ def test_what_comes_with_decent_can_be_used(path: Path) -> None:
     assert f"[{path.name}]" in (ROOT / "launch" / "README.md").read_text()
 
 
+def test_the_schedule_on_its_page_is_that_of_the_example() -> None:
+    shown, *_ = blocks(ROOT / "docs" / "schedules.md")
+    assert shown.text in (ROOT / "examples" / "late.py").read_text()
+
+
+def test_the_messages_that_troubleshooting_quotes_exist() -> None:
+    """A quotation has three words or more, and "…" in the place of a value."""
+    spans = re.findall(r"`([^`]+)`", prose(ROOT / "docs" / "troubleshooting.md"))
+    quoted = [each for each in spans if each.count(" ") > 1 and not each.startswith("decent ")]
+    assert len(quoted) > 8
+    code = "\n".join(file.read_text() for file in (ROOT / "decent").rglob("*.py"))
+    code = re.sub(r'"\n\s*f?"', "", code)  # join strings that continue on the next line
+    patterns = {each: ".+".join(map(re.escape, each.split("…"))) for each in quoted}
+    assert [each for each, pattern in patterns.items() if not re.search(pattern, code)] == []
+
+
 def test_the_summary_is_documented() -> None:
     page = (ROOT / "docs" / "files.md").read_text()
     outcome = {"results": [{"id": 0, "stats": {"started": 1}}], "virtual_s": 1.0}
@@ -211,7 +227,7 @@ def _links() -> list[tuple[Path, str]]:
     found = [
         (page, target)
         for page in PAGES
-        for target in re.findall(r"\]\(([^)\s]+)\)", prose(page))
+        for target in re.findall(r'(?:\]\(|<img src=")([^)"\s]+)[)"]', prose(page))
         if not re.match(r"https?://", target)
     ]
     return sorted(set(found))
