@@ -131,6 +131,8 @@ class Stats(Checkpointed):
     lr_factor: float = 1.0  # by which continuous means have last raised the learning rate
     proposals: int = 0  # that they have sent to collectors
     dense_rounds: int = 0  # rounds that they have sent in the dense code
+    link_bound_rounds: int = 0  # rounds in which the link was much too slow for the steps
+    processor_bound_rounds: int = 0  # likewise for the processor
     drift_rounds: int = 0  # rounds in which they have set unsent changes aside
     opposed_rounds: int = 0  # rounds in which correcting drift might have helped
     wants_drift_correction: bool = False

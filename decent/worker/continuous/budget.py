@@ -31,6 +31,8 @@ LEAST_EFFORT = 0.1
 """the lowest fraction of the CPU budget to which late rounds are reduced"""
 IDLE_LINK, IDLE_CORE = 0.25, 0.05
 """A second bit gains little. It is sent if the first takes at most these fractions of a round."""
+BOUND_STEPS = 3
+"""The user is told if the link or the processor needs more steps for one bit of each value."""
 ASSUMED = Costs()
 VALUE_S = ASSUMED.scan_s / SCAN_LOAD
 SENT_VALUE_S = ASSUMED.sparse_s / SPARSE_LOAD
@@ -124,6 +126,19 @@ class SendBudget:
         """
         in_time = planned_s / max(planned_s / 1.25, took_s)
         self._effort = min(1.0, max(LEAST_EFFORT, self._effort * in_time))
+
+    def count_bottleneck(self, collectors: int) -> None:
+        """Count a round in the statistics if the link or the processor lags far behind training."""
+        replica = self._replica
+        step_s = self._context.clock.step_s
+        if not step_s or self._is_training_paused():
+            return
+        values = replica.slots.values * (2 / collectors if collectors else 1)
+        link_s = values / 8 / self.bytes_per_second(step_s)
+        work_s = self.dense_round_s if replica.has_dense_code else self.least_round_s
+        if max(link_s, work_s) > BOUND_STEPS * step_s:
+            self._context.stats.link_bound_rounds += link_s > work_s
+            self._context.stats.processor_bound_rounds += link_s <= work_s
 
     def bytes_per_second(self, round_s: float) -> float:
         """Return the bytes per second that each peer is sent. The slowest link decides, because all

@@ -613,6 +613,7 @@ class Sender:
         if not among:
             return
         stats.means += 1
+        self._budget.count_bottleneck(len(round.collectors))
         stats.shared_steps = max(stats.shared_steps, round.steps)
         if round.steps >= self._traced_step + 10:
             self._traced_step = round.steps

@@ -152,6 +152,16 @@ class StepTimes:
         fixed, per_batch, new, pause = (round(1e6 * each) for each in times_s)
         return Pace(fixed, per_batch, new, pause, round(1e3 * part.error))
 
+    def undivided_share(self) -> float | None:
+        """Return the share of a part's time that it would save if time were proportional to size.
+
+        None until another size was timed too.
+        """
+        part = self.of_part
+        if part is None or len(self.bases) < 2 or self._part == self._items:
+            return None
+        return (1 - self._varying_share(part.spread)) * (1 - self._part / self._items)
+
     def _varying_share(self, spread: float) -> float:
         """Fit the share of a part's time that grows with its size."""
         part = self.bases[self._part]
