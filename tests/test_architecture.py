@@ -184,7 +184,7 @@ NOT_PORTABLE = re.compile(
     r"""^\s*(import|from)\ (fcntl|resource|termios|pwd|grp|msvcrt|winreg|psutil)\b
     | ["']/(proc|sys|dev)/ | sys\.platform | time\.monotonic
     | \bos\.(fork|kill|killpg|setsid|setpgrp|pipe2|splice|memfd_create|pidfd_open|sched_\w+)\b
-    | \bos\.(gete?uid|replace|rename|pread|pwrite|O_NOFOLLOW|O_NONBLOCK)\b
+    | (?<!event\ ==\ ")\bos\.(gete?uid|replace|rename|pread|pwrite|O_NOFOLLOW|O_NONBLOCK)\b
     | \bsignal\.(SIGKILL|SIGHUP|SIGCHLD|SIGSTOP|SIGALRM|SIGPIPE|pthread_\w+)\b
     | \bsocket\.(AF_UNIX|send_fds|TCP_(KEEP|MAXSEG|USER)\w*) | \bselect\.e?poll\b""",
     re.VERBOSE | re.MULTILINE,

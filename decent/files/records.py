@@ -100,8 +100,12 @@ class Status(TypedDict, total=False):
     """those of `own_steps` that earlier processes of this worker have made"""
     batch_size: int
     """0 if it is not known"""
+    samples_trained: int
+    """in `own_steps`; 0 if that is not known"""
     steps: int | None
     """the planned number of local steps"""
+    epoch_end: int
+    """the step at which the script's present pass over its data ends; 0 if that is not known"""
     loss: float | None
     exchanges: float
     models_sent: float
@@ -138,6 +142,8 @@ class Status(TypedDict, total=False):
     error: tuple[str, str]
     """type and text of the error that has ended it"""
     sooner: SpeedupEstimate
+    lost: dict[str, float]
+    """a key of `decent.observe.sooner.LIMITS` → the share of the training's time that it costs"""
     limits: PartLimits
     """with which it has to start again"""
     result: WorkerResult
@@ -209,6 +215,8 @@ class WorkerResult(TypedDict, total=False):
     notices: list[str]
     """warnings about the user's input"""
     sooner: SpeedupEstimate
+    lost: dict[str, float]
+    samples_trained: int
     whole_because: str
     """why the workers have not divided the steps of a script without a Gossip"""
     first_batch: str
@@ -284,6 +292,7 @@ class WorkerSummary(TypedDict):
     steps: int | None
     own_steps: NotRequired[int | None]
     """missing in files of earlier releases"""
+    samples_trained: NotRequired[int]
     contribution: NotRequired[float | None]
     """see `decent.observe.contribution`; missing in files of earlier releases"""
     relayed: NotRequired[list[int]]
@@ -360,6 +369,8 @@ class Summary(TypedDict):
     buffers: dict[str, dict[str, Any]]
     sooner: NotRequired[SpeedupEstimate]
     """of the first worker of this machine, if the steps were divided"""
+    limited_by: NotRequired[list[str]]
+    """what has limited the gain: keys of `decent.observe.sooner.LIMITS`"""
     virtual_s: NotRequired[float | None]
     ideal: NotRequired[IdealSummary | None]
     wall_s: float | None

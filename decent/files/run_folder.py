@@ -121,6 +121,8 @@ class WorkerFolder:
         self.hidden = path / "hidden"
         self.opened = path / "opened.jsonl"
         """the files that its script has read; only on a machine that invites"""
+        self.written = path / "written.jsonl"
+        """the files that its script has written"""
 
     @property
     def of_training(self) -> list[Path]:

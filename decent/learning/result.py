@@ -26,6 +26,7 @@ from decent.errors import DeclaredDead, ModelError, describe_exception
 from decent.files import digests
 from decent.files.records import WorkerResult
 from decent.files.run_folder import MERGED, PRETRAINED, RunFolder
+from decent.files.worker_log import say
 from decent.files.writing import folder_lock, is_disk_full, write_stored
 from decent.merge import average, sets
 from decent.model import peft_models
@@ -163,7 +164,7 @@ class ResultWriter:
                 check_finite(name, parameter)
             self.save_own_model(model, steps)
         except Exception as error:  # the error that ended the script may have damaged the model
-            print(f"the model was not saved: {describe_exception(error)}", flush=True)
+            say(f"the model was not saved: {describe_exception(error)}")
 
     def _parameter_order_metadata(self, model: nn.Module) -> dict[str, str]:
         return parameter_order(model, self._parameters) if self._parameters else {}
@@ -280,7 +281,7 @@ class ResultWriter:
         try:
             yield
         except OSError as error:
-            print(f"{path} could not be written: {error.strerror or error}", flush=True)
+            say(f"{path} could not be written: {error.strerror or error}")
             self._unwritten.add(str(path))
 
 

@@ -29,6 +29,7 @@ from torch import Tensor, nn
 
 from decent.config import MergeTable
 from decent.errors import ModelError
+from decent.files.worker_log import say
 from decent.model.frozen import quantised_or_offloaded_names
 from decent.model.memory import digest_tensors
 from decent.model.modules import without_wrapper_prefix
@@ -275,7 +276,7 @@ def _average_differing_tensors(
         for replica, tensors in zip(replicas, different, strict=True):
             spoilt = _non_finite_norm_statistic(tensors)
             if spoilt:
-                print(f"{spoilt} is not finite: the buffers of the other workers are used")
+                say(f"{spoilt} is not finite: the buffers of the other workers are used")
             vector = flatten_tensors(tensors)
             vectors.append(np.zeros_like(vector) if spoilt else vector)
             weights.append(0.0 if spoilt else replica.weight)

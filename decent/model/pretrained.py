@@ -10,6 +10,7 @@ from typing import Any
 from torch import nn
 
 from decent.errors import describe_exception
+from decent.files.worker_log import say
 
 
 def save_as_pretrained(folder: Path, model: nn.Module, weights: Path) -> None:
@@ -34,7 +35,7 @@ def save_as_pretrained(folder: Path, model: nn.Module, weights: Path) -> None:
             if inner.can_generate():
                 inner.generation_config.to_json_file(folder / "generation_config.json")
     except Exception as error:  # the model itself is saved, and other workers wait for this one
-        print(f"{folder} could not be written: {describe_exception(error)}", flush=True)
+        say(f"{folder} could not be written: {describe_exception(error)}")
         return
     target.unlink(missing_ok=True)
     try:

@@ -10,6 +10,7 @@ from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_only
 
+from decent.files.worker_log import say
 from decent.integrations import lightning_callbacks as callbacks
 from decent.runtime.attached.choice import FrameworkInfo
 from decent.runtime.attached.hooks import override_unless_main, patched_method, wrap_attribute
@@ -54,7 +55,7 @@ def _init_single_process(
     ]
     if ignored:
         names = ", ".join(f"{name}={options[name]!r}" for name in ignored)
-        print(f"each worker of decent is one process, so Lightning's {names} is ignored")
+        say(f"each worker of decent is one process, so Lightning's {names} is ignored")
     options |= {name: ONE_PROCESS[name] for name in ignored}
     if options.get("devices", "auto") == "auto":
         options["devices"] = 1

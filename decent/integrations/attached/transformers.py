@@ -13,6 +13,7 @@ from weakref import proxy
 import torch
 from transformers.trainer_utils import get_last_checkpoint
 
+from decent.files.worker_log import say
 from decent.integrations import transformers as callbacks
 from decent.runtime.attached.choice import FrameworkInfo
 from decent.runtime.attached.hooks import override_unless_main, patched_method, wrap_attribute
@@ -67,7 +68,7 @@ def _local_checkpoint(checkpoint: Any, folder: str) -> Any:
     else:
         exists = Path(checkpoint).is_dir()
     if not exists:
-        print("this machine has no checkpoint, and takes the model of one that has", flush=True)
+        say("this machine has no checkpoint, and takes the model of one that has")
     return checkpoint if exists else None
 
 

@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from decent.errors import ConfigError
+from decent.files.worker_log import say
 from decent.learning.fingerprint import fingerprint, private_fingerprint
 from decent.runtime.attached import agreement, choice, limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode, StepSplit
@@ -179,7 +180,7 @@ class StepDivision:
         text = chosen.describe(world.n) if world.n > 1 else "it is the only worker"
         if self.choice is None:
             text = f"attached to {self._framework.name}; {text}"
-        print(f"worker {world.me}: {text}", flush=True)
+        say(f"worker {world.me}: {text}")
         self.choice = chosen
         self.agreement = agreement.StepAgreement(world.me)
         self._told_s = -math.inf
@@ -218,7 +219,7 @@ class StepDivision:
     def _say_once(self, text: str) -> None:
         if text not in self._said:
             self._said.add(text)
-            print(f"worker {self._world.me}, step {self._positions.step}: {text}", flush=True)
+            say(f"worker {self._world.me}, step {self._positions.step}: {text}")
             if text in (agreement.OTHER_BATCH, agreement.SAME_BATCH):  # which nothing repairs
                 self._gossip.warn(text)
 
@@ -237,9 +238,9 @@ class StepDivision:
                 f"{chooser.grid.items} samples, and left out the others. Use a smaller batch"
             )
             self._gossip.warn(text)
-            print(f"worker {me}: {text}", flush=True)
+            say(f"worker {me}: {text}")
         elif chooser.share_at(step - 1) and (text := self._why_no_part()):
-            print(f"worker {me}: it takes no part from step {step} on: {text}", flush=True)
+            say(f"worker {me}: it takes no part from step {step} on: {text}")
 
     def _why_no_part(self) -> str:
         """Explain why this worker is better left out; empty if it has a part, or only lags."""

@@ -184,8 +184,18 @@ class AttachedGossip(Gossip):
 
     # what the user is told
 
-    def show_speedup(self, times_s: tuple[float, float] | None) -> None:
-        """Show the training's time and the time alone; None withdraws what was shown."""
+    def show_epoch_end(self, step: int) -> None:
+        """Show at which step the present pass over the data ends; 0 if that is not known."""
+        self._reporter.status["epoch_end"] = step
+
+    def show_speedup(self, times_s: tuple[float, float] | None, lost: dict[str, float]) -> None:
+        """Show the training's time and the time alone, and the shares of it that were `lost`.
+
+        None withdraws the times that were shown.
+        """
+        lost = {cause: round(max(0.0, share), 3) for cause, share in lost.items()}
+        self._reporter.status["lost"] = lost
+        self.note(lost=lost)
         if times_s or "sooner" in self._reporter.status:
             took_s, alone_s = times_s or (0.0, 0.0)
             sooner: SpeedupEstimate = {"took_s": round(took_s, 2), "alone_s": round(alone_s, 2)}

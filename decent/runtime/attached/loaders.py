@@ -211,6 +211,16 @@ class LoaderTracker:
         return max(passes, key=lambda each: each.fetched_at, default=None)
 
     @property
+    def last_step_of_pass(self) -> int:
+        """The step at which the open pass that trains will end; 0 if that is not known."""
+        ends = [
+            each.began_at + each.source.batches // each.source.per_step
+            for each in self._passes
+            if each.trains and each.source.batches and each.source.per_step
+        ]
+        return min(ends, default=0)
+
+    @property
     def is_in_pass(self) -> bool:
         """True while the script is iterating over a training loader."""
         return any(each.trains and (each.is_open or each.is_pending) for each in self._passes)

@@ -65,6 +65,11 @@ class ModelSyncPoints:
         """True while the model holds the workers' common parameters, until the next step."""
         return self._rest is not None
 
+    @property
+    def exchanging_s(self) -> float:
+        """The time of all meetings, without the waits for peers that had not reached them."""
+        return self._spent_s + self._spent_overtime_s
+
     def _is_model_unchanged(self) -> bool:
         """Return whether the script has left the parameters as the latest step has. It may have put
         others in their place, such as a running average."""

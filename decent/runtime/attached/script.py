@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 
 from decent.errors import DecentError
 from decent.files.records import PartLimits
+from decent.files.worker_log import say
 from decent.runtime.attached import limits
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
 from decent.runtime.attached.files import OwnFiles
@@ -308,7 +309,7 @@ class ScriptObserver:
         text = self._own_steps.describe_missing_step(self.framework.accumulated)
         if text and not self._has_missed_step:
             self._has_missed_step = True
-            print(f"worker {here().me}: {text}", flush=True)
+            say(f"worker {here().me}: {text}")
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def norm_factor(self) -> float:

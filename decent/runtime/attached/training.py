@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decent.files.worker_log import say
 from decent.model.modules import unfrozen
 from decent.runtime.attached import agreement
 from decent.runtime.attached.choice import FrameworkInfo, SplitMode
@@ -31,6 +32,7 @@ from decent.runtime.world import World
 from decent.system.resources import time_without_core_s
 from decent.worker.parts.chooser import PartChooser, TimedStep
 from decent.worker.parts.slices import WHOLE, BatchSlice
+from decent.worker.parts.speedup import FIRST_TRIAL_S
 from decent.worker.wire.messages import Offer, StepFacts
 
 SHOW_S = 0.5
@@ -90,6 +92,9 @@ class ScriptTraining:
             )
         self._computed_s = time.thread_time()  # before the training
         self._shown_s = 0.0
+        self._began_s = time.perf_counter()
+        self._began_without_core_s = time_without_core_s()
+        self._waited_s = 0.0  # for peers
         self._start_timing()
         self._numbers.enter_pass(self.step)
 
@@ -238,7 +243,8 @@ class ScriptTraining:
             self.gossip.advance_without_training(
                 max(self.step, self._resumes_at, self._positions.lead)
             )
-        self.division.follow_peers()  # a checkpoint meanwhile adds the peers' changes to the model
+        with self._timing_peer_wait():
+            self.division.follow_peers()  # a checkpoint meanwhile adds the peers' changes
         if self._meetings is not None:
             self._meetings.after_step(self.step)
         self._start_timing()
@@ -289,6 +295,7 @@ class ScriptTraining:
             timed = cuts[0].share if share == 1 else 0.0  # other steps have left out batches
             share = cuts[0].share
         self._chooser.on_step(TimedStep(timed, took_s, is_usual), now_s)
+        self.gossip.show_epoch_end(self._loaders.last_step_of_pass)
         if now_s > self._shown_s + SHOW_S:
             self._show_speedup(now_s)
         return share
@@ -297,12 +304,32 @@ class ScriptTraining:
         """Report the speed-up, unless one worker alone would have more of the device."""
         self._shown_s = now_s
         times_s = self._chooser.speedup.estimate(now_s)
+        took_s = max(1e-6, now_s - self._began_s)
+        lost = self._lost_time(took_s)
         device = self.model.learnable[0].device.type
-        if times_s and device in self._world.shared_devices:
+        if device in self._world.shared_devices and self.division.is_divided:
             computed_s = time.thread_time() - self._computed_s
-            if device != "cpu" or computed_s > DISTURBED * times_s[0]:
+            if device != "cpu" or computed_s > DISTURBED * took_s:
                 times_s = None
-        self.gossip.show_speedup(times_s)
+                lost = {"shared device": 1.0}
+        self.gossip.show_speedup(times_s, lost)
+
+    def _lost_time(self, took_s: float) -> dict[str, float]:
+        """Return the share of the training's time that each cause has cost."""
+        if not self.division.is_divided:
+            return {"whole batches": 1.0} if self.division.stored.whole_because else {}
+        if took_s < FIRST_TRIAL_S:
+            return {}
+        times = self._chooser.times
+        exchanging_s = self._meetings.exchanging_s if self._meetings else 0.0
+        lost = {
+            "busy cores": (time_without_core_s() - self._began_without_core_s) / took_s,
+            "waiting": (self._waited_s - exchanging_s) / took_s,
+            "pauses": (times.paused_s + exchanging_s) / took_s,
+        }
+        if (undivided := times.undivided_share()) is not None:
+            lost["small batches"] = undivided * (1 - sum(lost.values()))
+        return lost
 
     def _restore_rates(self) -> None:
         """Restore the checkpoint's learning rates, which may depend on earlier evaluations."""
@@ -352,7 +379,10 @@ class ScriptTraining:
         """Count the duration of the block as waiting for peers, and not as step time."""
         start_s = time.perf_counter()
         yield
-        self._stepped_s += time.perf_counter() - start_s
+        waited_s = time.perf_counter() - start_s
+        self._stepped_s += waited_s
+        if not self.skips_current_step:
+            self._waited_s += waited_s
 
     def _poll_lagging_peers(self) -> bool:
         self.division.exchange()
@@ -399,14 +429,14 @@ class ScriptTraining:
         Raises SystemExit, for exit code 0, if the script's loop cannot be shortened.
         """
         self.is_over = True
-        print(f"worker {self._world.me}: the run ends at step {self.gossip.steps}", flush=True)
+        say(f"worker {self._world.me}: the run ends at step {self.gossip.steps}")
         self.gossip.advance_without_training(max(self.step, self._positions.lead))
         session = self.gossip.peer_session
         if session and self._meetings and self.division.is_divided and not self.gossip.is_stopped:
             session.end_without_model(drops_rest=True)  # the others have saved their model
         self.merge()
         if not (self._loaders.training or self.framework.can_skip):
-            print(f"worker {self._world.me}: the rest of the script is skipped", flush=True)
+            say(f"worker {self._world.me}: the rest of the script is skipped")
             raise SystemExit(0)
 
     def merge(self) -> None:
@@ -416,7 +446,7 @@ class ScriptTraining:
                 self._meetings.end()  # so the script keeps what it has tested and saved
             self._merge()
             pin_schedule_free_weights(self.optimizers)
-            print(f"worker {self._world.me}: the script has the merged model from here on")
+            say(f"worker {self._world.me}: the script has the merged model from here on")
 
     def merge_without_loading(self, kinds: Sequence[tuple[torch.dtype, torch.device]]) -> None:
         """Take part in the merge, but leave the script's model unchanged.

@@ -44,6 +44,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from decent.files.worker_log import say
 from decent.runtime.communicator.background_tasks import DriftTask, KeepAlive
 from decent.runtime.communicator.communicator_files import CommunicatorFiles
 from decent.runtime.communicator.connections import ConnectionEvent
@@ -340,10 +341,9 @@ class Communicator:
         """Log, once for each worker, that its updates are left out of the average as outliers."""
         for worker in sorted(self.worker.context.stats.left_out.keys() - self._named):
             self._named.add(worker)
-            print(
+            say(
                 f"worker {self.spec.me}: worker {worker} changes the model far more than the "
-                "others, so its changes are left out. Check its learning rate and its data",
-                flush=True,
+                "others, so its changes are left out. Check its learning rate and its data"
             )
 
     def _log_drift_advice(self) -> None:
@@ -352,7 +352,7 @@ class Communicator:
         advice = describe_drift(vars(stats))
         if advice and stats.means >= ROUNDS_TO_ADVISE and not self._has_mentioned_drift:
             self._has_mentioned_drift = True
-            print(f"worker {self.spec.me}: {advice}", flush=True)
+            say(f"worker {self.spec.me}: {advice}")
 
     def _deliver_mean(
         self, round: int, result: np.ndarray[Any, Any], reduction: TreeAllReduce

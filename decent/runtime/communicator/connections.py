@@ -18,6 +18,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from decent.errors import ConfigError
+from decent.files.worker_log import say
 from decent.runtime.communicator.search import Route, RouteSearch
 from decent.runtime.shared.communicator_process import CommunicatorSpec
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
@@ -169,7 +170,7 @@ class Connections:
         what = f"payloads do not get through between worker {self._spec.me} and worker {peer.id}"
         worker.context.trace("fault", what=what, peer=peer.id)
         if not worker.joining:  # else the peer may only have no model yet
-            print(f"{what}: trying a relay", flush=True)
+            say(f"{what}: trying a relay")
         return self._connect(worker, peer.id, route)
 
     def dial(self, worker: Worker, peer: int, now_s: float) -> bool:
@@ -291,7 +292,7 @@ class Connections:
         worker.context.stats.relays = len(self._relayed)
         worker.context.trace("connected", peer=peer, relayed=relayed)
         way = "through a relay" if relayed else "directly"
-        print(f"worker {self._spec.me}: connected to worker {peer} {way}", flush=True)
+        say(f"worker {self._spec.me}: connected to worker {peer} {way}")
 
     def _is_relayed(self, arrival: ReceivedMessage) -> bool:
         """Return whether a message has come through a relay. If its sender has connected to us, the

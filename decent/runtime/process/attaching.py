@@ -16,10 +16,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from decent.errors import ConfigError, DecentError
 from decent.files.run_folder import RunFolder
+from decent.files.worker_log import say
 from decent.inputs.script import LINES_TO_ADD
 from decent.runtime.attached import hooks, main_process
 from decent.runtime.attached.files import OwnFiles
 from decent.runtime.attached.script import ScriptObserver
+from decent.runtime.process.written_files import log_written_files
 from decent.runtime.shared.imports import after_import
 from decent.runtime.shared.processes import FAILED
 from decent.runtime.shared.project import find_modules
@@ -71,6 +73,8 @@ def attach(world: World) -> ScriptObserver | None:
     """Observe the script from now on, unless it has a Gossip of its own."""
     if world.is_baseline:
         _isolate_script_output(world)
+    elif world.folder is not None:
+        log_written_files(RunFolder(world.folder).worker(world.me).written)
     names = names_used_with_decent(world)
     if "Gossip" in names:
         return None
@@ -135,7 +139,7 @@ def retrying_with_other_parts(world: World, script: ScriptObserver | None) -> It
         if restart is None:
             raise
         limits, why = restart
-        print(f"worker {world.me}: {why}", flush=True)
+        say(f"worker {world.me}: {why}")
         world.report({"error": ("", why), "limits": limits})
         sys.stderr.flush()
         os._exit(FAILED)

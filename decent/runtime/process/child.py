@@ -29,6 +29,7 @@ from decent.errors import (
 )
 from decent.files import streams
 from decent.files.run_folder import RunFolder
+from decent.files.worker_log import LOG_VARIABLE, say
 from decent.inputs import credentials
 from decent.inputs.script import IN_WORKER
 from decent.learning import Trainer
@@ -43,6 +44,7 @@ from decent.runtime.process.input_warnings import collecting_warnings
 from decent.runtime.process.launchers import replace_launchers
 from decent.runtime.process.program import end_program, pose_as_main_process, run_main, show_error
 from decent.runtime.process.ranks import running_other_ranks
+from decent.runtime.process.terminal import pose_as_terminal
 from decent.runtime.process.threads import WorkerThreads
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED, INTERRUPTED, MISUSED
@@ -106,7 +108,7 @@ def _reporting_errors(here: World) -> Iterator[None]:
         _report_error(here, error)  # first, because the script's excepthook may exit
         is_fault = isinstance(error, DecentError) and not isinstance(error, InputError)
         if is_fault or isinstance(error, UnfitCheckpoint):  # no line of the script is to blame
-            print(f"{type(error).__name__}: {error}", flush=True)
+            say(f"{type(error).__name__}: {error}")
         else:
             show_error(error)
         raise
@@ -170,7 +172,7 @@ def _present_result(trainer: Trainer, merged: list[int]) -> None:
         try:
             trainer.task.present_result(trainer.model, here.folder)
         except Exception as error:  # the model is saved, so the run has succeeded
-            print(f"the result cannot be shown: {describe_exception(error)}", flush=True)
+            say(f"the result cannot be shown: {describe_exception(error)}")
         here.report({"doing": ""})
 
 
@@ -197,6 +199,7 @@ def _run_as_main(here: World, threads: WorkerThreads) -> None:
     """Run the script with the environment variables and random numbers of this worker."""
     seeding.seed_script(here.config, here.me)
     pose_as_main_process()
+    pose_as_terminal()
     _hide_secrets_in_output(here.config.script.arguments)
     if here.folder is not None and not here.rank:
         opened_files.log_opened_files(RunFolder(here.folder).worker(here.me).opened)
@@ -271,6 +274,7 @@ def _redirect_output(log: Path) -> FamilyLock:
     os.dup2(fd, 1)
     os.dup2(fd, 2)
     os.close(fd)
+    os.environ[LOG_VARIABLE] = str(log)
     _print_whole_lines()
     return lock
 
@@ -282,3 +286,4 @@ def _print_whole_lines() -> None:
     """
     sys.stdout = streams.open_text(1)
     sys.stderr = streams.open_text(2)
+    sys.__stdout__ = sys.stdout  # type: ignore[assignment, misc]

@@ -21,6 +21,7 @@ from importlib.abc import MetaPathFinder
 from pathlib import Path
 from typing import Any
 
+from decent.files.worker_log import say
 from decent.inputs.script import IN_WORKER
 from decent.runtime.world import World
 from decent.system import cards
@@ -108,7 +109,7 @@ class _ImportCallback(MetaPathFinder):
 def _hide_ranks(variables: Mapping[str, str], library: str) -> None:
     for each in variables:
         os.environ.pop(each, None)
-    print(
+    say(
         f"{library} was imported: removed {', '.join(variables)} from the environment; "
         "decent.world() still has them"
     )

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from decent.files.worker_log import say
 from decent.inputs.script import PYTHON, Script
 from decent.runtime.process.attaching import names_used_in_file
 from decent.runtime.process.environment import RANK_VARIABLES
@@ -49,15 +50,13 @@ def _replace_launcher(module: ModuleType) -> None:
 
 
 def _torchrun(options: Any) -> None:
-    print("decent takes the place of torchrun, whose options are ignored", flush=True)
+    say("decent takes the place of torchrun, whose options are ignored")
     _run_launched(options, {})
 
 
 def _accelerate_launch(module: Any, options: Any) -> None:
-    print(
-        "decent takes the place of accelerate launch; its options for several processes are "
-        "ignored",
-        flush=True,
+    say(
+        "decent takes the place of accelerate launch; its options for several processes are ignored"
     )
     options, *_ = module._validate_launch_command(options)
     options.num_machines = 1
@@ -160,7 +159,7 @@ def _is_training(script: Script, folder: Path) -> bool:
 
 def _run_in_process(script: Script, variables: Mapping[str, str]) -> None:
     """Run a script with these environment variables, and then return to the present one."""
-    print(f"this worker runs {' '.join(script.words)}", flush=True)
+    say(f"this worker runs {' '.join(script.words)}")
     os.environ.update({k: v for k, v in variables.items() if k not in RANK_VARIABLES})
     arguments = sys.argv
     main = sys.modules["__main__"]

@@ -61,7 +61,15 @@ def pose_as_main_process() -> None:
 
 
 def show_error(error: BaseException) -> None:
-    """Report an uncaught exception through `sys.excepthook`, which the script may have set."""
+    """Report an uncaught exception through `sys.excepthook`, which the script may have set.
+
+    The traceback of a script begins in the script, as it does without decent.
+    """
+    entry = error.__traceback__
+    while entry is not None and entry.tb_frame.f_code is not run_main.__code__:
+        entry = entry.tb_next
+    if entry is not None:
+        error.__traceback__ = entry.tb_next
     sys.excepthook(type(error), error, error.__traceback__)
 
 

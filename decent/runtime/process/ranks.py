@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 from torch.multiprocessing.spawn import ProcessContext, ProcessException, spawn
 
+from decent.files.worker_log import say
 from decent.runtime.process.failure import shorten_message
 from decent.runtime.shared.assignment import WorkerAssignment
 from decent.runtime.shared.processes import FAILED
@@ -74,6 +75,6 @@ def _end_if_a_rank_fails(world: World, others: ProcessContext, ended: threading.
             return
         reason = shorten_message(str(error))
         text = f"rank {error.error_index + 1} of its {world.ranks} processes failed: {reason}"
-        print(text, flush=True)
+        say(text)
         world.report({"error": ("", text)})
         os._exit(FAILED)

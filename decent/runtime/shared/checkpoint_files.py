@@ -26,6 +26,7 @@ from decent.compat import gossip, training
 from decent.errors import DamagedFile
 from decent.files import digests
 from decent.files.run_folder import RunFolder
+from decent.files.worker_log import say
 from decent.files.writing import read_stored, replacing_durably, write_stored
 from decent.worker import CheckpointSpan, Tree, consistent_cut
 from decent.worker import checkpoint as trees
@@ -279,4 +280,4 @@ def _write_or_report(write: Callable[[], None]) -> None:
     try:
         write()
     except Exception as error:
-        print(f"a checkpoint could not be written: {error}", flush=True)
+        say(f"a checkpoint could not be written: {error}")

@@ -23,6 +23,7 @@ import msgspec
 from decent import errors
 from decent.dynamics import Dynamics, system_on
 from decent.errors import CommunicatorError, DecentError
+from decent.files.worker_log import say
 from decent.runtime.shared.shared_state import SharedState
 from decent.runtime.shared.waiting import describe_wait
 from decent.schedule import Schedule
@@ -177,7 +178,7 @@ class CommunicatorProcess:
                     describe_wait(unfinished)
                     or f"waiting for the other workers{WAITING.get(key, '')}"
                 )
-                print(f"worker {self._me}: {text}", flush=True)
+                say(f"worker {self._me}: {text}")
             self._check_pulse()
             self._meanwhile()
 

@@ -32,7 +32,9 @@ class _PatchingFinder(MetaPathFinder):
 
         def load_and_change(module: ModuleType) -> None:
             load(module)
-            self._change(module)
+            for finder in sys.meta_path[::-1]:  # Python has asked only the latest one
+                if isinstance(finder, _PatchingFinder) and name in finder._names:
+                    finder._change(module)
 
         spec.loader.exec_module = load_and_change  # type: ignore[method-assign]
         return spec

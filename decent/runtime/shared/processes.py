@@ -21,6 +21,7 @@ from contextlib import contextmanager
 from types import FrameType
 
 from decent.errors import DecentError
+from decent.files.worker_log import say
 from decent.system import signals
 from decent.system.signals import SIGNALS
 
@@ -80,7 +81,7 @@ class StopSignalHandler:
             try:
                 keep()
             except (DecentError, OSError) as error:
-                print(f"the state could not be saved: {error}", flush=True)
+                say(f"the state could not be saved: {error}")
             self._kept = True
             while in_main or not self.leave:
                 meanwhile()

@@ -29,6 +29,7 @@ from decent.errors import ConfigError, DamagedFile, ModelError, UnfitCheckpoint
 from decent.files import digests
 from decent.files.journal import Journal
 from decent.files.run_folder import RunFolder
+from decent.files.worker_log import say
 from decent.files.writing import replacing_durably
 from decent.model.frozen import is_name_under
 from decent.model.inventory import ParameterInventory
@@ -244,7 +245,7 @@ class Checkpointer:
             if not self._pauses_s:  # a failure in the real one would end the training
                 self._copy_state(steps, self._session.joined)
         except ModelError as error:
-            print(f"no checkpoints are taken: {error}", flush=True)
+            say(f"no checkpoints are taken: {error}")
             self._every_s = math.inf
             return
         self._take_checkpoint(steps)

@@ -28,6 +28,7 @@ from torch import Tensor, nn
 
 from decent.errors import ModelError
 from decent.files.run_folder import RunFolder
+from decent.files.worker_log import say
 from decent.files.writing import read_json, write_stored
 from decent.learning.disagreement import TrainingSetup, compare_setups
 from decent.model import buffers
@@ -232,7 +233,7 @@ def _copy_fixed_tensors(
         copied.append(name)
     if copied:
         listed = ", ".join(copied[:3]) + (", …" if len(copied) > 3 else "")
-        print(f"worker {world.me}: {listed} differed from worker 0's, which replace them")
+        say(f"worker {world.me}: {listed} differed from worker 0's, which replace them")
 
 
 def _check_same_model(own: dict[str, str], first: dict[str, str], me: int, is_script: bool) -> None:

@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from decent.config.averaging import Averaging
 from decent.dynamics import Dynamics
 from decent.errors import ConfigError, ModelError
+from decent.files.worker_log import say
 from decent.learning.optimizer import unwrap_optimizers
 from decent.merge import Merge
 from decent.model.inventory import inspect_model
@@ -381,10 +382,9 @@ class Gossip:
             return
         if self._state.result.ended != "training":
             return
-        print(
+        say(
             f"worker {self.world.me}: the run ends at step {self.steps}, so the model is merged "
-            "and the rest of the script is skipped. A loop over gossip.range() ends by itself",
-            flush=True,
+            "and the rest of the script is skipped. A loop over gossip.range() ends by itself"
         )
         self.merge()
         self.close()

@@ -23,6 +23,7 @@ from torch.optim.optimizer import (
 from torch.utils.hooks import RemovableHandle
 
 from decent.errors import ModelError
+from decent.files.worker_log import say
 from decent.model.inventory import ParameterInventory
 from decent.model.vector import add_residual
 from decent.runtime.shared.shared_state import SharedState
@@ -177,7 +178,7 @@ class OptimizerHooks:
     def _warn(self, text: str) -> None:
         if self._warns and text not in self.notes:
             self.notes.append(text)
-            print(text, flush=True)
+            say(text)
 
 
 def _gradient_scale(optimizer: Optimizer) -> float:

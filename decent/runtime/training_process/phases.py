@@ -18,6 +18,7 @@ from pathlib import Path
 
 from decent.files import digests
 from decent.files.run_folder import PRETRAINED, RunFolder
+from decent.files.worker_log import say
 from decent.files.writing import folder_lock, warn_on_os_error
 from decent.runtime.shared.checkpoint_files import Checkpoints
 from decent.runtime.shared.endpoints import Endpoint, Endpoints
@@ -113,7 +114,7 @@ def _wait_for_others(world: World, folder: Path) -> None:
         if now_s > logged_s + LOG_S:
             logged_s = now_s
             names = ", ".join(map(str, missing))
-            print(f"worker {world.me}: waiting for worker {names} to train again", flush=True)
+            say(f"worker {world.me}: waiting for worker {names} to train again")
         world.stop.save_and_stop_if_signalled(_save_nothing, _save_nothing)
         world.report({})  # raises RuntimeFault if the launcher has ended
         time.sleep(POLL_S)

@@ -23,6 +23,7 @@ from typing import Any
 
 from decent.errors import DamagedFile
 from decent.files.run_folder import RunFolder
+from decent.files.worker_log import say
 from decent.files.writing import read_json, write_stored
 from decent.inputs.script import IN_WORKER
 from decent.runtime.shared.endpoints import Endpoints
@@ -128,7 +129,7 @@ def _wait_for_any_worker(folder: Path, world: World, workers: Sequence[int], cal
         if time.perf_counter() > logged_s + LOG_S:
             logged_s = time.perf_counter()
             first = workers[outcomes.index(None)]
-            print(f"worker {world.me}: waiting for worker {first} to prepare", flush=True)
+            say(f"worker {world.me}: waiting for worker {first} to prepare")
         world.report({})  # raises RuntimeFault if the launcher has ended
         time.sleep(POLL_S)
 

@@ -23,6 +23,7 @@ import torch
 
 from decent.config import Config
 from decent.files.run_folder import RunFolder
+from decent.files.worker_log import say
 from decent.model.inventory import ParameterInventory
 from decent.model.model_file import save_run_model
 from decent.runtime.world import World
@@ -47,7 +48,7 @@ def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> Sta
     the number of steps done before, whose random numbers must not be repeated.
     """
     if planned and world.steps and planned != world.steps:
-        print(
+        say(
             f"the script plans {planned} steps and the configuration {world.steps}: {planned} are "
             "used"
         )
@@ -56,11 +57,10 @@ def seed_worker(world: World, planned: int | None = None, begun: int = 0) -> Sta
     if world.span is None and not world.rejoins and not world.rank:
         shared = world.config.init == "common"
         parameters = "the same parameters as all workers" if shared else "its own parameters"
-        print(
+        say(
             f"worker {world.me} of {world.n} starts with {parameters} "
             f'(init = "{world.config.init}"); '
-            "torch, NumPy and random now return different numbers at each worker",
-            flush=True,
+            "torch, NumPy and random now return different numbers at each worker"
         )
     names: list[str | int] = ["worker", world.me]
     if world.rank:

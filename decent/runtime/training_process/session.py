@@ -25,6 +25,7 @@ from decent.dynamics import system_on, with_schedule
 from decent.dynamics.outer import ANCHOR
 from decent.errors import ConfigError, ModelError, RuntimeFault
 from decent.files.records import Status
+from decent.files.worker_log import say
 from decent.learning import disagreement
 from decent.learning.optimizer import check_step_size
 from decent.model.inventory import ParameterInventory
@@ -378,7 +379,7 @@ class PeerSession(Session):
         if self._world.span is not None or self._world.rejoins or self._spec.adopts:
             self._copy_to_model()
         if self._spec.adopts:
-            print(
+            say(
                 f"worker {self._world.me}: its initial parameters differed from worker 0's, which "
                 'replace them (init = "own" keeps each worker\'s)'
             )

@@ -45,10 +45,13 @@ class Reporter:
         self.sent_s = time.perf_counter()
         self.status |= cast(Status, news) | state.session.status()
         if state.has_stepped:
+            counted = self.status["own_steps"] if self.status.get("samples_trained") else 0
             self.status |= cast(
                 Status, {"step": state.progress.step, **state.progress.result_fields()}
             )
             self.status["batch_size"] = state.progress.batch_size
+            new_samples = (self.status["own_steps"] - counted) * state.progress.batch_size
+            self.status["samples_trained"] = self.status.get("samples_trained", 0) + new_samples
         state.world.report({"steps": state.progress.planned, **self.status})
 
     def write_result(self) -> None:
@@ -57,6 +60,7 @@ class Reporter:
         result = state.result.write(
             steps=state.progress.step,
             **state.progress.result_fields(),
+            samples_trained=self.status.get("samples_trained", 0),
             loss=self.status.get("loss"),
             stats=self.stats,
             checkpoints=state.checkpointer.report(),

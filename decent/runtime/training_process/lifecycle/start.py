@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from decent.files.worker_log import say
 from decent.learning import scaled_rates
 from decent.model.arithmetic import arithmetic_environment
 from decent.runtime.training_process import seeding
@@ -40,7 +41,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     )
     state.session = session
     if session.warnings:
-        print(*session.warnings, sep="\n", flush=True)
+        say("\n".join(session.warnings))
         state.result.add_fields(notices=session.warnings)
     reporter.send_status(state="starting", communicator=session.pid)
     is_shared = world.config.shares_progress_with(method.names["averaging"])
@@ -55,7 +56,7 @@ def join_peers(state: WorkerState, reporter: Reporter, while_waiting: Callable[[
     if scales_rates and not world.is_attached:
         largest = largest_lr_factor(topology.n, state.lr_power)
         told = scaled_rates.describe(state.optimizers, state.lr_power, largest)
-        print(f"worker {world.me}: {told}", flush=True)
+        say(f"worker {world.me}: {told}")
     reporter.send_status(state="ready")
     world.wait_for_start()
 
