@@ -245,6 +245,7 @@ class RunOptions:
     """whether the run keeps places for other machines, by --invite"""
     joins: bool = False
     """whether this machine joins another's run, so that its worker is not known yet"""
+    simulates: bool = False
 
     def overrides(self) -> list[str]:
         """Return KEY=VALUE for each key that the options set. The last one counts, so an option

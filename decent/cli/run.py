@@ -24,7 +24,7 @@ from decent import execution, observe
 from decent.cli.options import RunOptions, Target, print_result
 from decent.errors import describe_exception
 from decent.execution import Engine, Plan, Result
-from decent.files.records import Status, Summary
+from decent.files.records import MethodNames, Status, Summary
 from decent.files.run_folder import RunFolder
 from decent.inputs.script import NONE, Script
 from decent.launcher import resume as resuming
@@ -32,6 +32,8 @@ from decent.launcher.capacity import workers_for_gpus
 from decent.observe.adapter import render_answers
 from decent.observe.console import DisplayGuard, make_console
 from decent.observe.live import describe_statuses, progress_line
+from decent.observe.method import is_default
+from decent.observe.terminal.script_files import describe_script_files
 from decent.system import shell
 
 CommandFor = Callable[[Path], Sequence[str]]
@@ -158,6 +160,15 @@ def _write_report_if_long(result: Result) -> str:
         return f"{reason}; to try again, run: {command}"
 
 
+def _title_of_real_run(plan: Plan, method: MethodNames) -> str:
+    if not is_default(method):
+        return plan.title_with(method)
+    workers = observe.format_count(plan.topology.n, "worker")
+    if 0 < (plan.config.runtime.min_workers or 0) < plan.topology.n:
+        workers = f"up to {workers}"
+    return f"{plan.name} · {workers}"
+
+
 class RunTitle:
     """Shows a run's title: above the live table in a terminal, or else as a line of the log.
 
@@ -173,10 +184,10 @@ class RunTitle:
         self._due_s = time.perf_counter() + (TITLE_WAIT_S if plan.config.script.is_set else 0.0)
 
     def update(self, statuses: Sequence[Status], may_wait: bool) -> bool:
-        """Add the workers' averaging method to the title; return whether the title is visible."""
+        """Put any method but the default in the title; return whether the title is visible."""
         method = next((each["method"] for each in statuses if "method" in each), None)
         if method is not None:
-            self._view.title = self._plan.title_with(method)
+            self._view.title = _title_of_real_run(self._plan, method)
         if self._console.is_terminal:
             return True
         if method is None and may_wait and time.perf_counter() < self._due_s:
@@ -204,15 +215,25 @@ def show_live_run(plan: Plan, options: RunOptions, folder: Path) -> Iterator[Cal
     console = make_console(stderr=True)
     names = [plan.topology.name(me) for me in workers]
     view = observe.LiveView(console, plan.title, names, folder=folder)
+    if not options.simulates:
+        method = observe.planned_method(plan.config)
+        view.is_default_run = is_default(method)
+        view.title = _title_of_real_run(plan, method)
     is_single_guest = options.joins and options.workers == 1
     output = observe.WorkerOutput(console, folder, printed, numbered=not is_single_guest)
     title = RunTitle(plan, view, console)
-    with observe.serve_metrics(options.metrics_port) as update_metrics, view, output:
+    with (
+        observe.serve_metrics(options.metrics_port) as update_metrics,
+        output.offering_terminal(),
+        view,
+        output,
+    ):
 
         def show(statuses: list[Status], note: str = "") -> None:
             view.note = note
             is_shown = title.update(statuses, may_wait=not note)
             output()
+            view.open_lines = output.open_lines
             if is_shown:
                 view(statuses)
             update_metrics(statuses)
@@ -236,6 +257,9 @@ def print_summary(
             if answers is not None:
                 print_result(answers, as_json)
     click.echo(err=as_json)
+    with DisplayGuard(make_console(stderr=True), "the script's files"):
+        if files := describe_script_files(folder):
+            click.echo(files, err=as_json)
     if summary["merge"] != "apart":
         merged = RunFolder(folder).merged
         click.echo(f"merged model: {merged if merged.exists() else 'none'}", err=as_json)

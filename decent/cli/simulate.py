@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -70,7 +71,7 @@ def simulate(
     engine = simulation.simulate
     if plan.ideal:
         engine = partial(engine, checkpoint_every=checkpoint_every, resume=plan.resumes)
-    ctx.exit(run.execute_plan(plan, engine, own))
+    ctx.exit(run.execute_plan(plan, engine, replace(own, simulates=True)))
 
 
 def _replay_events(file: Path, as_json: bool) -> None:

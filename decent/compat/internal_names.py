@@ -210,7 +210,7 @@ BY_MODULE: dict[str, dict[str, str]] = {
         "of_status": "contribution_from_status",
         "warn_of_low": "warn_of_low_contribution",
     },
-    "observe.live": {"Output": "WorkerOutput", "Speed": "SpeedMeter", "View": "LiveView"},
+    "observe.live": {"Speed": "SpeedMeter", "View": "LiveView"},
     "observe.machines": {"News": "MembershipChanges"},
     "observe.report.runs": {"Run": "ReportedRun"},
     "observe.result_tables": {"describe_last_point": "describe_final_metrics"},

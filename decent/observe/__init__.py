@@ -6,11 +6,18 @@ the simulation return, and makes dictionaries or rich renderables of them.
 
 from decent.observe.adapter import code_to_load
 from decent.observe.formatting import format_count
-from decent.observe.live import LiveView, WorkerOutput, describe_statuses, progress_line, show_busy
+from decent.observe.live import LiveView, describe_statuses, progress_line, show_busy
 from decent.observe.method import describe_method, planned_method
 from decent.observe.metrics import fetch_statuses, serve_metrics
-from decent.observe.result_tables import describe_faults, render_results, render_tasks
-from decent.observe.summary import find_faults, find_warnings, has_failed, summarise
+from decent.observe.result_tables import render_results, render_tasks
+from decent.observe.summary import (
+    describe_faults,
+    find_faults,
+    find_warnings,
+    has_failed,
+    summarise,
+)
+from decent.observe.terminal.output import WorkerOutput
 
 __all__ = [
     "LiveView",

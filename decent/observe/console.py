@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import textwrap
 from contextlib import suppress
 from types import TracebackType
+from typing import IO
 
 from rich.console import Console
+from rich.file_proxy import FileProxy
+from rich.text import Text
 
 from decent.errors import describe_exception
 
@@ -21,6 +25,34 @@ def make_console(
     return Console(
         stderr=stderr, soft_wrap=soft_wrap, width=width, markup=False, emoji=False, highlight=False
     )
+
+
+def wrap_message(console: Console, line: str) -> str:
+    """Break a message between its words to fit a terminal. An indented one, to be copied, stays."""
+    if not console.is_terminal or line.startswith(" "):
+        return line
+    return textwrap.fill(
+        line, console.width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+    )
+
+
+class MessageStream(FileProxy):
+    """Stands in for `file` while a live view is open, and prints each line above that."""
+
+    def __init__(self, console: Console, file: IO[str]) -> None:
+        super().__init__(console, file)
+        self._console = console
+        self._unfinished = ""
+
+    def write(self, text: str) -> int:
+        *lines, self._unfinished = (self._unfinished + text).split("\n")
+        for line in lines:
+            self._console.print(Text.from_ansi(wrap_message(self._console, line)), soft_wrap=True)
+        return len(text)
+
+    def flush(self) -> None:
+        if self._unfinished:
+            self.write("\n")
 
 
 class DisplayGuard:

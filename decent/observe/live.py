@@ -1,5 +1,7 @@
-"""Show a run while it goes on: in a terminal as a table with a progress bar for each worker,
-otherwise as a plain line every few seconds. Also show what the workers print.
+"""Show a run while it goes on: in a terminal as a table, otherwise as a plain line now and then.
+
+A real run with the default method has a row for each machine, and its gain. Other runs have a row
+for each worker, with the details of their method.
 
 Everything is written to the given console, normally stderr. The table disappears at the end, and
 the cursor comes back, however the run ends. An error in a view never ends the run.
@@ -14,25 +16,33 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+    redirect_stderr,
+)
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Self
 
+from msgspec.structs import replace
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.text import Text
 
-from decent.files.machines import ACTIVE, MembershipRecord, read_machines
+from decent.files.machines import ACTIVE, Machine, MembershipRecord, read_machines
 from decent.files.records import Status
-from decent.files.run_folder import RunFolder
 from decent.observe import contribution, harm, machines, sooner
-from decent.observe.console import DisplayGuard
+from decent.observe.console import DisplayGuard, MessageStream, wrap_message
 from decent.observe.formatting import format_count, format_share, format_value, make_table
+from decent.observe.method import is_default
 from decent.runtime.shared.waiting import describe_wait, format_duration
 
 STATES = (
@@ -60,12 +70,12 @@ WIDE = 90
 SHORT_WAIT_S = 10.0
 """a shorter wait for other workers is not mentioned"""
 LINE_EVERY_S = 3.0
+RARELY_S = 300.0
+"""The time between two lines of a log doubles from the first of these to the second."""
 MACHINES_EVERY_S = 0.5
 PROGRESS_EVERY_S = 10.0
 """time between the first two lines about the same progress; later ones are further apart"""
 REFRESHES_PER_S = 4.0
-MOST = 1 << 16
-"""the most bytes of a log that are shown at once"""
 
 
 def show_busy(console: Console, text: str) -> AbstractContextManager[object]:
@@ -111,7 +121,7 @@ class LiveView:
     """The live view of a run, while its `with` block is open. Call it with each new status.
 
     `names` are those of the workers. `note` is shown in the last line. If the run in `folder` has
-    several machines, these are shown too.
+    several machines, these are shown too. `open_lines` are the script's own progress bars.
     """
 
     def __init__(
@@ -123,6 +133,9 @@ class LiveView:
         folder: Path | None = None,
     ) -> None:
         self.note = ""
+        self.open_lines: Sequence[Text] = ()
+        self.is_default_run = False
+        """whether real workers use the default method; their statuses correct this"""
         self._folder = folder
         self._machines: Sequence[MembershipRecord] = ()
         self._machines_s = -math.inf  # when they were read
@@ -137,11 +150,14 @@ class LiveView:
         self._speed_text = ""
         self._printed = ""  # the last line, and when the next one is due
         self._due_s = 0.0
+        self._gap_s = LINE_EVERY_S
         self._statuses: Sequence[Status] = [{"worker": i} for i in range(len(names))]
         self._guard = DisplayGuard(console, "the progress")
         self._shown: RenderableType = Text()
+        self._redirection = ExitStack()
         self._live = Live(
             console=console,
+            redirect_stderr=False,
             transient=True,
             refresh_per_second=REFRESHES_PER_S,
             get_renderable=self._latest_table,
@@ -150,10 +166,14 @@ class LiveView:
     def __call__(self, statuses: Sequence[Status]) -> None:
         self._statuses = statuses
         with self._guard:
+            for method in (each["method"] for each in statuses if "method" in each):
+                self.is_default_run = is_default(method)
             self._read_machines()
             self._speed_text = self._speed(statuses)
             line = self._progress_text()
             new_state = line.partition(" ")[0] != self._printed.partition(" ")[0]
+            if new_state:
+                self._gap_s = LINE_EVERY_S
             if new_state or self._clock() >= self._due_s:
                 self._print(line)
 
@@ -164,7 +184,7 @@ class LiveView:
         self._machines_s = self._clock()
         self._machines = read_machines(self._folder)
         for sentence in self._news(self._machines):
-            self._console.print(f"decent: {sentence}", soft_wrap=True)
+            self._console.print(wrap_message(self._console, f"decent: {sentence}"), soft_wrap=True)
         harmful = harm.find_harmful_machine(self._machines)
         if harmful and harmful.machine.state == "training" and harmful.machine.id != self._accused:
             self._accused = harmful.machine.id
@@ -189,7 +209,7 @@ class LiveView:
 
     def _describe(self) -> str:
         """Summarise the workers' statuses for the progress line."""
-        return describe_statuses(self._statuses, len(self._names))
+        return describe_statuses(self._statuses, len(self._names), not self.is_default_run)
 
     def _headings(self) -> Sequence[str]:
         """Return the headings of the table."""
@@ -203,11 +223,40 @@ class LiveView:
         if line != self._printed and not self._console.is_terminal:
             self._console.print(line, soft_wrap=True)
         self._printed = line
-        self._due_s = self._clock() + LINE_EVERY_S
+        self._due_s = self._clock() + self._gap_s
+        self._gap_s = min(2 * self._gap_s, RARELY_S)
 
     def render(self, statuses: Sequence[Status]) -> RenderableType:
-        """Return the live table of the workers' statuses."""
-        rows = max(self._console.height - SPARE_LINES, 1)
+        """Return the script's progress bars, and the live table of the workers' statuses."""
+        bars = [Text.assemble(each, no_wrap=True, overflow="crop") for each in self.open_lines]
+        rows = max(self._console.height - SPARE_LINES - len(bars), 1)
+        elapsed = format_duration(self._clock() - self._start_s)
+        title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
+        table = self._overview if self.is_default_run else self._details
+        return Group(*bars, "", title, "", *table(statuses, rows))
+
+    def _overview(self, statuses: Sequence[Status], rows: int) -> list[RenderableType]:
+        """Return a row for each machine, the gain and its limits, and the time that is left."""
+        step = max((each.get("step") or 0 for each in statuses), default=0)
+        planned = max((each.get("steps") or 0 for each in statuses), default=0)
+        shown: list[Machine] = [
+            replace(each, step=step or each.step) if each.here else each for each in self._machines
+        ]
+        shown = shown or [machines.as_machine(self._name(each), each) for each in statuses]
+        limits = []
+        if sum(each.state == "training" for each in shown) > 1:
+            limits = sooner.describe_limits(sooner.find_limits(statuses))
+        doing = dict.fromkeys(each.get("doing") for each in statuses)
+        last = [*doing, self._speed_text, *_describe_delays(statuses), self.note]
+        lines = [
+            Text(self._describe_speedup(), "bold"),
+            *map(Text, limits),
+            Text(", ".join(filter(None, last))),
+        ]
+        return [machines.overview_table(shown, rows, planned), "", *filter(None, lines)]
+
+    def _details(self, statuses: Sequence[Status], rows: int) -> list[RenderableType]:
+        """Return a row for each worker with its exchanges, and a table of the machines."""
         headings = self._headings()
         table = make_table(*headings)
         table.expand = True
@@ -224,19 +273,20 @@ class LiveView:
             more += ["", machines.machines_table(shown, self._console.width, room)]
         if self._describe_speedup():
             more += ["", Text(self._describe_speedup(), style="bold green")]
-        elapsed = time.strftime("%H:%M:%S", time.gmtime(self._clock() - self._start_s))
-        title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
-        return Group(title, "", table, *more, "", Text(self._progress_text(), style="dim"))
+        return [table, *more, "", Text(self._progress_text(), style="dim")]
+
+    def _name(self, status: Status) -> str:
+        worker = status.get("worker", 0)
+        return status.get("name") or (self._names[worker] if self._names else str(worker))
 
     def _row(self, status: Status) -> list[RenderableType]:
-        worker = status.get("worker", 0)
         state = status.get("state", STATES[0])
         step = status.get("step") or 0
         steps = status.get("steps", status.get("end"))
         sent = status.get("bytes_sent")
         style = STYLES.get(state, "red" if state in FAILED else "cyan")
         return [
-            status.get("name") or (self._names[worker] if self._names else str(worker)),
+            self._name(status),
             Text(state, style=style),
             ProgressBar(total=steps or 1, completed=step, complete_style=style),
             f"{step:.6g}/{steps:.6g}" if steps else "",
@@ -249,11 +299,13 @@ class LiveView:
     def __enter__(self) -> Self:
         if self._console.is_terminal:
             with self._guard:
+                messages: Any = MessageStream(self._console, sys.stderr)
+                self._redirection.enter_context(redirect_stderr(messages))
                 self._live.start()
         return self
 
     def __exit__(self, *_: Any) -> None:
-        with self._guard:
+        with self._guard, self._redirection:
             self._live.stop()
             if self._printed:
                 self._print(self._progress_text())
@@ -262,12 +314,12 @@ class LiveView:
 # one line
 
 
-def describe_statuses(statuses: Sequence[Status], workers: int = 0) -> str:
+def describe_statuses(statuses: Sequence[Status], workers: int = 0, details: bool = True) -> str:
     """Return one line about all workers: "training: 8 workers, steps 300–520 of 1000, loss 0.4, …".
 
     The state is that of the slowest living worker. `workers` is how many the run has, if only some
-    have a status. Exchanges are the mean of the workers, and so is the distance between two peers
-    at their last exchange, ‖xᵢ − xⱼ‖.
+    have a status. The `details` are the workers' mean exchanges, their bytes, and the mean distance
+    between two peers at their last exchange, ‖xᵢ − xⱼ‖.
     """
     if statuses and "events" in statuses[0]:
         return _describe_ideal_simulation(statuses[0])
@@ -297,19 +349,25 @@ def describe_statuses(statuses: Sequence[Status], workers: int = 0) -> str:
     finite = [loss for loss in losses if loss is not None and math.isfinite(loss)]
     if finite:
         parts.append(f"loss {fmean(finite):.3g}")
-    if last and any("exchanges" in each for each in alive):
+    if details and last and any("exchanges" in each for each in alive):
         exchanges = fmean(each.get("exchanges") or 0 for each in alive)
         sent = sum(each.get("bytes_sent") or 0 for each in statuses) / 1e6
         parts.append(f"{exchanges:.0f} exchanges per worker")
         parts.append(f"{sent:.1f} MB sent")
     distances = [each["last_distance"] for each in alive if each.get("last_distance")]
-    if distances:
+    if details and distances:
         parts.append(f"distance between peers {fmean(distances):.3g}")
     relays = sum(each.get("relays") or 0 for each in alive)
     if relays:
         parts.append(f"{format_count(int(relays), 'connection')} through a relay")
-    parts += filter(None, [_describe_wait(alive), *map(contribution.describe_slow_workers, alive)])
+    parts += _describe_delays(alive)
     return f"{state}: {', '.join(parts)}"
+
+
+def _describe_delays(statuses: Sequence[Status]) -> list[str]:
+    """Name the workers that others wait for, or that are too slow to matter."""
+    texts = [_describe_wait(statuses), *map(contribution.describe_slow_workers, statuses)]
+    return [*filter(None, texts)]
 
 
 def _describe_wait(statuses: Sequence[Status]) -> str:
@@ -375,10 +433,13 @@ class SpeedMeter:
         ]
         if max(rates, default=0) <= 0:
             return ""
-        text = f"{fmean(rates):.3g} steps/s per worker"
+        digits = ".0f" if fmean(rates) >= 100 else ".3g"
+        text = f"{fmean(rates):{digits}} steps/s per worker"
         left_s = max(map(_remaining_s, training.values(), rates))
         if math.isfinite(left_s):
             text += f", {format_duration(left_s)} left"
+            if any("epoch_end" in each and not each.get("steps") for each in training.values()):
+                text += " in this epoch"
         return text
 
 
@@ -404,64 +465,8 @@ def _steps_per_second(seen: deque[tuple[float, int]], step: int, now_s: float) -
 
 
 def _remaining_s(status: Status, rate: float) -> float:
-    """Return the seconds that a worker still needs; infinity if that is unknown."""
-    steps = status.get("steps", status.get("end"))
+    """Return the seconds left of a worker's plan, or else of its epoch; infinity if unknown."""
+    steps = status.get("steps") or status.get("end") or status.get("epoch_end")
     if not steps or rate <= 0:
         return math.inf
     return max(0, steps - (status.get("step") or 0)) / rate
-
-
-# the output of workers
-
-
-class WorkerOutput:
-    """Shows what these workers print, from their logs in the run folder.
-
-    Each complete line is shown once; with several `numbered` workers, after the number of its
-    worker. Lines that were in the logs before are left out.
-    """
-
-    def __init__(
-        self, console: Console, run: Path, workers: Iterable[int], numbered: bool = True
-    ) -> None:
-        self._console = console
-        self._logs = {me: RunFolder(run).worker(me).log for me in workers}
-        self._is_numbered = numbered and len(self._logs) > 1
-        self._shown = {me: _log_size(log) for me, log in self._logs.items()}  # bytes
-        self._guard = DisplayGuard(console, "the output of the workers")
-
-    def __call__(self, last: bool = False) -> None:
-        """Print new output of the workers. With `last`, also print lines that have no end yet."""
-        for me, log in self._logs.items():
-            with self._guard:
-                text = self._read_new_output(me, log, last)
-                if text:
-                    for line in text.decode(errors="replace").removesuffix("\n").split("\n"):
-                        self._print(me, line.rstrip("\r").rpartition("\r")[2])
-
-    def _read_new_output(self, me: int, log: Path, last: bool) -> bytes:
-        try:
-            with log.open("rb") as file:
-                file.seek(max(self._shown[me], _log_size(log) - MOST))
-                start = file.tell()
-                text = file.read()
-        except OSError:
-            return b""
-        if not last:
-            text = text[: text.rfind(b"\n") + 1]
-        self._shown[me] = start + len(text)
-        return text
-
-    def _print(self, me: int, line: str) -> None:
-        prefix = Text(f"{me} ", style="dim") if self._is_numbered else Text()
-        self._console.print(prefix + Text.from_ansi(line), soft_wrap=True)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self(last=True)
-
-
-def _log_size(log: Path) -> int:
-    return log.stat().st_size if log.is_file() else 0

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
+from typing import cast
 
 import msgspec
+from rich.progress_bar import ProgressBar
 from rich.table import Table
 
-from decent.files.machines import ACTIVE, Machine, MembershipRecord
-from decent.files.records import Summary
-from decent.observe.formatting import ABSENT, format_value, make_table
+from decent.files.machines import ACTIVE, Machine, MembershipRecord, State
+from decent.files.records import Status, Summary
+from decent.observe.formatting import ABSENT, format_metric, format_value, make_table
 
 STYLES = {"lost": "yellow", "silent": "yellow", "failed": "red", "removed": "dim"}
+WORKER_STATES = {"dead": "failed", "leaving": "training", "keeping": "stopped", "kept": "stopped"}
+"""the states of a worker that have another name for a machine"""
 NEWS = {
     "left": "has left the run",
     "stopped": "was stopped by Ctrl-C or a signal",
@@ -29,16 +33,58 @@ def machines_of(summary: Summary) -> list[Machine]:
     return found if len(found) > 1 else []
 
 
+def as_machine(name: str, status: Status) -> Machine:
+    """Let a worker stand for a machine, in the table of a run on a single one."""
+    state = status.get("state", "starting")
+    steps = status.get("own_steps", 0)
+    size, extra = divmod(status.get("samples_trained", 0), steps or 1)
+    return Machine(
+        name=name,
+        state=cast(State, WORKER_STATES.get(state, state)),
+        step=status.get("step") or 0,
+        own_steps=steps,
+        batch_size=size,
+        extra_samples=extra,
+        loss=status.get("loss"),
+    )
+
+
+def overview_table(machines: Sequence[Machine], rows: int, planned: int = 0) -> Table:
+    """Return the one table of a default run. If the steps are `planned`, it has progress bars."""
+    noun = "machine" if any(each.here for each in machines) else "worker"
+    table = make_table(noun, "state", "", "step", "work", "train loss", gap=1)
+    table.columns[0].max_width = 24
+    table.columns[1].justify = "left"
+    shown = [*zip(machines, _work_shares(machines), strict=True)]
+    if len(shown) > rows:
+        shown.sort(key=lambda each: (not each[0].here, each[0].state not in ACTIVE))
+    for machine, work in shown[:rows]:
+        style = STYLES.get(machine.state, "")
+        table.add_row(
+            _name_in_table(machine),
+            machine.state,
+            ProgressBar(planned, machine.step, 12, complete_style=style or "cyan")
+            if planned
+            else "",
+            f"{machine.step}/{planned}" if planned else str(machine.step),
+            work,
+            format_metric("loss", machine.loss),
+            style=style,
+        )
+    if len(shown) > rows:
+        table.add_row(f"… and {len(shown) - rows} more", style="dim")
+    return table
+
+
 def machines_table(machines: Sequence[Machine], width: int = 1000, rows: int = 1000) -> Table:
     """Return a table of the machines that fits in `width` columns, with at most `rows` machines."""
-    work = _steps_to_samples(machines, [each.own_steps for each in machines])
     columns: dict[str, list[str]] = {
-        "machine": [each.name + (" (this)" if each.here else "") for each in machines],
+        "machine": [_name_in_table(each) for each in machines],
         "worker": [", ".join(map(str, each.workers)) for each in machines],
         "state": [each.state for each in machines],
         "step": [str(each.step) for each in machines],
         "steps/s": [format_value(each.steps_per_s, ".3g") for each in machines],
-        "work": [f"{100 * each / sum(work):.0f} %" if any(work) else ABSENT for each in work],
+        "work": _work_shares(machines),
         "loss": [format_value(each.loss, ".3f") for each in machines],
     }
     widths = [max(len(text) for text in (heading, *columns[heading])) for heading in columns]
@@ -58,6 +104,20 @@ def machines_table(machines: Sequence[Machine], width: int = 1000, rows: int = 1
     return table
 
 
+def _name_in_table(machine: Machine) -> str:
+    return f"{machine.name} (this)" if machine.here else machine.name
+
+
+def _total_work(machines: Sequence[Machine]) -> list[float]:
+    steps = [each.own_steps + each.extra_samples / (each.batch_size or 1) for each in machines]
+    return _steps_to_samples(machines, steps)
+
+
+def _work_shares(machines: Sequence[Machine]) -> list[str]:
+    work = _total_work(machines)
+    return [f"{100 * each / sum(work):.0f} %" if sum(work) else ABSENT for each in work]
+
+
 def _truncate_left(text: str, length: int) -> str:
     """Shorten `text` to `length` by cutting its start, where machines' arguments are equal."""
     return text if len(text) <= length else f"…{text[1 - length :]}"
@@ -73,7 +133,7 @@ def _steps_to_samples(machines: Sequence[Machine], steps: Sequence[float]) -> li
 
 def describe_total_work(machines: Sequence[Machine]) -> str:
     """Return how much more work all machines have done than this one; empty if none has helped."""
-    ratio = _format_work_ratio(machines, [each.own_steps for each in machines])
+    ratio = _format_work_ratio(machines, _total_work(machines))
     count = sum(bool(each.own_steps) for each in machines)
     return f"{count} machines have done {ratio} times the work of this one" if ratio else ""
 
@@ -81,12 +141,12 @@ def describe_total_work(machines: Sequence[Machine]) -> str:
 def describe_present_work(machines: Sequence[Machine]) -> str:
     """Describe the current throughput of all machines relative to this one; empty if none helps."""
     training = [each for each in machines if each.state == "training" and each.steps_per_s]
-    ratio = _format_work_ratio(training, [each.steps_per_s or 0.0 for each in training])
+    work = _steps_to_samples(training, [each.steps_per_s or 0.0 for each in training])
+    ratio = _format_work_ratio(training, work)
     return f"{len(training)} machines do {ratio} times the work of this one" if ratio else ""
 
 
-def _format_work_ratio(machines: Sequence[Machine], steps: Sequence[float]) -> str:
-    work = _steps_to_samples(machines, steps)
+def _format_work_ratio(machines: Sequence[Machine], work: Sequence[float]) -> str:
     own = sum(amount for each, amount in zip(machines, work, strict=True) if each.here)
     return f"{sum(work) / own:.1f}" if 0 < own < sum(work) else ""
 

@@ -21,9 +21,14 @@ def planned_method(config: Config) -> MethodNames:
     return choose_method(config).names
 
 
+def is_default(method: MethodNames) -> bool:
+    """Return whether this is the default method, whose details the terminal leaves out."""
+    return method["schedule"] == "continuous"
+
+
 def describe_method(method: MethodNames) -> str:
     """Return a text such as "averaging in pairs (a2cid2, poisson)"."""
     how = f"{method['dynamics']}, {method['schedule']}"
-    if method["schedule"] == "continuous":  # there is no choice of dynamics
+    if is_default(method):  # there is no choice of dynamics
         how = "continuous"
     return f"{AVERAGING[method['averaging']]} ({how})"

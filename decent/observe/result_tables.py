@@ -1,5 +1,5 @@
-"""Render the results of a run for the terminal: a row for each worker, the metrics of the models,
-warnings and faults. Also the list of tasks.
+"""Render the results of a run for the terminal: a row for each machine or worker, the gain, the
+metrics of the models, warnings and faults. Also the list of tasks.
 
 The table of workers fits the terminal: first the space between its columns shrinks, then the
 columns in `OPTIONAL` are left out, in their order.
@@ -17,7 +17,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from decent.files.records import IdealSummary, Summary, WorkerSummary
+from decent.files.records import IdealSummary, Status, Summary, WorkerSummary
 from decent.files.text_files import make_printable
 from decent.inputs.credentials import hide_in_arguments
 from decent.observe import machines, sites, sooner
@@ -31,6 +31,7 @@ from decent.observe.formatting import (
 )
 from decent.observe.sites import has_metrics, held_out_table, metrics_table, sites_table
 from decent.observe.summary import describe_faults, known_workers
+from decent.runtime.shared.waiting import format_duration
 
 Columns = dict[str, Callable[[WorkerSummary], str]]
 """heading → function that returns a worker's cell"""
@@ -57,22 +58,11 @@ OPTIONAL = (
 def render_results(summary: Summary, width: int = 100) -> RenderableType:
     """Return the results of a finished run, for a terminal of this width."""
     summary = _with_printable_texts(summary)
-    workers = known_workers(summary)
-    parts: list[RenderableType] = [
-        Text(headline(summary), style="bold"),
-        Text(describe_duration(summary) + "\n", style="dim"),
-        _widest_table_that_fits(workers, width, summary["averaging"] == "pairs"),
-    ]
-    hidden = len(workers) - len(_shown_workers(workers))
-    if hidden:
-        parts.append(Text(f"… and {hidden:,} more, in summary.json", style="dim"))
-    all_machines = machines.machines_of(summary)
-    if all_machines:
-        parts.append(Padding(machines.machines_table(all_machines, width, MOST), (1, 0, 0, 0)))
-    here = sum(len(each.workers) for each in all_machines if each.here) or len(workers)
-    work = sooner.describe_speedup(summary.get("sooner"), here)
-    if work := work or machines.describe_total_work(all_machines):
-        parts.append(Text(f"\n{work}", "bold green"))
+    is_default_run = summary["schedule"] == "continuous" and "virtual_s" not in summary
+    parts = _overview(summary) if is_default_run else _details(summary, width)
+    limits = sooner.describe_limits(summary.get("limited_by", []))
+    if gain := [*filter(None, [Text(describe_gain(summary), "bold"), *map(Text, limits)])]:
+        parts += ["", *gain]
     held_out = summary.get("held_out")
     if has_metrics(summary):
         parts.append(Padding(metrics_table(summary), (1, 0, 0, 0)))
@@ -83,7 +73,8 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     ideal = summary.get("ideal")
     if ideal:
         parts.append(Padding(describe_final_metrics(ideal), (1, 0, 0, 0)))
-    for line in (describe_work(summary), describe_adapters(summary), describe_relayed(summary)):
+    work = "" if is_default_run else describe_work(summary)
+    for line in (work, describe_adapters(summary), describe_relayed(summary)):
         if line:
             parts.append(Text(f"\n{line}", "dim"))
     if summary["interrupted"]:
@@ -98,6 +89,59 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
         if lines:
             parts.append(Text("\n" + "\n".join(f"{heading}: {line}" for line in lines), style))
     return Group(*parts)
+
+
+def _overview(summary: Summary) -> list[RenderableType]:
+    """Return the title, and a row for each machine; on a single one, for each worker."""
+    shown = machines.machines_of(summary) or [
+        machines.as_machine(each["name"], _last_status(each, summary["interrupted"]))
+        for each in known_workers(summary)
+    ]
+    title = Text.assemble(
+        (_describe_job(summary), "bold"), (f" · {describe_duration(summary)}", "dim")
+    )
+    return ["", title, "", machines.overview_table(shown, MOST)]
+
+
+def _last_status(worker: WorkerSummary, is_interrupted: bool) -> Status:
+    state = "done"
+    if not worker["alive"]:
+        state = "failed"
+    elif worker["ended"] == "left":
+        state = "left"
+    elif is_interrupted:
+        state = "stopped"
+    return {
+        "state": state,
+        "step": worker["steps"] or 0,
+        "own_steps": worker.get("own_steps") or 0,
+        "samples_trained": worker.get("samples_trained", 0),
+        "loss": worker["loss"],
+    }
+
+
+def _details(summary: Summary, width: int) -> list[RenderableType]:
+    """Return the method, a row for each worker with its exchanges, and a table of the machines."""
+    workers = known_workers(summary)
+    parts: list[RenderableType] = [
+        Text(headline(summary), style="bold"),
+        Text(describe_duration(summary) + "\n", style="dim"),
+        _widest_table_that_fits(workers, width, summary["averaging"] == "pairs"),
+    ]
+    hidden = len(workers) - len(_shown_workers(workers))
+    if hidden:
+        parts.append(Text(f"… and {hidden:,} more, in summary.json", style="dim"))
+    if all_machines := machines.machines_of(summary):
+        parts += ["", machines.machines_table(all_machines, width, MOST)]
+    return parts
+
+
+def describe_gain(summary: Summary) -> str:
+    """Describe the speed-up if it was measured, or else the work of all machines."""
+    all_machines = machines.machines_of(summary)
+    here = sum(len(each.workers) for each in all_machines if each.here)
+    speedup = sooner.describe_speedup(summary.get("sooner"), here or len(known_workers(summary)))
+    return speedup or machines.describe_total_work(all_machines)
 
 
 def _with_printable_texts(value: Any) -> Any:
@@ -179,14 +223,18 @@ def describe_final_metrics(ideal: IdealSummary) -> Text:
     )
 
 
+def _describe_job(summary: Summary) -> str:
+    """Return the script with its arguments, or the task."""
+    if script := summary["script"]:
+        return make_printable(" ".join([Path(script[0]).name, *hide_in_arguments(script[1:])]))
+    return str(summary["task"])
+
+
 def headline(summary: Summary) -> str:
     """Return what was trained, by how many workers, and with which method."""
     topology = summary["topology"]
-    script = summary["script"]
     workers = format_count(topology["n"], "worker")
-    what = summary["task"]
-    if script:
-        what = make_printable(" ".join([Path(script[0]).name, *hide_in_arguments(script[1:])]))
+    what = _describe_job(summary)
     if len(known_workers(summary)) < topology["n"]:
         workers = f"up to {workers}"
     if summary["merge"] == "apart":
@@ -204,6 +252,8 @@ def headline(summary: Summary) -> str:
 def describe_duration(summary: Summary) -> str:
     """Return how long the run took, and for a simulation also its virtual time."""
     wall = f"{format_value(summary['wall_s'], '.1f')} s"
+    if (wall_s := summary["wall_s"] or 0.0) >= 100:
+        wall = format_duration(wall_s)
     text = wall if summary["script"] else f"{summary['steps']} steps in {wall}"
     if summary["interrupted"]:
         text = f"interrupted after {wall}"

@@ -1,14 +1,33 @@
-"""Describe the speed-up of an unmodified script over training alone."""
+"""Describe the speed-up over training alone, and what limits it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from decent.files.records import SpeedupEstimate, Status, WorkerResult
 from decent.runtime.shared.waiting import format_duration
 
 WORTH = 1.05
 """the lowest speed-up that counts as a gain"""
+NOTABLE = 0.1
+"""the share of the training's time from which a cause of delay is named"""
+LEAST_ROUNDS = 10
+"""rounds of updates before which the speed of a link is not known"""
+LIMITS = {
+    "whole batches": "limited by the script: its steps are not divided among the machines",
+    "small batches": "limited by small batches: much of a step does not get shorter with fewer "
+    "samples. Try a larger batch",
+    "busy cores": "limited by the processor: training has to wait for a free core",
+    "shared device": "limited by the device that the workers share. To see whether they gain "
+    "anything, time the command without decent",
+    "waiting": "limited by waiting for a machine that is slower, or pauses",
+    "pauses": "limited by work between the steps, such as tests and checkpoints",
+    "machines": "limited only by the speed of the machines",
+    "link": "limited by the link: updates arrive late, so the loss may fall more slowly",
+    "processor": "limited by the processor: it can send updates only every few steps, so the loss "
+    "may fall more slowly",
+}
 
 
 def first_speedup_estimate(records: Iterable[Status | WorkerResult]) -> SpeedupEstimate | None:
@@ -24,9 +43,31 @@ def describe_speedup(sooner: SpeedupEstimate | None, workers_here: int) -> str:
     alone = "this machine alone" if workers_here == 1 else "one worker alone"
     speed = sooner["alone_s"] / sooner["took_s"]
     if speed < WORTH:
-        return (
-            f"dividing the steps does not help: {speed:.2f} times the speed of {alone}. A part of "
-            "a step takes about as long as all of it, so try a larger batch"
-        )
+        return f"no gain: {speed:.2f} times the speed of {alone}"
     saved = format_duration(sooner["alone_s"] - sooner["took_s"])
     return f"{speed:.2f} times as fast as {alone}, {saved} saved"
+
+
+def find_limits(records: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return what slows down the steps, and what slows down the updates, as keys of `LIMITS`.
+
+    `records` are the statuses or the results of workers. Those that have met no peer are left out.
+    """
+    records = [each for each in records if (each.get("stats") or each).get("means")]
+    found = []
+    lost = [(share, cause) for each in records for cause, share in each.get("lost", {}).items()]
+    share, cause = max(lost, default=(0.0, ""))
+    if share >= NOTABLE:
+        found.append(cause)
+    for counters in (each.get("stats") or each for each in records):
+        rounds = max(LEAST_ROUNDS, counters.get("means", 0))
+        for cause in ("link", "processor"):
+            if counters.get(f"{cause}_bound_rounds", 0) > rounds / 2:
+                return [*found, cause]
+    is_measured = any("small batches" in each.get("lost", {}) for each in records)
+    return ["machines"] if is_measured and not found else found
+
+
+def describe_limits(limits: Iterable[str]) -> list[str]:
+    """Return a sentence for each of the limits that this version knows."""
+    return [LIMITS[each] for each in limits if each in LIMITS]

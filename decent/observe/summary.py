@@ -131,10 +131,11 @@ def summarise(
         "compare": compare,
     }
     here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
-    if times := sooner.first_speedup_estimate(
-        results[me] for me in results if me in (here or results)
-    ):
+    own = [results[me] for me in results if me in (here or results)]
+    if times := sooner.first_speedup_estimate(own):
         summary["sooner"] = times
+    if limits := sooner.find_limits(own):
+        summary["limited_by"] = limits
     if "virtual_s" in outcome:
         summary["virtual_s"] = outcome["virtual_s"]
     if "machines" in outcome:
@@ -241,6 +242,8 @@ def _summarise_worker(me: int, name: str, alive: bool, result: WorkerResult) -> 
     }
     if result.get("measured_at"):
         summary["measured_at"] = result["measured_at"]
+    if result.get("samples_trained"):
+        summary["samples_trained"] = result["samples_trained"]
     if result.get("initial"):
         summary["initial"] = result["initial"]
     if result.get("merged"):

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 ME = int(os.environ.get("RANK", 0))
 DEFAULTS = {"sample_s": 0.001, "fixed_s": 0, "new_s": 0, "room": 64, "batch": 64, "epochs": 10}
-DEFAULTS |= {"overflows": 0, "multiple": 1, "shrinks_at": 0, "tells_memory": 0}
+DEFAULTS |= {"overflows": 0, "multiple": 1, "shrinks_at": 0, "tells_memory": 0, "pause_s": 0}
 given = (each.split("=") for each in sys.argv[1:])
 card = DEFAULTS | {name: json.loads(f"[{values}]")[: ME + 1][-1] for name, values in given}
 done_s = 0.0
@@ -62,5 +62,6 @@ for _ in range(card["epochs"]):
         note = {"step": step, "loss": loss.item(), "read": numbers.tolist(), "at_s": time.time()}
         print("NOTE", json.dumps(note))
         step += 1
+    time.sleep(card["pause_s"])
 weights = model.state_dict()["weight"].tolist()
 print("NOTE", json.dumps({"saved": weights, "at_s": time.time()}))

@@ -46,6 +46,20 @@ def test_parts_follow_the_time_of_the_card_in_few_even_sizes(project: Project) -
     assert [each["step"] for each in fast] == [each["step"] for each in slow]
 
 
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("sample_s=0.0005 fixed_s=0.1 epochs=7", "small batches"),
+        ("sample_s=0.002 pause_s=1 epochs=5", "pauses"),
+    ],
+)
+def test_the_summary_names_what_has_limited_the_gain(
+    project: Project, arguments: str, expected: str
+) -> None:
+    train(project, arguments)
+    assert project.run.summary["limited_by"][0] == expected
+
+
 def test_a_machine_that_does_not_help_is_left_out(project: Project) -> None:
     fast, _ = train(project, "sample_s=0.0002 fixed_s=0.05,0.3 epochs=8")
     assert {*sizes(fast)[-40:]} == {64}

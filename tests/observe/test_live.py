@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 
 import pytest
 from rich.console import Console
@@ -59,7 +60,16 @@ def test_plain_lines_come_when_due_and_when_the_state_changes() -> None:
             now_s = tenth / 10
             plain(statuses(step=tenth, state="training" if tenth < 65 else "merging"))
     states = [line.split(":")[0] for line in written(on).splitlines()]
-    assert states == ["training", "training", "training", "merging", "merging"]
+    assert states == ["training", "training", "merging", "merging"]
+
+
+def test_a_log_gets_a_line_every_few_minutes() -> None:
+    now_s = 0
+    on = console()
+    with LiveView(on, "digits", NAMES, clock=lambda: now_s) as plain:
+        for now_s in range(0, 3600, 3):
+            plain(statuses(1, step=now_s))
+    assert 12 <= len(written(on).splitlines()) <= 20
 
 
 def test_without_a_status_there_is_no_line() -> None:
@@ -84,6 +94,14 @@ def test_more_workers_than_lines_are_counted() -> None:
     on.print(LiveView(on, "digits", names).render(statuses(40)))
     assert f"… and {40 - (24 - SPARE_LINES)} more" in written(on)
     assert len(written(on).splitlines()) < 24
+
+
+def test_a_long_invitation_stays_one_line() -> None:
+    on = console(True)
+    line = f"  decent join {'x' * 100}\n"
+    with LiveView(on, "digits", NAMES):
+        print(line, file=sys.stderr)
+    assert line in written(on)
 
 
 def interrupted(live: LiveView) -> None:
@@ -189,7 +207,7 @@ def test_the_time_is_shown_before_the_first_status() -> None:
     live = LiveView(on, "digits", NAMES)
     live._start_s -= 3661.0
     on.print(live._live.get_renderable())
-    assert "01:01:01" in written(on)
+    assert "· 1:01:01" in written(on)
     assert "starting" in written(on)
 
 

@@ -24,7 +24,7 @@ def drawn(what: RenderableType, width: int = 100) -> str:
 
 
 def summary(dead: tuple[int, ...] = (), compare: Any = None, **config: Any) -> dict[str, Any]:
-    made = from_dict(config)
+    made = from_dict({"averaging": "pairs", **config})
     topology = made.make_topology()
     return summarise(made, topology, outcome(topology.n, dead), compare)
 
@@ -41,6 +41,12 @@ def test_eight_workers_fit_into_the_table(width: int, topology: str) -> None:
         assert heading in text
 
 
+def test_a_default_run_leaves_out_the_details_of_its_method() -> None:
+    text = " ".join(drawn(render_results(summary(dead=(2,), averaging="all"))).split())
+    assert "2 failed 203 3 % – 3 done 1000 14 % 0.400" in text
+    assert not any(word in text for word in ("graph", "means", "sent", "exchanges"))
+
+
 def test_a_row_has_the_figures_of_its_worker() -> None:
     rows = [" ".join(line.split()) for line in drawn(render_results(summary())).splitlines()]
     assert "3 1000 0.400 20 21 3 43.0 1.6 1.5 55.0 % 1.400" in rows
@@ -49,7 +55,7 @@ def test_a_row_has_the_figures_of_its_worker() -> None:
 @pytest.mark.parametrize("averaging", ["all", "pairs"])
 def test_only_pairs_have_columns_for_exchanges_if_there_were_none(averaging: str) -> None:
     config = from_dict({"averaging": averaging})
-    ended = outcome()
+    ended = outcome() | {"virtual_s": 1.0}
     for each in ended["results"]:
         each["stats"] |= {"started": 0, "answered": 0, "means": 7 if averaging == "all" else 0}
     text = drawn(render_results(summarise(config, config.make_topology(), ended)))

@@ -74,7 +74,7 @@ def test_a_log_of_a_long_training_stays_short() -> None:
             now_s = float(second)
             view(trainings(now_s, 3, 1, 1_200_000, 100))
     lines = on.file.getvalue().splitlines()  # type: ignore[attr-defined]
-    assert 500 < len(lines) < 750
+    assert 100 < len(lines) < 150
 
 
 def test_progress_in_a_log_comes_now_and_then_and_other_texts_at_once() -> None:

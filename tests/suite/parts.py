@@ -210,8 +210,10 @@ SEPARATE = (
         sources=(
             "decent/cli/*.py",
             "decent/compat",
+            "decent/observe/terminal",
             "tests/formats",
         ),
+        packages=("tmux",),
         only_real=True,
     ),
     LOWEST,

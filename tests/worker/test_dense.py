@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from decent.dynamics import Gossip
 from decent.errors import ProtocolError
 from decent.observe.audit.balance import audit
+from decent.observe.sooner import find_limits
 from decent.runtime.communicator.threads import LoopThreads
 from decent.schedule import stream
 from decent.testing import Cluster, kill, lose, rejoin, resume, step_faults
@@ -197,6 +198,20 @@ def test_link_and_processor_choose_the_code(
     assert stats.dense_rounds - before.dense_rounds == is_dense * (stats.means - before.means)
     sent = 8 * (stats.bytes_sent - before.bytes_sent) / VALUES / 30
     assert sent == pytest.approx(sent_bits, rel=0.2)
+
+
+@pytest.mark.parametrize(
+    ("link_bits", "work_steps", "expected"),
+    [(100, 0.01, []), (1, 0.01, []), (0.1, 0.01, ["link"]), (100, 6, ["processor"])],
+)
+def test_the_user_is_told_what_delays_the_updates(
+    link_bits: float, work_steps: float, expected: list[str]
+) -> None:
+    each_s = work_steps * STEP_S / VALUES / 2
+    limits = replace(DENSE, costs=Costs(2 * each_s, 30 * each_s, each_s, each_s))
+    uplink_bps = link_bits * VALUES / STEP_S
+    c = workers(2, limits=limits, steps=100, uplink_bps=uplink_bps).run(90 * STEP_S)
+    assert find_limits([c.workers[0].context.stats.as_dict()]) == expected
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, 1e30])

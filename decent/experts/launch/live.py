@@ -23,7 +23,6 @@ from decent.files.records import Status
 from decent.observe.formatting import format_count, format_value
 from decent.observe.live import (
     FAILED,
-    LINE_EVERY_S,
     SPEED_AFTER_S,
     SPEED_OVER_S,
     STYLES,
@@ -32,8 +31,6 @@ from decent.observe.live import (
 from decent.runtime.shared.waiting import format_duration
 
 HEADINGS = ("network", "state", "", "step", "loss")
-RARELY_S = 60.0
-"""the longest time between two lines in a log"""
 
 
 class TrainingsView(LiveView):
@@ -44,12 +41,6 @@ class TrainingsView(LiveView):
     ) -> None:
         super().__init__(console, title, clock=clock)
         self._speed = TrainingSpeedMeter(clock)
-
-    def _print(self, line: str) -> None:
-        """Print a progress line, at growing intervals so that logs stay short."""
-        super()._print(line)
-        elapsed_s = self._clock() - self._start_s
-        self._due_s = self._clock() + min(max(LINE_EVERY_S, elapsed_s / 20), RARELY_S)
 
     def _describe(self) -> str:
         return describe_trainings(self._statuses)

@@ -52,6 +52,7 @@ class OwnMachine:
             step=before.step,
             own_steps=before.own_steps,
             batch_size=before.batch_size,
+            extra_samples=before.extra_samples,
             steps_per_s=before.steps_per_s,
             loss=before.loss,
             visits=visits[-MOST_VISITS:],
@@ -117,7 +118,10 @@ class OwnMachine:
             member.own_steps += new_steps
             worker = each["worker"]
             self.steps_of_workers[worker] = self.steps_of_workers.get(worker, 0) + new_steps
-        member.batch_size = max(each.get("batch_size", 0) for each in stepping)
+        if sizes := [each["batch_size"] for each in stepping if each.get("batch_size")]:
+            size = round(fmean(sizes))
+            member.extra_samples += before * ((member.batch_size or size) - size)
+            member.batch_size = size
         if self._visit is None:
             first = member.step - max(self._counted[each["pid"]] for each in stepping)
             self._visit = ParticipationSpan(max(0, first), member.step)

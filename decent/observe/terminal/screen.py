@@ -1,0 +1,104 @@
+"""Follow a program's output as a terminal does, to tell its finished lines from progress bars.
+
+This knows the codes with which bars are drawn: colours, erasing, and moving the cursor up, down or
+back. Other codes are dropped.
+"""
+
+from __future__ import annotations
+
+import re
+
+from rich.ansi import AnsiDecoder
+from rich.text import Text
+
+CONTROL = re.compile(r"([\n\r\b]|\x1b\[[0-?]*[@-ln-~])")
+UNFINISHED_CODE = re.compile(r"\x1b(\[[0-?]*)?\Z")
+HIDE_CURSOR, SHOW_CURSOR = "\x1b[?25l", "\x1b[?25h"
+TALLEST = 8
+"""the most lines that a program is expected to draw again"""
+
+
+class Screen:
+    """The lines of a program's output that it may still change, and its cursor."""
+
+    def __init__(self) -> None:
+        self._lines = [Text()]
+        self._row = 0
+        self._column = 0
+        self._is_cursor_hidden = False
+        self._has_redrawn = False  # in the latest text
+        self._unfinished_code = ""
+        self._colours = AnsiDecoder()
+
+    def feed(self, text: str) -> None:
+        """Take the program's next output."""
+        text = self._unfinished_code + text
+        found = UNFINISHED_CODE.search(text)
+        self._unfinished_code = found[0] if found else ""
+        self._has_redrawn = False
+        text = text.removesuffix(self._unfinished_code).replace("\r\n", "\n")
+        for number, part in enumerate(CONTROL.split(text)):
+            if number % 2:
+                self._apply_control(part)
+            elif part:
+                self._write(self._colours.decode_line(part))
+
+    @property
+    def open_lines(self) -> list[Text]:
+        """The lines that were not taken yet, up to the last one with any text."""
+        lines = [*self._lines]
+        while lines and not lines[-1].plain.strip():
+            lines.pop()
+        return lines
+
+    def take_finished_lines(self) -> list[Text]:
+        """Remove and return the lines to which the cursor will not come back.
+
+        A program that has hidden its cursor, or has just drawn a bar, may be about to move up.
+        """
+        may_move_up = self._is_cursor_hidden or self._has_redrawn
+        count = max(0, self._row - TALLEST) if may_move_up else self._row
+        finished = self._lines[:count]
+        del self._lines[:count]
+        self._row -= count
+        return finished
+
+    def _write(self, text: Text) -> None:
+        line = self._lines[self._row]
+        line.pad_right(max(0, self._column - len(line)))
+        end = self._column + len(text)
+        if self._column == len(line):
+            line.append_text(text)
+        else:
+            self._lines[self._row] = Text.assemble(line[: self._column], text, line[end:])
+        self._column = end
+
+    def _apply_control(self, code: str) -> None:
+        digits = code[2:-1]
+        number = int(digits[:3]) if digits.isdigit() else 0
+        match code[-1]:
+            case "\n":
+                self._move_to(self._row + 1, 0)
+            case "\r":
+                self._column = 0
+                self._has_redrawn = True
+            case "\b" | "D":
+                self._move_to(self._row, self._column - max(1, number))
+            case "G":
+                self._move_to(self._row, number - 1)
+            case "A":
+                self._move_to(self._row - max(1, number), self._column)
+            case "B":
+                self._move_to(self._row + max(1, number), self._column)
+            case "F":
+                self._move_to(self._row - max(1, number), 0)
+            case "K":
+                self._lines[self._row] = self._lines[self._row][: 0 if number else self._column]
+        if code in (HIDE_CURSOR, SHOW_CURSOR):
+            self._is_cursor_hidden = code == HIDE_CURSOR
+
+    def _move_to(self, row: int, column: int) -> None:
+        self._lines += [Text() for _ in range(len(self._lines), row + 1)]
+        self._lines[:0] = [Text() for _ in range(row, 0)]  # in place of lines that were taken
+        self._row = max(0, row)
+        self._column = max(0, column)

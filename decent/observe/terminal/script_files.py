@@ -1,0 +1,78 @@
+"""List the files that a script has written on this machine."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from rich.filesize import decimal
+
+from decent.files.hidden import Overlay
+from decent.files.run_folder import RunFolder
+from decent.files.text_files import make_printable
+from decent.observe.formatting import format_count
+
+SHOWN = 6
+
+
+def written_files(run: Path) -> dict[Path, int]:
+    """Return the sizes of the script's files that still exist, apart from caches."""
+    overlay = Overlay(run, run, wait=lambda: None)
+    sizes: dict[Path, int] = {}
+    for path in _noted_paths(run):
+        is_cache = overlay.place(path) is path
+        if not is_cache:
+            with suppress(OSError):
+                files = path.parent.rglob("*") if path.name == "**" else [path]
+                sizes |= {each: each.stat().st_size for each in files if each.is_file()}
+    return sizes
+
+
+def _noted_paths(run: Path) -> Iterator[Path]:
+    for worker in RunFolder(run).existing_workers():
+        with suppress(OSError):
+            for line in {*worker.written.read_bytes().splitlines()}:
+                with suppress(ValueError, TypeError):  # a line that a full disk has cut
+                    yield Path(json.loads(line))
+
+
+def describe_script_files(run: Path) -> str:
+    """List the script's largest files and folders; empty if it has written none.
+
+    Paths are relative only if `run` is, because a script may run in another folder than the user's.
+    """
+    sizes = written_files(run)
+    if not sizes:
+        return ""
+    top = _common_path([each.parent for each in sizes])
+    groups = defaultdict[str, list[Path]](list)
+    for path in sorted(sizes):
+        groups[path.parts[len(top.parts)]].append(path)
+    totals = {name: sum(sizes[each] for each in files) for name, files in groups.items()}
+    names = sorted(groups, key=lambda name: -totals[name])
+
+    where = top
+    if top.is_relative_to(Path.cwd()) and not run.is_absolute():
+        where = top.relative_to(Path.cwd())
+    lines = [f"the script's files, in {where}:" if where.parts else "the script's files:"]
+    for name in names[:SHOWN]:
+        files = groups[name]
+        entry = str(Path(*_common_path(files).parts[len(top.parts) :]))
+        if len(files) > 1:
+            entry += f"{os.sep} ({len(files):,} files)"
+        lines.append(f"  {decimal(totals[name]):>9}  {entry}")
+    if rest := sum(len(groups[name]) for name in names[SHOWN:]):
+        lines.append(f"  … and {format_count(rest, 'smaller file')}")
+    return "\n".join(map(make_printable, lines))
+
+
+def _common_path(paths: Collection[Path]) -> Path:
+    """Return the longest path that has all of them; empty if they are on different drives."""
+    try:
+        return Path(os.path.commonpath([*paths]))
+    except ValueError:
+        return Path()
