@@ -52,6 +52,7 @@ KEEP_S = 5.0
 WRITE_S = 60.0
 """the time that a worker gets to write its checkpoint or model after it was asked to stop"""
 
+PEERS_FAILED = "all its neighbours had failed. To let it continue alone, set merge.alone = true"
 NOT_RESTARTED = (
     "It was not restarted, because that is only possible in the first training of a script"
 )
@@ -393,6 +394,8 @@ class Supervisor:
             self._start_with_other_parts(process)
             return
         reason = process.exit_reason(code)
+        if self._has_ended_for_lack_of_peers(process):
+            reason = reason._replace(text=PEERS_FAILED)
         if process.limited_because and process.state in STARTING:
             reason = reason._replace(text=f"{process.limited_because}. Then: {reason.text}")
         secrets = credentials.secrets_in_arguments(self._assigned.script.arguments)
@@ -409,6 +412,14 @@ class Supervisor:
                 event["what"] += f". {NOT_RESTARTED}"
             self.faults.append(event)
             Endpoints(self.out).publish(process.worker, Endpoint(gone=reason.text))
+
+    def _has_ended_for_lack_of_peers(self, process: WorkerProcess) -> bool:
+        """Return whether a worker has given up only because all its neighbours had failed."""
+        kind, _ = process.status.get("error", ("", ""))
+        if kind != "NoOtherWorker":
+            return False
+        failed = {fault["worker"] for fault in self.faults}
+        return failed.issuperset(self.config.make_topology().neighbours(process.worker))
 
     def _start_with_other_parts(self, process: WorkerProcess) -> None:
         """Restart a worker whose script has failed on its part of a batch."""

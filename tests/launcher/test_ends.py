@@ -82,6 +82,20 @@ def test_a_script_without_gossip_is_a_fault_of_each(job: Job) -> None:
         assert "decent.Gossip" in fault
 
 
+@pytest.mark.parametrize(("workers", "why"), [(2, "neighbours had failed"), (3, "hears from none")])
+def test_a_lonely_worker_blames_no_link_if_its_neighbours_have_failed(
+    tmp_path: Path, workers: int, why: str
+) -> None:
+    settings = config(workers)
+    supervisor = Supervisor(settings, tmp_path, RunRecord.new(settings, tmp_path), 0.0)
+    errors = ("", "OSError: no data"), ("NoOtherWorker", "it hears from none")
+    for process, error in zip(supervisor.processes, errors, strict=False):
+        process.receive = lambda: None  # type: ignore[method-assign]
+        process.status["error"] = error
+        supervisor._handle_exit(process, 1)
+    assert why in supervisor.faults[1]["what"]
+
+
 class Silent:
     """Replaces a worker's process: it lives, and reports nothing."""
 
