@@ -92,7 +92,7 @@ def test_an_error_in_one_worker_does_not_stop_the_others(job: Job) -> None:
     assert faults[3].startswith("ended with exit code 1: given up")
     assert str(job.folder / "run/workers/1/log.txt") in faults[1]
     assert "about to fail" in job.log(1)
-    assert "Traceback" in job.log(1)
+    assert f'Traceback (most recent call last):\n  File "{job.folder}/script.py"' in job.log(1)
     assert outcome["merged_among"] == [0, 2]
     assert outcome["saved"] == [0, 1, 2, 3, 4]  # an error does not lose what was trained
     assert job.said(0)[-1] == job.said(2)[-1] == "merged [0, 2]"
