@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from decent.cli import invite
+from decent.cli.invite import _print_invitation
 from decent.launcher.friends import entrance
 from decent.launcher.friends.entrance import ReachableRendezvous
 from decent.launcher.friends.invitation import InvitationCode
@@ -80,7 +80,7 @@ def test_an_invitation_warns_only_if_something_fails_that_the_user_wants(
             offer=SimpleNamespace(has_relay=False),
             network=SimpleNamespace(is_open=True),
         )
-        invite._print_invitation(participant)
+        _print_invitation(participant)
     text = capsys.readouterr().err
     assert ("warning" in text) == ("Tailscale" in text) == (wants_port or in_wsl)
     assert text.lower().count("only machines in this network can join") == 1

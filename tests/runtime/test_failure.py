@@ -37,7 +37,10 @@ SCRIPTS = {
     "DataLoader": (CATCH.format("{}['label']", IN_LOADER), "KeyError: 'label'"),
     "DataLoader, lines": (CATCH.format(r"raise OSError('a\nb')", IN_LOADER), "OSError: a"),
     "like Hydra": (CATCH.format("1 / 0", LIKE_HYDRA), ZERO),
-    "click": (CLICK.format("0") + "(['--lr', 'x'])", "BadParameter: Invalid value for '--lr'…"),
+    "click's error": (
+        "raise click.MissingParameter(param=click.Option(['--lr']))",
+        "MissingParameter: Missing option '--lr'.",
+    ),
     "click's exit": (
         CLICK.format("print('no data') or click.get_current_context().exit(1)") + "([])",
         'its last output was "no data"',
@@ -70,7 +73,13 @@ def test_the_cause_is_quoted(tmp_path: Path, case: str) -> None:
     script, quote = SCRIPTS[case]
     process = after_running(script, tmp_path)
     expected = f"ended with exit code 1: {quote} (see {process.folder.log})"
-    assert process.exit_reason(1).text.startswith(expected.partition("…")[0])
+    assert process.exit_reason(1).text == expected
+
+
+def test_a_wrong_option_of_click_is_named(tmp_path: Path) -> None:
+    """Only some versions of click exit while they handle the exception."""
+    process = after_running(CLICK.format("0") + "(['--lr', 'x'])", tmp_path)
+    assert "Invalid value for '--lr'" in process.exit_reason(2).text
 
 
 def test_an_error_of_decent_keeps_its_kind_if_the_script_catches_it(tmp_path: Path) -> None:
