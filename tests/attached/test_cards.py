@@ -60,6 +60,13 @@ def test_the_summary_names_what_has_limited_the_gain(
     assert project.run.summary["limited_by"][0] == expected
 
 
+def test_a_single_worker_has_nothing_to_complain_of(project: Project) -> None:
+    run = project.launch(CARD.read_text().replace("sys.argv[1:]", "['epochs=1']"), 1)
+    [message] = [line for line in run.log(0).splitlines() if line.startswith("worker 0")]
+    assert message.endswith("it is the only worker")
+    assert "limited_by" not in run.summary
+
+
 def test_a_machine_that_does_not_help_is_left_out(project: Project) -> None:
     fast, _ = train(project, "sample_s=0.0002 fixed_s=0.05,0.3 epochs=8")
     assert {*sizes(fast)[-40:]} == {64}

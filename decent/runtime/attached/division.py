@@ -166,7 +166,8 @@ class StepDivision:
                 self._set_split(chosen)
         else:
             self._explain_parts()
-            if self.way is SplitMode.BATCH and not any(each.has_seen_loss for each in losses):
+            has_parts = self.way is SplitMode.BATCH and self._world.n > 1
+            if has_parts and not any(each.has_seen_loss for each in losses):
                 self._say_once(UNSEEN)
             for text in (text for each in losses for text in each.differences):
                 self._say_once(text)
