@@ -256,6 +256,10 @@ def _check_keys_fit(keys: Keys, defaulted: Collection[str]) -> None:
             key="schedule.every",
             value=keys["schedule.every"],
         )
+    for key in OPTIONS_OF_CONTINUOUS:
+        if schedule == "poisson" and key in keys:
+            message = f"{key} belongs to the default method, but this run averages in pairs"
+            raise ConfigError(message, remedy='set averaging = "all"', key=key, value=keys[key])
     if schedule == "continuous":
         _check_continuous(keys, defaulted)
     if schedule != "everyone" or "schedule.name" not in defaulted or "schedule.base" in keys:
