@@ -328,7 +328,12 @@ def _worker_columns(workers: list[WorkerSummary], in_pairs: bool) -> Columns:
         counts = worker["exchanges"]
         return format_value(sum(counts["skipped"].values()) if counts else None, "d")
 
-    metrics = dict.fromkeys(name for each in workers for name in each["metrics"])
+    metrics = dict.fromkeys(
+        name
+        for each in workers
+        for name in each["metrics"]
+        if name not in each.get("measured_at", {})
+    )
     counts = [each["exchanges"] for each in workers if each["exchanges"]]
     columns: Columns = {
         "worker": lambda worker: str(worker["name"]),

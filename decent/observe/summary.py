@@ -134,7 +134,7 @@ def summarise(
     own = [results[me] for me in results if me in (here or results)]
     if times := sooner.first_speedup_estimate(own):
         summary["sooner"] = times
-    if limits := sooner.find_limits(own):
+    if summary["merged_among"] and (limits := sooner.find_limits(own)):
         summary["limited_by"] = limits
     if "virtual_s" in outcome:
         summary["virtual_s"] = outcome["virtual_s"]

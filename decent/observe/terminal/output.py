@@ -52,12 +52,14 @@ class WorkerOutput:
 
     @property
     def open_lines(self) -> list[Text]:
-        """The lines that the workers are still drawing."""
-        return [
-            self._prefix(me) + line
-            for me, log in self._logs.items()
-            for line in log.screen.open_lines
-        ][-TALLEST - 1 :]
+        """The last rows of what the workers are still drawing, broken as the terminal would."""
+        width = self._console.width
+        rows: list[Text] = []
+        for me, log in self._logs.items():
+            for line in log.screen.open_lines:
+                shown = self._prefix(me) + line
+                rows += shown.divide(range(width, len(shown), width)[-TALLEST - 1 :])
+        return rows[-TALLEST - 1 :]
 
     @contextmanager
     def offering_terminal(self) -> Iterator[None]:

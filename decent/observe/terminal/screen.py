@@ -26,7 +26,7 @@ class Screen:
         self._row = 0
         self._column = 0
         self._is_cursor_hidden = False
-        self._has_redrawn = False  # in the latest text
+        self._drawn_from: int | None = None  # the row at which it has begun to draw
         self._unfinished_code = ""
         self._colours = AnsiDecoder()
 
@@ -35,7 +35,8 @@ class Screen:
         text = self._unfinished_code + text
         found = UNFINISHED_CODE.search(text)
         self._unfinished_code = found[0] if found else ""
-        self._has_redrawn = False
+        if not self._is_cursor_hidden:
+            self._drawn_from = None
         text = text.removesuffix(self._unfinished_code).replace("\r\n", "\n")
         for number, part in enumerate(CONTROL.split(text)):
             if number % 2:
@@ -56,8 +57,10 @@ class Screen:
 
         A program that has hidden its cursor, or has just drawn a bar, may be about to move up.
         """
-        may_move_up = self._is_cursor_hidden or self._has_redrawn
-        count = max(0, self._row - TALLEST) if may_move_up else self._row
+        count = self._row
+        if self._drawn_from is not None:
+            count = max(min(self._drawn_from, count), count - TALLEST)
+            self._drawn_from = 0
         finished = self._lines[:count]
         del self._lines[:count]
         self._row -= count
@@ -81,7 +84,6 @@ class Screen:
                 self._move_to(self._row + 1, 0)
             case "\r":
                 self._column = 0
-                self._has_redrawn = True
             case "\b" | "D":
                 self._move_to(self._row, self._column - max(1, number))
             case "G":
@@ -94,6 +96,8 @@ class Screen:
                 self._move_to(self._row - max(1, number), 0)
             case "K":
                 self._lines[self._row] = self._lines[self._row][: 0 if number else self._column]
+        if code in ("\r", HIDE_CURSOR) and self._drawn_from is None:
+            self._drawn_from = self._row
         if code in (HIDE_CURSOR, SHOW_CURSOR):
             self._is_cursor_hidden = code == HIDE_CURSOR
 

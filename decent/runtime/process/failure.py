@@ -6,9 +6,11 @@ else: a hint, a progress bar, or a message that a library prints at exit.
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 TRACEBACK = "Traceback (most recent call last):"
+TERMINAL_CODE = re.compile(r"\x1b\[[0-?]*[@-~]")
 LONGEST = 300
 """the most characters that are quoted of one message"""
 TAIL = 4096
@@ -86,7 +88,7 @@ def last_line(file: Path, otherwise: str = "no output") -> str:
     if file.is_file():
         with file.open("rb") as opened:
             opened.seek(max(0, file.stat().st_size - TAIL))
-            lines = opened.read().decode(errors="replace").split("\n")
+            lines = TERMINAL_CODE.sub("", opened.read().decode(errors="replace")).split("\n")
         for line in reversed(lines):
             if line.strip() and "\r" not in line.removesuffix("\r"):
                 return line.strip()[:200]
