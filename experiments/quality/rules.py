@@ -40,6 +40,9 @@ CELLS |= {
     "one class each, corrected": replace(CELLS[TWO_CLASSES], workers=10, lr=0.08, steps=150),
     "text, two layers": Cell("text, two layers", 0.009, 400, 4),
     "images, constant rate": replace(CELLS["images, constant rate"], seeds=8),
+    "text, two layers, divided": Cell("text, two layers", 0.003, 300, 4, 4, is_divided=True),
+    "very slow private partner": replace(CELLS["slow private partner"], speeds=(1, 0.02)),
+    "16 workers, high rate": Cell("images", 0.08, 150, 16, 16, decays=False, seeds=2),
     # No present rule was chosen on these two.
     "denoising": Cell("denoising", 0.006, 400, 4),
     "fine-tuning": Cell("fine-tuning", 5e-5, 100, 4, is_dense=True, seeds=2),
@@ -64,11 +67,14 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
     "no gain on slow links": (patch.object(step_size, "RARE", 1e300), ["text, slow link"]),
     "no upper bound": (
         patch.object(step_size, "MOST_SCALE", math.inf),
-        ["32 workers"],
+        ["16 workers, high rate"],
     ),
     "no warm-up": (patch.object(step_size, "WARM_SHARE", 1e-9), ["text, two layers"]),
     "no fading at the end": (patch.object(scaled_rates, "FADING", 1e9), ["images, constant rate"]),
-    "no factor for Adam on parts": (patch.object(StepSize, "on_step"), ["text, divided"]),
+    "no factor for Adam on parts": (
+        patch.object(StepSize, "on_step"),
+        ["text, divided", "text, two layers, divided"],
+    ),
     "no holding of the own part": (
         with_limits(holds_own_part=False),
         ["images, late", "images, divided and late"],
@@ -80,7 +86,10 @@ CHANGES: dict[str, tuple[Change, list[str]]] = {
     ),
     "no root for private data": (patch.object(shares, "PRIVATE", 1.0), ["slow private partner"]),
     "no rounding of speeds": (patch.object(shares, "EQUAL", 1.0), ["unequal speeds"]),
-    "no cap on slow updates": (patch.object(shares, "MOST_FACTOR", 1e9), ["slow private partner"]),
+    "no cap on slow updates": (
+        patch.object(shares, "MOST_FACTOR", 1e9),
+        ["very slow private partner"],
+    ),
     "drift: no correction": (with_limits(corrects_drift=False), [TWO_CLASSES]),
     "drift: no look-ahead": (patch.object(replica, "LOOK_AHEAD", 0.0), [TWO_CLASSES]),
     "drift: no lost rounds": (patch.object(drift, "LOST_ROUNDS", 0), [TWO_CLASSES]),
