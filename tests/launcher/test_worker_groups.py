@@ -41,7 +41,7 @@ with decent.Gossip(model, optimizer) as gossip:
         optimizer.step()
         gossip.step()
         time.sleep(0.03)
-        if (me, rank, gossip.steps) == (1, 1, 70) and not began:
+        if (me, rank) == (1, 1) and gossip.steps >= 70 and not began:
             os.kill(os.getpid(), signal.SIGKILL)
         if began and gossip.steps > began + 50:
             Path("back").touch()
