@@ -191,14 +191,18 @@ class Homes:
         """Kill all processes of a host."""
         self._signal(f"{self._name}{host}", signal.SIGKILL)
 
+    def on_host(self, host: str, *command: str) -> tuple[str, ...]:
+        """Return the words that run a command on a host."""
+        return "ip", "netns", "exec", f"{self._name}{host}", *command
+
     def output(self, host: str, *command: str) -> str:
         """Return what a command prints on a host."""
-        command = "ip", "netns", "exec", f"{self._name}{host}", *command
+        command = self.on_host(host, *command)
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     def run(self, host: str, *command: str, given: str | None = None) -> None:
         """Run a command on a host."""
-        sh("ip", "netns", "exec", f"{self._name}{host}", *command, given=given)
+        sh(*self.on_host(host, *command), given=given)
 
     def start(
         self,
@@ -211,7 +215,7 @@ class Homes:
         """Start a command on a host. Its output is in `folder`/HOST.log."""
         log = (folder / f"{host}.log").open("a")
         return subprocess.Popen(
-            ["ip", "netns", "exec", f"{self._name}{host}", *command],
+            self.on_host(host, *command),
             cwd=folder,
             stdin=stdin,
             stdout=log,
