@@ -66,7 +66,7 @@ class Machine(msgspec.Struct, kw_only=True):
     """the steps that its workers have made, in all visits"""
     batch_size: Whole = 0
     """0 if it is not known"""
-    extra_samples: int = 0
+    extra_samples: Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)] = 0
     """its samples beyond `own_steps` times `batch_size`, if earlier batches had other sizes"""
     steps_per_s: float | None = None
     loss: float | None = None
