@@ -128,7 +128,7 @@ def test_one_command_for_all_hosts(launch: Start, tmp_path: Path) -> None:
         probe.stop()
     said, told = run.communicate(timeout=PATIENCE_S)
     assert run.returncode == 0, told
-    assert "3 workers (graph: complete)" in " ".join(said.split())
+    assert said.count("  done  ") == 2, "the summary has a row for each host"
     assert "two:1 │ training: 2 workers" in told
     check_one_model("all", tmp_path.glob("here/runs/[!.]*/"), 3)
 
