@@ -32,7 +32,7 @@ class Terminal:
 
     @property
     def screen(self) -> str:
-        """What is visible, with the codes of its colours."""
+        """The visible lines, with ANSI colour codes."""
         return self.tmux("capture-pane", "-p", "-e")
 
     @property

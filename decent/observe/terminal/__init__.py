@@ -1,1 +1,1 @@
-"""What the terminal shows of a user's script: its output, its progress bars and its files."""
+"""Show a script's output and progress bars, and list the files that it has written."""
