@@ -84,7 +84,9 @@ def _worker_numbers(
 
 workers = option_for_setting("workers", "-n", "--workers", type=int, metavar="N")
 seed = option_for_setting("seed", metavar="N")
-averaging = option_for_setting("averaging", type=click.Choice(["all", "pairs"]))
+averaging = option_for_setting(
+    "averaging", type=click.Choice(["all", "gossip", "local-sgd", "diloco", "once", "pairs"])
+)
 steps = option_for_setting("expert.steps", settings="Settings", metavar="N")
 batch_size = click.option(
     "--batch-size",

@@ -2,7 +2,7 @@
 
     seed, workers, steps, batch_size
     [task]  [optimizer]  or  [script]    what is trained
-    averaging                            over all workers, or in pairs
+    averaging                            the method, such as gossip or local SGD
     [topology] [schedule] [dynamics] [merge]    who, when, how, into what
     [work]                               how it is divided, and when it ends
     [exchange]                           how values are encoded and sent
@@ -18,7 +18,6 @@ checked before anything starts.
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import deepcopy
@@ -37,7 +36,7 @@ from decent import topology as _topology
 from decent.compat import configuration
 from decent.config import averaging as _averaging
 from decent.config import overrides as _overrides
-from decent.config.averaging import AUTO, Keys
+from decent.config.averaging import AUTO, Averaging, Keys
 from decent.errors import ConfigError, TopologyError, closest_match
 from decent.files import digests
 from decent.files.run_folder import RunFolder
@@ -51,6 +50,10 @@ USUAL_RATE = 0.04
 """models that a worker sends per local step, unless the user or a short run asks for more"""
 LEAST_MODELS = 16
 """models that a worker sends in the whole run, however short"""
+MOST_MODELS_ONCE = 60
+"""models that a worker sends in a long run of "once", as in Zhu et al., arXiv 2507.06542"""
+SIGN_RATE = 4.0
+"""exchanges in one bit that a worker tries per step; those on a busy edge are skipped"""
 OWN_OPTIMIZER = "own"
 """the name of the optimizer that the task creates"""
 NAMED = ("task", "schedule", "dynamics", "merge", "optimizer", "method")
@@ -90,7 +93,8 @@ class TopologyTable(Strict, frozen=True):
     .json file."""
     rate: Positive | Literal["auto", "own"] = "auto"
     """Average number of models that a worker sends per step. "auto" is 0.04, but at least 16 models
-    per run. "own" uses the topology file's rates."""
+    per run, and at most 60 for "once". For gossip in one bit it is as many as the links and
+    processors carry, up to 4. "own" uses the topology file's rates."""
     models: Positive | None = None
     """Average number of models that a worker sends per run. Overrides `rate`."""
     seed: Whole = 0
@@ -150,8 +154,8 @@ class WorkTable(Strict, frozen=True):
     """How the work is divided among workers of different speeds, and when it ends."""
 
     shared: bool | Literal["auto"] = "auto"
-    """Let slow workers do less, so that all finish together. "auto" is true unless workers average
-    in pairs."""
+    """Let slow workers do less, so that all finish together. "auto" is true unless `averaging` is
+    "pairs"."""
     data: Literal["auto", "same", "private"] = "auto"
     """Whether workers have the "same" data or "private" data. "auto" is "private" for tasks, and if
     `decent.shard` finds different data."""
@@ -168,9 +172,9 @@ class WorkTable(Strict, frozen=True):
 class ExchangeTable(Strict, frozen=True):
     """How the values of a model are encoded and sent."""
 
-    codec: Literal["auto", "exact", "fp32", "bf16", "fp16", "int8", "topk"] = "auto"
-    """Compression: "exact" (none), "fp32", "bf16", "fp16", "int8" or "topk". "auto" depends on
-    `averaging`."""
+    codec: Literal["auto", "exact", "fp32", "bf16", "fp16", "int8", "topk", "sign"] = "auto"
+    """Compression: "exact" (none), "fp32", "bf16", "fp16", "int8", "topk", or "sign" (gossip in one
+    bit). "auto" depends on `averaging`."""
     share: Fraction = 0.1
     """Fraction of the values that "topk" sends."""
     bits: Annotated[int, Meta(ge=0, le=8)] = 0
@@ -294,9 +298,10 @@ class Config(Strict, frozen=True):
     """Batch size of each worker."""
     init: Literal["common", "own"] = "common"
     """Whether workers start from "common" parameters or from their "own"."""
-    averaging: Literal["all", "pairs"] | None = None
-    """Average over "all" workers or in "pairs". The default is "all", unless you set a graph, a
-    rate, or a pairwise schedule or dynamics."""
+    averaging: Averaging | None = None
+    """The method: "all" (continuous means), "gossip" in one bit, "local-sgd", "diloco", "once"
+    (rare gossip and one final merge), or "pairs" of whole models. The default is "all", or "pairs"
+    if you set a graph, a rate, or a pairwise schedule or dynamics."""
     defaulted: tuple[str, ...] = ()
     """Keys that the user did not set. decent writes this list itself."""
     task: TaskTable = TaskTable()
@@ -381,7 +386,10 @@ class Config(Strict, frozen=True):
 
     def with_arguments(self, arguments: Keys) -> Config:
         """Return a copy with the arguments of a script's `Gossip(...)` applied."""
-        chosen = _averaging.with_gossip_arguments(self._averaging_keys(), self.defaulted, arguments)
+        # A run that may lack workers keeps its graph, which stays connected without them.
+        workers = (self.workers or 0) if self.runtime.min_workers is None else None
+        keys = self._averaging_keys()
+        chosen = _averaging.with_gossip_arguments(keys, self.defaulted, arguments, workers)
         return msgspec.structs.replace(self, **self._fields_with(*chosen))
 
     def _check_record(self) -> None:
@@ -424,10 +432,19 @@ class Config(Strict, frozen=True):
         if table.models is not None:
             rate = table.models / self.steps
         elif rate == "auto":
-            rate = max(USUAL_RATE, LEAST_MODELS / (steps or self.steps or math.inf))
+            rate = self._automatic_rate(steps or self.steps)
         if rate == "own" or graph.n == 1:
             return graph
         return graph.with_models_per_worker(rate)
+
+    def _automatic_rate(self, steps: int) -> float:
+        """Return a worker's exchanges per step in a run of `steps` steps, which is 0 if unknown."""
+        if self.exchange.codec == "sign":
+            return SIGN_RATE
+        if not steps:
+            return USUAL_RATE
+        rate = max(USUAL_RATE, LEAST_MODELS / steps)
+        return min(rate, MOST_MODELS_ONCE / steps) if self.averaging == "once" else rate
 
     def make_schedule(self) -> _schedule.Schedule:
         return _schedule.get(self.schedule.name, **self.schedule.options)
@@ -451,7 +468,7 @@ class Config(Strict, frozen=True):
     def shares_progress_with(self, averaging: str | None) -> bool:
         """Return whether slow workers skip steps, if a script chooses this `averaging`."""
         if self.work.shared == "auto":
-            return averaging == "all" and not self.runtime.record
+            return averaging not in ("pairs", None) and not self.runtime.record
         return self.work.shared
 
     @property
@@ -569,7 +586,7 @@ def _remove_replaced_defaults(
     if not isinstance(defaulted, list | tuple) or not all(isinstance(k, str) for k in defaulted):
         return  # there are none, or the validation will say what is wrong
     changed = _averaging.averaging_settings_in(changes)
-    wanted = changed.get("averaging")
+    wanted = _averaging.named_averaging(changed)
     if not chosen_by_user:
         method = changes.get("method")
         name = method.get("name", "network") if isinstance(method, dict) else "network"
@@ -577,7 +594,8 @@ def _remove_replaced_defaults(
     asking = _averaging.averaging_settings_in(data)
     if "topology.name" in defaulted:
         asking.pop("topology.name", None)
-    is_other = wanted is not None and _averaging.implied_averaging(asking) not in (None, wanted)
+    fitting = (wanted,) if wanted in _averaging.METHODS else (None, wanted)
+    is_other = wanted is not None and _averaging.implied_averaging(asking) not in fitting
     if is_other or _averaging.replaces_continuous(asking, changed):
         _overrides.remove_keys(data, defaulted)
     data["defaulted"] = [key for key in defaulted if key not in changed]

@@ -5,10 +5,18 @@
     "all", of the whole  complete, or        everyone, every = 10  diloco, momentum 0.5   int8
     model at intervals   exponential > 16
     "pairs"              ring                poisson               a2cid2                 exact
+    "gossip"             circulant           poisson               gossip                 sign
+    "once"               complete, or        poisson               gossip                 exact
+                         circulant > 16
+    "local-sgd"          complete, or        everyone, every = 10  gossip                 int8
+    "diloco"             exponential > 16    everyone, every = 10  diloco, momentum 0.5   int8
 
 A key that is set keeps its value. The others come from the row that `averaging` names or, without
 it, from the row that the other keys ask for (`implied_averaging`). If they ask for none, that is
 "all". Its second row is for runs that the first cannot serve (`_fits_continuous`).
+
+"all" and "pairs" are families of methods. The other rows are `METHODS`: each names one method, and
+refuses the keys that would make it another.
 
 The functions here work on `Keys`, the dotted keys of a configuration that concern this choice. A
 complete configuration lists in `defaulted` the keys that the user has not set. So it can be stored
@@ -23,7 +31,7 @@ from typing import Any, Literal
 from decent.dynamics.gossip import MOST_CONTINUOUS
 from decent.errors import ConfigError
 
-Averaging = Literal["all", "pairs"]
+Averaging = Literal["all", "gossip", "local-sgd", "diloco", "once", "pairs"]
 Keys = dict[str, Any]
 """dotted key → value, such as {"schedule.name": "everyone", "schedule.every": 10}"""
 
@@ -32,8 +40,13 @@ AUTO = "auto"
 TABLES = ("topology", "schedule", "dynamics")
 DEFAULTS: dict[Averaging, Keys] = {
     "all": {"schedule.name": "everyone", "dynamics.name": "diloco", "exchange.codec": "int8"},
+    "gossip": {"schedule.name": "poisson", "dynamics.name": "gossip", "exchange.codec": "sign"},
+    "local-sgd": {"schedule.name": "everyone", "dynamics.name": "gossip", "exchange.codec": "int8"},
+    "diloco": {"schedule.name": "everyone", "dynamics.name": "diloco", "exchange.codec": "int8"},
+    "once": {"schedule.name": "poisson", "dynamics.name": "gossip", "exchange.codec": "exact"},
     "pairs": {"schedule.name": "poisson", "dynamics.name": "a2cid2", "exchange.codec": "exact"},
 }
+METHODS = ("gossip", "local-sgd", "diloco", "once")
 CONTINUOUS: Keys = {
     "schedule.name": "continuous",
     "dynamics.name": "gossip",
@@ -44,7 +57,7 @@ SCHEDULES_OF_ALL = ("continuous", "everyone")
 OPTIONS_FOR_ALL: Keys = {"schedule.every": 10, "dynamics.momentum": 0.5}
 """the default options of "everyone" and "diloco\""""
 MOST_CONNECTED = 16
-"""the largest run in which all workers are connected to each other for whole means"""
+"""the largest run in which all workers are connected to each other, for whole means or "once\""""
 
 RATES = ("topology.rate", "topology.models")
 OPTIONS_OF_CONTINUOUS = ("schedule.scale_lr", "schedule.correct_drift")
@@ -64,6 +77,14 @@ OPTIONS_OF_PAIRS = (
 """options that ask for one kind of averaging if their table has no name"""
 DYNAMICS_FOR_PAIRS = ("a2cid2", "dadao", "noloco", "gasloc")
 """dynamics that are made for exchanges in pairs only"""
+DYNAMICS_FOR_GOSSIP = ("gossip", "a2cid2")
+"""the dynamics that "gossip", "once" and the codec "sign" can have"""
+
+
+def works_on_edges(averaging: str | None) -> bool:
+    """Return whether neighbours exchange in pairs. Otherwise workers take means over all of them,
+    or, for None, do not average."""
+    return averaging in ("gossip", "once", "pairs")
 
 
 def averaging_settings_in(tables: Mapping[str, Any]) -> Keys:
@@ -93,15 +114,20 @@ def _is_set(key: str, value: Any) -> bool:
     return value is not None and not (may_be_auto and value == AUTO)
 
 
+def named_averaging(keys: Keys) -> Averaging | None:
+    """Return the averaging that the settings name, if any. The codec "sign" stands for "gossip"."""
+    name = keys.get("averaging", "gossip" if keys.get("exchange.codec") == "sign" else None)
+    return next((each for each in DEFAULTS if each == name), None)
+
+
 def implied_averaging(keys: Keys, method: str = "network") -> Averaging | None:
-    """Return the averaging ("all" or "pairs") that the settings imply, or None if both fit.
+    """Return the averaging that the settings name or imply, or None if "all" and "pairs" both fit.
 
     `method` is that of a simulation. Ideal and round-based ones are about graphs, so they ask for
     pairs, as a graph does.
     """
-    if keys.get("averaging") in ("all", "pairs"):
-        chosen: Averaging = keys["averaging"]
-        return chosen
+    if named := named_averaging(keys):
+        return named
     if keys.get("schedule.name", "everyone") not in SCHEDULES_OF_ALL:
         return "pairs"
     without_name = {key for key in keys if f"{_table_of(key)}.name" not in keys}
@@ -130,6 +156,10 @@ def fill_in_defaults(
     """
     defaulted = {*defaulted} & keys.keys()
     keys = dict(keys)
+    if named := named_averaging(keys):
+        keys["averaging"] = named
+    if keys.get("exchange.codec", "sign" if named == "gossip" else None) == "sign":
+        _check_sign(keys, method)
     if method != "network" and "exchange.codec" in defaulted:
         del keys["exchange.codec"]
     if keys.get("schedule.name") == "continuous" and "schedule.name" in defaulted:
@@ -146,9 +176,9 @@ def fill_in_defaults(
     if method != "network":  # there are no messages to encode
         defaults["exchange.codec"] = "exact"
 
-    is_chosen = "averaging" in keys and "averaging" not in defaulted
+    is_chosen = averaging in METHODS or ("averaging" in keys and "averaging" not in defaulted)
     was_complete = defaults.keys() <= keys.keys() and not is_chosen
-    if averaging == "all" and not was_complete:
+    if not works_on_edges(averaging) and not was_complete:
         for key, value in OPTIONS_FOR_ALL.items():
             name = f"{_table_of(key)}.name"
             if keys.get(name, defaults[name]) == DEFAULTS["all"][name]:
@@ -186,22 +216,29 @@ def default_graph(averaging: Averaging, workers: int | None) -> str:
     """Return the name of the graph for a run that names none."""
     if averaging == "pairs":
         return "ring"
-    return "complete" if (workers or 0) <= MOST_CONNECTED else "exponential"
+    if averaging != "gossip" and (workers or 0) <= MOST_CONNECTED:
+        return "complete"
+    return "circulant" if works_on_edges(averaging) else "exponential"
 
 
 def with_gossip_arguments(
-    keys: Keys, defaulted: Collection[str], arguments: Keys
+    keys: Keys, defaulted: Collection[str], arguments: Keys, workers: int | None = None
 ) -> tuple[Keys, set[str]]:
     """Apply the arguments of a script's `Gossip(...)` to a run's averaging settings. Return the new
     settings, and the keys that still have defaults.
 
     If the script chooses the other averaging, the defaults of that one replace the defaults here.
-    The run keeps its graph, unless the script has one. Raises ConfigError if the arguments
-    contradict a key that the user has set.
+    The run keeps its graph, unless the script has one, or names one of `METHODS` and the number of
+    `workers` is given. Raises ConfigError if the arguments contradict a key that the user has set.
     """
     replaced = {_table_of(key) for key in arguments}
     kept = {key: value for key, value in keys.items() if _table_of(key) not in replaced}
     own = {key: value for key, value in kept.items() if key not in defaulted}
+    if arguments.get("averaging") in METHODS and arguments["averaging"] != keys["averaging"]:
+        graph = {"topology.name": keys["topology.name"]} if workers is None else {}
+        chosen = graph | own | arguments
+        defaulted = chosen.keys() - own.keys() - arguments.keys()
+        return fill_in_defaults(chosen, defaulted, workers, "network")
 
     # The user's graph and dynamics have had their effect on the choice already.
     settled = {"topology", "dynamics"} if "dynamics.name" in own else {"topology"}
@@ -248,6 +285,8 @@ def _check_keys_fit(keys: Keys, defaulted: Collection[str]) -> None:
     averaging = _averaging_of_schedule(keys)
     if "averaging" not in defaulted and averaging is not None:
         check_schedule(keys["averaging"], schedule, averaging == "all")
+    if keys["averaging"] in METHODS:
+        _check_method(keys)
     if schedule == "poisson" and "schedule.every" in keys:
         raise ConfigError(
             "schedule.every is the number of steps between two means over all workers, but this "
@@ -274,13 +313,81 @@ def _check_keys_fit(keys: Keys, defaulted: Collection[str]) -> None:
                 key=key,
                 value=keys[key],
             )
-    if "dynamics.every" in keys and "dynamics.name" in defaulted:
+    if "dynamics.name" in defaulted:
+        _refuse_outer_interval(keys)
+
+
+def _refuse_outer_interval(keys: Keys) -> None:
+    """Raise ConfigError if `dynamics.every` is set, which means over all workers do not use."""
+    if "dynamics.every" in keys:
         raise ConfigError(
             "dynamics.every has no effect, because each averaging round has one outer step",
             remedy="set schedule.every instead",
             key="dynamics.every",
             value=keys["dynamics.every"],
         )
+
+
+def _check_method(keys: Keys) -> None:
+    """Raise ConfigError for a key that contradicts the one of `METHODS` that `keys` name."""
+    name = keys["averaging"]
+    row = DEFAULTS[name]
+    schedule = keys["schedule.name"]
+    # key → the averaging that it is for
+    misfits = dict.fromkeys(OPTIONS_OF_CONTINUOUS, "all")
+    if schedule in ("continuous", "never"):
+        misfits["schedule.name"] = "all" if schedule == "continuous" else "pairs"
+    if works_on_edges(name):
+        if keys["dynamics.name"] not in DYNAMICS_FOR_GOSSIP:
+            misfits["dynamics.name"] = "pairs"
+        if (keys["exchange.codec"] == "sign") != (name == "gossip"):
+            misfits["exchange.codec"] = "pairs" if name == "gossip" else "gossip"
+        if schedule == "poisson":
+            misfits["schedule.every"] = "local-sgd"
+    else:
+        if keys["dynamics.name"] != row["dynamics.name"]:
+            is_for_pairs = keys["dynamics.name"] in DYNAMICS_FOR_PAIRS
+            misfits["dynamics.name"] = "pairs" if is_for_pairs else "all"
+        _refuse_outer_interval(keys)
+        if schedule == "everyone":
+            misfits["schedule.base"] = "all"
+        misfits |= dict.fromkeys((*RATES, "dynamics.step", "dynamics.safety"), "gossip")
+    if name != "diloco":
+        misfits |= dict.fromkeys(("dynamics.lr", "dynamics.momentum"), "diloco")
+    for key, other in misfits.items():
+        if key in keys:
+            raise ConfigError(
+                f'{key} = {keys[key]!r} does not fit averaging = "{name}"',
+                remedy=f'remove {key}, or set averaging = "{other}"',
+                key=key,
+                value=keys[key],
+            )
+
+
+def _check_sign(keys: Keys, method: str) -> None:
+    """Raise ConfigError for a setting that gossip in one bit, the codec "sign", cannot have."""
+    if method != "network":
+        raise ConfigError(
+            f"gossip in one bit encodes messages, but method = {method!r} sends none",
+            remedy='use method = "network", or averaging = "pairs" without a codec',
+            key="method.name",
+            value=method,
+        )
+    reasons = {"exchange.clip": "cannot clip exchanges"}
+    if not works_on_edges(keys["averaging"]):
+        reasons["averaging"] = "takes no means over all workers"
+    if _averaging_of_schedule(keys) == "all":
+        reasons["schedule.name"] = "takes no means over all workers"
+    if keys.get("dynamics.name", "gossip") not in DYNAMICS_FOR_GOSSIP:
+        reasons["dynamics.name"] = 'needs the dynamics "gossip" or "a2cid2"'
+    for key, reason in reasons.items():
+        if key in keys:
+            raise ConfigError(
+                f'{key} = {keys[key]!r}, but gossip in one bit (the codec "sign") {reason}',
+                remedy=f"remove {key}, or choose another averaging and codec",
+                key=key,
+                value=keys[key],
+            )
 
 
 def _check_continuous(keys: Keys, defaulted: Collection[str]) -> None:
@@ -297,7 +404,7 @@ def _check_continuous(keys: Keys, defaulted: Collection[str]) -> None:
 
 def check_schedule(averaging: Averaging, schedule: str, takes_means: bool) -> None:
     """Raise ConfigError if the schedule with this name does not fit the chosen `averaging`."""
-    if takes_means == (averaging == "all"):
+    if takes_means != works_on_edges(averaging):
         return
     does = "takes means over all workers" if takes_means else "takes no means over all workers"
     raise ConfigError(

@@ -9,6 +9,10 @@ from decent.simulation import round_names
 
 AVERAGING = {
     "all": "averaging over all workers",
+    "gossip": "gossip in one bit",
+    "local-sgd": "local SGD",
+    "diloco": "DiLoCo",
+    "once": "rare gossip and one final merge",
     "pairs": "averaging in pairs",
     None: "no averaging during training",
 }

@@ -177,6 +177,36 @@ def exponential(n: int) -> Iterable[Edge]:
     return ((i, (i + (1 << k)) % n) for i in range(n) for k in range((n - 1).bit_length()))
 
 
+def circulant(n: int) -> Iterable[Edge]:
+    """a ring with chords from i to i + s, for the s that mixes fastest; at most 4 neighbours"""
+    if n <= 5:
+        return complete(n)
+    chord = _best_chord(n)
+    return ((i, (i + step) % n) for i in range(n) for step in (1, chord))
+
+
+def _best_chord(n: int) -> int:
+    """Return the least s, 1 < s < n/2, that gives a ring with chords the largest spectral gap.
+
+    The Laplacian has the eigenvalues 4·sin²(πk/n) + 4·sin²(πks/n), and the gap is the least with
+    0 < k < n. There, ks is nearer to a multiple of n than for any smaller k. Euclid's algorithm on
+    n and s visits all such k, with that distance as its remainder, so this takes O(n·log n).
+    """
+    chords = np.arange(2, (n + 1) // 2)
+    gaps = np.full(len(chords), np.inf)
+    active = np.arange(len(chords))
+    before = np.stack([np.zeros_like(chords), np.full_like(chords, n)])  # rows: ±k, remainder
+    now = np.stack([np.ones_like(chords), chords])
+    while active.size:
+        eigenvalues = 4 * (np.sin(np.pi * now / n) ** 2).sum(axis=0)
+        gaps[active] = np.minimum(gaps[active], np.where(now[0] % n, eigenvalues, np.inf))
+        goes_on = now[1] > 0
+        active, before, now = active[goes_on], before[:, goes_on], now[:, goes_on]
+        before, now = now, before - before[1] // now[1] * now
+    # Equal gaps differ by rounding, and all machines have to choose the same graph.
+    return int(chords[np.argmax(gaps >= gaps.max() * (1 - 1e-9))])
+
+
 def tree(n: int) -> Iterable[Edge]:
     """a balanced binary tree: worker i is joined to 2i + 1 and 2i + 2"""
     return (((i - 1) // 2, i) for i in range(1, n))
@@ -259,6 +289,7 @@ FAMILIES: dict[str, Callable[..., Iterable[Edge]]] = {
         torus,
         hypercube,
         exponential,
+        circulant,
         tree,
         barbell,
         lollipop,

@@ -62,7 +62,8 @@ def choose_method(
     if averaging is not None:
         if averaging not in rules.DEFAULTS:
             message = f"there is no averaging {averaging!r}"
-            raise ConfigError(message, remedy='choose "all" or "pairs"', key="averaging")
+            remedy = f"choose one of {', '.join(rules.DEFAULTS)}"
+            raise ConfigError(message, remedy=remedy, key="averaging")
         arguments["averaging"] = averaging
     if topology is not None:
         arguments["topology.name"] = topology.family or "own"
@@ -84,7 +85,7 @@ def choose_method(
     if own_schedule is not None:
         schedule_name = schedule if isinstance(schedule, str) else _schedule_name(own_schedule)
     names: MethodNames = {
-        "averaging": _averaging_of(chosen),
+        "averaging": _averaging_of(config, chosen),
         "graph": Path(config.topology.name).stem,
         "schedule": schedule_name,
         "dynamics": own_dynamics.name if own_dynamics else config.dynamics.name,
@@ -132,7 +133,9 @@ def _name_for_rules(schedule: Schedule) -> str:
     return f"{name}()" if name in rules.SCHEDULES_OF_ALL else name  # a function with that name
 
 
-def _averaging_of(schedule: Schedule) -> Averaging | None:
+def _averaging_of(config: Config, schedule: Schedule) -> Averaging | None:
+    if config.averaging in rules.METHODS:
+        return config.averaging
     if isinstance(schedule, Never):
         return None
     return "all" if averages_all(schedule) else "pairs"
