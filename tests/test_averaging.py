@@ -18,6 +18,7 @@ from decent import config as configs
 from decent import execution
 from decent.cli import main
 from decent.config import Config, ScheduleTable, TopologyTable
+from decent.config.averaging import DEFAULTS
 from decent.errors import ConfigError
 from decent.inputs.script import Script
 from decent.launcher.agreement import LaunchSettings
@@ -39,6 +40,12 @@ DILOCO = {"name": "diloco", "momentum": 0.5}
 ALL = Method("all", "complete", {"name": "continuous"}, {"name": "gossip"}, "exact")
 WHOLE = Method("all", "complete", EVERYONE, DILOCO, "int8")
 PAIRS = Method("pairs", "ring", {"name": "poisson"}, {"name": "a2cid2"}, "exact")
+GOSSIP = Method("gossip", "circulant", {"name": "poisson"}, {"name": "gossip"}, "sign")
+ONCE = Method("once", "complete", {"name": "poisson"}, {"name": "gossip"}, "exact")
+LOCAL_SGD = Method("local-sgd", "complete", EVERYONE, {"name": "gossip"}, "int8")
+NAMED = {
+    each.averaging: each for each in (GOSSIP, ONCE, LOCAL_SGD, WHOLE._replace(averaging="diloco"))
+}
 
 
 def method_of(config: Config) -> Method:
@@ -139,6 +146,37 @@ def test_every_way_to_start_has_the_same_default(planned: Callable[..., Config],
     assert method_of(planned(way, ["averaging=pairs"])) == PAIRS._replace(graph=graph)
 
 
+@pytest.mark.parametrize("way", WAYS, ids=lambda way: str(way)[:60])
+def test_every_way_to_start_has_the_named_methods(planned: Callable[..., Config], way: Any) -> None:
+    for name, method in NAMED.items():
+        config = planned(way, [f"averaging={name}"])
+        graph = "complete" if "--invite" in way else method.graph
+        assert method_of(config) == method._replace(graph=graph)
+        assert config.shares_progress
+        assert configs.load(stored(config)) == config
+
+
+@pytest.mark.parametrize("name", NAMED)
+@pytest.mark.parametrize("source", ["digits", "text", "fashion-mnist", "chaos"])
+def test_a_named_method_replaces_all_of_an_included_one(source: str, name: str) -> None:
+    config = configs.load(source, [f"averaging={name}"])
+    assert method_of(config) == NAMED[name]
+    assert (config.topology.rate, config.topology.models) == ("auto", None)
+
+
+@pytest.mark.parametrize("before", DEFAULTS)
+@pytest.mark.parametrize("after", DEFAULTS)
+def test_a_stored_method_can_be_replaced_by_any_other(before: str, after: str) -> None:
+    tables = stored(configs.load(None, [f"averaging={before}"]))
+    assert configs.load(tables, [f"averaging={after}"]) == configs.load({"averaging": after})
+
+
+@pytest.mark.parametrize("name", DEFAULTS)
+def test_the_flag_names_every_method(planned: Callable[..., Config], name: str) -> None:
+    expected = {"all": ALL, "pairs": PAIRS, **NAMED}[name]
+    assert method_of(planned(f"launch digits --averaging {name}", [])) == expected
+
+
 @pytest.mark.parametrize(
     ("way", "expected"),
     [
@@ -228,6 +266,31 @@ def test_a_configuration_that_is_made_in_python_follows_the_same_rules() -> None
         ("averaging=all dynamics=gossip", WHOLE._replace(dynamics={"name": "gossip"})),
         ("schedule.every=10 topology=ring", WHOLE._replace(graph="ring")),
         ("averaging=pairs dynamics=diloco", PAIRS._replace(dynamics={"name": "diloco"})),
+        ("exchange.codec=sign", GOSSIP),
+        ("averaging=pairs exchange.codec=sign", PAIRS._replace(codec="sign")),
+        ("averaging=gossip topology=ring", GOSSIP._replace(graph="ring")),
+        ("averaging=gossip dynamics=a2cid2", GOSSIP._replace(dynamics={"name": "a2cid2"})),
+        *(
+            (f"averaging=gossip schedule={name}", GOSSIP._replace(schedule={"name": name}))
+            for name in ("own.py:late", "window", "periodic", "one_peer")
+        ),
+        (
+            "averaging=gossip schedule.intensity=late",
+            GOSSIP._replace(schedule={"name": "poisson", "intensity": "late"}),
+        ),
+        ("averaging=once workers=16", ONCE),
+        ("averaging=once workers=17", ONCE._replace(graph="circulant")),
+        ("averaging=once exchange.codec=int8", ONCE._replace(codec="int8")),
+        ("averaging=local-sgd workers=17", LOCAL_SGD._replace(graph="exponential")),
+        ("averaging=local-sgd method=ideal", LOCAL_SGD._replace(codec="exact")),
+        (
+            "averaging=local-sgd schedule.every=50",
+            LOCAL_SGD._replace(schedule=EVERYONE | {"every": 50}),
+        ),
+        (
+            "averaging=diloco dynamics.lr=1",
+            NAMED["diloco"]._replace(dynamics=DILOCO | {"lr": 1}),
+        ),
     ],
 )
 def test_the_averaging_follows_from_what_is_named(words: str, expected: Method) -> None:
@@ -259,12 +322,100 @@ def test_a_contradiction_is_an_error(source: Any, words: str, message: str) -> N
         configs.load(source, words.split())
 
 
+OF_NO_METHOD = [
+    "schedule.name=continuous",
+    "schedule.name=never",
+    "schedule.scale_lr=false",
+    "schedule.correct_drift=true",
+    "dynamics.name=noloco",
+]
+NOT_ON_EDGES = [
+    "schedule.name=everyone",
+    "schedule.every=5",
+    "dynamics.name=diloco",
+    "dynamics.lr=1",
+    "dynamics.momentum=0",
+]
+NOT_OF_MEANS = [
+    "schedule.name=poisson",
+    "schedule.base=poisson",
+    "topology.rate=0.1",
+    "topology.models=5",
+    "dynamics.name=a2cid2",
+    "dynamics.every=5",
+    "exchange.codec=sign",
+]
+CONTRADICTIONS = {
+    "gossip": [*NOT_ON_EDGES, "exchange.codec=int8", "exchange.clip=2", "method.name=ideal"],
+    "once": [*NOT_ON_EDGES, "exchange.codec=sign"],
+    "local-sgd": [*NOT_OF_MEANS, "dynamics.name=diloco", "dynamics.lr=1", "dynamics.momentum=0"],
+    "diloco": [*NOT_OF_MEANS, "dynamics.name=gossip"],
+}
+
+
+@pytest.mark.parametrize("name", NAMED)
+def test_a_named_method_refuses_keys_that_contradict_it(name: str) -> None:
+    chosen = f"averaging={name}"
+    for setting in (*OF_NO_METHOD, *CONTRADICTIONS[name]):
+        key, _, value = setting.partition("=")
+        for source in (None, "digits", stored(configs.load(None, [chosen]))):
+            with pytest.raises(ConfigError) as raised:
+                configs.load(source, [chosen, setting])
+            assert (value if key.endswith(("name", "codec")) else key) in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "averaging=all",
+        "schedule=everyone",
+        "schedule=continuous",
+        "schedule=window schedule.base=everyone",
+        "averaging=pairs exchange.clip=2",
+        "averaging=pairs dynamics=dadao",
+        "averaging=pairs method=dpsgd",
+    ],
+)
+def test_the_codec_sign_is_only_for_gossip(words: str) -> None:
+    with pytest.raises(ConfigError, match="gossip in one bit"):
+        configs.load(None, ["exchange.codec=sign", *words.split()])
+
+
+@pytest.mark.parametrize(
+    ("words", "steps", "rate"),
+    [
+        ("averaging=gossip", None, 4),
+        ("averaging=gossip", 100, 4),
+        ("averaging=pairs exchange.codec=sign", 100, 4),
+        ("averaging=gossip topology.rate=0.5", 100, 0.5),
+        ("averaging=once", None, 0.04),
+        ("averaging=once", 100, 0.16),
+        ("averaging=once", 1000, 0.04),
+        ("averaging=once", 30_000, 0.002),
+        ("averaging=once topology.rate=0.5", 30_000, 0.5),
+        ("averaging=pairs", 30_000, 0.04),
+    ],
+)
+def test_the_rate_of_a_method(words: str, steps: int | None, rate: float) -> None:
+    config = configs.load(None, words.split(), Script(module="json"))
+    assert config.make_topology(steps).models_per_worker() == pytest.approx(rate)
+
+
+@pytest.mark.parametrize("name", DEFAULTS)
+def test_every_method_has_a_baseline_without_exchanges(name: str) -> None:
+    baseline = configs.load(None, [f"averaging={name}"]).without_exchanges()
+    assert baseline.schedule.name == "never"
+    assert configs.load(stored(baseline)) == baseline
+
+
 def test_a_schedule_of_ones_own_has_to_fit_the_averaging(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text("def late(view):\n    yield 1.0, None\n")
     setting = f"schedule={tmp_path / 'own.py'}:late"
     configs.load(None, ["averaging=pairs", setting]).check()
-    with pytest.raises(ConfigError, match="takes no means"):
-        configs.load(None, ["averaging=all", setting]).check()
+    configs.load(None, ["averaging=gossip", setting]).check()
+    for name in ("all", "local-sgd", "diloco"):
+        with pytest.raises(ConfigError, match="takes no means"):
+            configs.load(None, [f"averaging={name}", setting]).check()
 
 
 # one key
@@ -378,7 +529,9 @@ def test_a_rate_replaces_the_number_of_models_in_the_file() -> None:
 # other machines
 
 
-@pytest.mark.parametrize("words", ["", "schedule.every=5", "averaging=pairs", "topology=star"])
+@pytest.mark.parametrize(
+    "words", ["", "schedule.every=5", "topology=star", *(f"averaging={name}" for name in DEFAULTS)]
+)
 def test_a_friend_gets_the_method_of_the_run(words: str, tmp_path: Path) -> None:
     config = execution.make_plan(None, ["workers=3", *words.split()], has_places=True).config
     terms = msgspec.json.decode(

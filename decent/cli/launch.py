@@ -159,7 +159,7 @@ def launch(
       decent launch digits -n 4 --set topology.rate=0.1 --compare
       decent launch train.py --epochs 3
       decent launch trl sft --config sft.yaml
-      decent launch -n 4 --averaging pairs train.py
+      decent launch -n 4 --averaging gossip train.py
       decent launch run.toml -m package.train --epochs 3
       decent launch --resume runs/digits-20260101-120000
       decent launch --invite 3 --send photos train.py

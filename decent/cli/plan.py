@@ -84,7 +84,7 @@ def plan(
 
     from decent.observe import show_busy
     from decent.observe.console import make_console
-    from decent.plan.forecast import forecast
+    from decent.plan.forecast import check_can_forecast, forecast
     from decent.plan.models_sent import render_models_sent
     from decent.plan.render import render_forecast
     from decent.plan.script import measure_script
@@ -95,12 +95,13 @@ def plan(
 
     planned = run.make_plan(target, RunOptions(**given), script, real=False, scripts=True)
     config = planned.config
-    topology = config.make_topology()
+    check_can_forecast(config)
     measured = None
     if config.script.is_set:
         with show_busy(make_console(stderr=True), "running the script"):
             measured, steps = measure_script(config)
         config = replace(config, steps=steps or SCRIPT_STEPS)
+    topology = config.make_topology()  # its rates depend on the steps
     instant = not (link or relay_bps) and on_one_machine(config, topology)
     default = Link(0.0) if instant else update_link(DEFAULT_LINK, link)
     found = forecast(config, with_links(topology, default, relay_bps), step, measured)

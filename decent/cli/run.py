@@ -32,7 +32,7 @@ from decent.launcher.capacity import workers_for_gpus
 from decent.observe.adapter import render_answers
 from decent.observe.console import DisplayGuard, make_console
 from decent.observe.live import describe_statuses, progress_line
-from decent.observe.method import is_default
+from decent.observe.method import has_plain_view, is_default
 from decent.observe.terminal.script_files import describe_script_files
 from decent.system import shell
 
@@ -217,7 +217,7 @@ def show_live_run(plan: Plan, options: RunOptions, folder: Path) -> Iterator[Cal
     view = observe.LiveView(console, plan.title, names, folder=folder)
     if not options.simulates:
         method = observe.planned_method(plan.config)
-        view.is_default_run = is_default(method)
+        view.is_plain = has_plain_view(method)
         view.title = _title_of_real_run(plan, method)
     is_single_guest = options.joins and options.workers == 1
     output = observe.WorkerOutput(console, folder, printed, numbered=not is_single_guest)

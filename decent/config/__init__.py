@@ -476,6 +476,19 @@ class Config(Strict, frozen=True):
         """Whether workers are independent: no exchange, no merge."""
         return _merge.are_workers_independent(self.make_merge(), self.make_schedule())
 
+    def without_exchanges(self) -> Config:
+        """Return a copy in which workers do not communicate before the final merge."""
+        exchange = self.exchange
+        if exchange.codec == "sign":  # it would ask for gossip
+            exchange = msgspec.structs.replace(exchange, codec="exact")
+        return msgspec.structs.replace(
+            self,
+            averaging=None,
+            schedule=ScheduleTable(name="never"),
+            exchange=exchange,
+            defaulted=(*self.defaulted, "schedule.name"),  # no script contradicts it
+        )
+
     def running(self, script: Script) -> Config:
         """Return a copy that runs `script`, with an unknown number of steps."""
         return msgspec.structs.replace(self, script=script, steps=0)

@@ -46,7 +46,7 @@ DEFAULTS: dict[Averaging, Keys] = {
     "once": {"schedule.name": "poisson", "dynamics.name": "gossip", "exchange.codec": "exact"},
     "pairs": {"schedule.name": "poisson", "dynamics.name": "a2cid2", "exchange.codec": "exact"},
 }
-METHODS = ("gossip", "local-sgd", "diloco", "once")
+METHODS: tuple[Averaging, ...] = ("gossip", "local-sgd", "diloco", "once")
 CONTINUOUS: Keys = {
     "schedule.name": "continuous",
     "dynamics.name": "gossip",

@@ -53,11 +53,13 @@ class MethodNames(TypedDict):
     """The names of a run's averaging mode, graph, schedule, update rule and codec."""
 
     averaging: str | None
-    """"all" or "pairs"; None if models are not averaged before the merge"""
+    """a value of the key `averaging`; None if models are not averaged before the merge"""
     graph: str
     schedule: str
     dynamics: str
     codec: str
+    every: NotRequired[float]
+    """the steps between two means of "local-sgd" or "diloco\""""
 
 
 class SpeedupEstimate(TypedDict):
@@ -350,6 +352,8 @@ class Summary(TypedDict):
     method: str
     topology: TopologySummary
     schedule: str
+    every: NotRequired[float]
+    """as in `MethodNames`"""
     dynamics: str
     codec: str | None
     """None in files of earlier releases"""

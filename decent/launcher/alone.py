@@ -9,7 +9,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from decent.config import Config, DynamicsTable, MergeTable, ScheduleTable
+from decent.config import Config, DynamicsTable, MergeTable
 from decent.errors import DecentError
 from decent.files.records import Figures, Outcome, Status
 from decent.files.run_folder import RunFolder
@@ -48,9 +48,7 @@ def _baseline_config(config: Config, run_s: float) -> Config:
     if config.work.until is not None:
         until = datetime.now().astimezone() + timedelta(seconds=run_s)
     return replace(
-        config,
-        averaging=None,
-        schedule=ScheduleTable(name="never"),
+        config.without_exchanges(),
         dynamics=DynamicsTable(name="gossip"),
         merge=MergeTable(name="apart"),
         work=replace(config.work, data="private", until=until),

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from decent.config.averaging import works_on_edges
 from decent.files.records import Status, WorkerResult
 from decent.observe.formatting import format_workers
 
@@ -100,7 +101,9 @@ def _explain_low_contribution(result: WorkerResult) -> str:
     """Return why a worker contributed little, and what to do."""
     stats = result.get("stats") or {}
     shared = int((stats or result).get("shared_steps") or 0)
-    skipped = stats.get("skipped") or {}
+    skipped = dict(stats.get("skipped") or {})
+    if "method" in result and result["method"]["codec"] == "sign":  # its edges are often busy
+        skipped = {reason: times for reason, times in skipped.items() if reason in REMEDIES}
     reason = max(skipped, key=lambda each: skipped[each], default="")
     if shared:
         why = f"it was not merged, and its last exchange was after step {shared}"
@@ -114,9 +117,10 @@ def _explain_low_contribution(result: WorkerResult) -> str:
 def _remedy_for_method(result: WorkerResult) -> str:
     """Return advice, for the run's averaging method, on getting more updates to other workers."""
     method = result.get("method")
-    if method is not None and method["schedule"] == "continuous":
+    if method is not None and (method["schedule"] == "continuous" or method["codec"] == "sign"):
         return "check the connection to its peers"
     takes_means = (result.get("stats") or {}).get("means_due")
-    if takes_means or (method is not None and method["averaging"] == "all"):
+    averaging = method["averaging"] if method else None
+    if takes_means or (averaging is not None and not works_on_edges(averaging)):
         return "average more often, with a lower schedule.every"
     return "exchange more often, with a higher topology.rate"

@@ -1,7 +1,7 @@
 """Show a run while it goes on: in a terminal as a table, otherwise as a plain line now and then.
 
-A real run with the default method has a row for each machine, and its gain. Other runs have a row
-for each worker, with the details of their method.
+A real run with the default or a named method has a row for each machine, and its gain. Other runs
+have a row for each worker, with the details of their method.
 
 Everything is written to the given console, normally stderr. The table disappears at the end, and
 the cursor comes back, however the run ends. An error in a view never ends the run.
@@ -42,7 +42,7 @@ from decent.files.records import Status
 from decent.observe import contribution, harm, machines, sooner
 from decent.observe.console import DisplayGuard, MessageStream, wrap_message
 from decent.observe.formatting import format_count, format_share, format_value, make_table
-from decent.observe.method import is_default
+from decent.observe.method import has_plain_view
 from decent.runtime.shared.waiting import describe_wait, format_duration
 
 STATES = (
@@ -134,8 +134,8 @@ class LiveView:
     ) -> None:
         self.note = ""
         self.open_lines: Sequence[Text] = ()
-        self.is_default_run = False
-        """whether real workers use the default method; their statuses correct this"""
+        self.is_plain = False
+        """whether real workers use a method that `has_plain_view`; their statuses correct this"""
         self._folder = folder
         self._machines: Sequence[MembershipRecord] = ()
         self._machines_s = -math.inf  # when they were read
@@ -167,7 +167,7 @@ class LiveView:
         self._statuses = statuses
         with self._guard:
             for method in (each["method"] for each in statuses if "method" in each):
-                self.is_default_run = is_default(method)
+                self.is_plain = has_plain_view(method)
             self._read_machines()
             self._speed_text = self._speed(statuses)
             line = self._progress_text()
@@ -209,7 +209,7 @@ class LiveView:
 
     def _describe(self) -> str:
         """Summarise the workers' statuses for the progress line."""
-        return describe_statuses(self._statuses, len(self._names), not self.is_default_run)
+        return describe_statuses(self._statuses, len(self._names), not self.is_plain)
 
     def _headings(self) -> Sequence[str]:
         """Return the headings of the table."""
@@ -232,7 +232,7 @@ class LiveView:
         rows = max(self._console.height - SPARE_LINES - len(bars), 1)
         elapsed = format_duration(self._clock() - self._start_s)
         title = Text.assemble((self.title, "bold"), (f" · {elapsed}", "dim"))
-        table = self._overview if self.is_default_run else self._details
+        table = self._overview if self.is_plain else self._details
         return Group(*bars, "", title, "", *table(statuses, rows))
 
     def _overview(self, statuses: Sequence[Status], rows: int) -> list[RenderableType]:

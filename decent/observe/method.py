@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from decent.config import Config
-from decent.files.records import MethodNames
+from decent.config.averaging import DEFAULTS, METHODS
+from decent.files.records import MethodNames, Summary
 from decent.runtime.training_process.method import choose_method
 from decent.simulation import round_names
 
@@ -30,9 +31,22 @@ def is_default(method: MethodNames) -> bool:
     return method["schedule"] == "continuous"
 
 
-def describe_method(method: MethodNames) -> str:
-    """Return a text such as "averaging in pairs (a2cid2, poisson)"."""
-    how = f"{method['dynamics']}, {method['schedule']}"
-    if is_default(method):  # there is no choice of dynamics
-        how = "continuous"
-    return f"{AVERAGING[method['averaging']]} ({how})"
+def has_plain_view(method: MethodNames | Summary) -> bool:
+    """Return whether a real run shows its machines and its gain, in place of its exchanges."""
+    return method["schedule"] == "continuous" or method["averaging"] in METHODS
+
+
+def describe_method(method: MethodNames | Summary) -> str:
+    """Return a text such as "local SGD, every 10 steps" or "averaging in pairs (a2cid2, poisson)".
+
+    One of `METHODS` is followed by its dynamics and schedule only if they are not its defaults.
+    """
+    text = AVERAGING[method["averaging"]]
+    if "every" in method:
+        text += ", every step" if method["every"] == 1 else f", every {method['every']:g} steps"
+    parts = {"dynamics.name": method["dynamics"], "schedule.name": method["schedule"]}
+    if method["schedule"] == "continuous":  # there is no choice of dynamics
+        del parts["dynamics.name"]
+    usual = DEFAULTS[method["averaging"]] if method["averaging"] in METHODS else {}
+    how = ", ".join(name for key, name in parts.items() if name != usual.get(key))
+    return f"{text} ({how})" if how else text

@@ -17,6 +17,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from decent.config.averaging import METHODS, works_on_edges
 from decent.files.records import IdealSummary, Status, Summary, WorkerSummary
 from decent.files.text_files import make_printable
 from decent.inputs.credentials import hide_in_arguments
@@ -29,6 +30,7 @@ from decent.observe.formatting import (
     format_value,
     make_table,
 )
+from decent.observe.method import describe_method, has_plain_view
 from decent.observe.sites import has_metrics, held_out_table, metrics_table, sites_table
 from decent.observe.summary import describe_faults, known_workers
 from decent.runtime.shared.waiting import format_duration
@@ -58,8 +60,8 @@ OPTIONAL = (
 def render_results(summary: Summary, width: int = 100) -> RenderableType:
     """Return the results of a finished run, for a terminal of this width."""
     summary = _with_printable_texts(summary)
-    is_default_run = summary["schedule"] == "continuous" and "virtual_s" not in summary
-    parts = _overview(summary) if is_default_run else _details(summary, width)
+    is_plain = has_plain_view(summary) and "virtual_s" not in summary
+    parts = _overview(summary) if is_plain else _details(summary, width)
     limits = sooner.describe_limits(summary.get("limited_by", []))
     if gain := [*filter(None, [Text(describe_gain(summary), "bold"), *map(Text, limits)])]:
         parts += ["", *gain]
@@ -73,7 +75,7 @@ def render_results(summary: Summary, width: int = 100) -> RenderableType:
     ideal = summary.get("ideal")
     if ideal:
         parts.append(Padding(describe_final_metrics(ideal), (1, 0, 0, 0)))
-    work = "" if is_default_run else describe_work(summary)
+    work = "" if is_plain else describe_work(summary)
     for line in (work, describe_adapters(summary), describe_relayed(summary)):
         if line:
             parts.append(Text(f"\n{line}", "dim"))
@@ -97,9 +99,10 @@ def _overview(summary: Summary) -> list[RenderableType]:
         machines.as_machine(each["name"], _last_status(each, summary["interrupted"]))
         for each in known_workers(summary)
     ]
-    title = Text.assemble(
-        (_describe_job(summary), "bold"), (f" · {describe_duration(summary)}", "dim")
-    )
+    job = _describe_job(summary)
+    if summary["averaging"] in METHODS:
+        job += f" · {describe_method(summary)}"
+    title = Text.assemble((job, "bold"), (f" · {describe_duration(summary)}", "dim"))
     return ["", title, "", machines.overview_table(shown, MOST)]
 
 
@@ -126,7 +129,7 @@ def _details(summary: Summary, width: int) -> list[RenderableType]:
     parts: list[RenderableType] = [
         Text(headline(summary), style="bold"),
         Text(describe_duration(summary) + "\n", style="dim"),
-        _widest_table_that_fits(workers, width, summary["averaging"] == "pairs"),
+        _widest_table_that_fits(workers, width, works_on_edges(summary["averaging"])),
     ]
     hidden = len(workers) - len(_shown_workers(workers))
     if hidden:
@@ -243,8 +246,12 @@ def headline(summary: Summary) -> str:
         workers += f" (graph: {topology['name']})"
     if summary["schedule"] == "continuous":
         return f"{what} · {workers} · continuous means"
-    text = f"{what} · {workers} · {summary['dynamics']}, {summary['schedule']}"
-    if summary["averaging"] != "pairs":  # only pairs follow the topology's rates
+    how = f"{summary['dynamics']}, {summary['schedule']}"
+    if summary["averaging"] in METHODS:
+        how = describe_method(summary)
+    text = f"{what} · {workers} · {how}"
+    # Means do not follow the topology's rates, and gossip in one bit may stay far below them.
+    if not works_on_edges(summary["averaging"]) or summary["codec"] == "sign":
         return text
     return f"{text} · {topology['models_per_step']:.3g} models sent per step"
 

@@ -98,6 +98,8 @@ def summarise(
     method, graph = _method_and_graph(config, topology, outcome)
     has_no_peers = config.apart or topology.n == 1
     notices = [*outcome.get("notices", []), *find_warnings(outcome, has_no_peers)]
+    if method["codec"] != "sign":  # whose rates are only upper bounds
+        notices += _exchange_rate_warning(outcome, graph)
     summary: Summary = {
         "decent": VERSION,
         "environment": describe_environment(),
@@ -124,12 +126,14 @@ def summarise(
         "buffers": dict(buffers),
         "wall_s": outcome.get("wall_s"),
         "faults": faults,
-        "notices": notices + _exchange_rate_warning(outcome, graph),
+        "notices": notices,
         "how_to_merge": how_to_merge(outcome, config.apart),
         "restarts": list(outcome.get("restarts") or []),
         "interrupted": bool(outcome.get("interrupted")),
         "compare": compare,
     }
+    if "every" in method:
+        summary["every"] = method["every"]
     here = {me for each in outcome.get("machines", []) if each["here"] for me in each["workers"]}
     own = [results[me] for me in results if me in (here or results)]
     if times := sooner.first_speedup_estimate(own):

@@ -18,6 +18,7 @@ import numpy as np
 
 from decent.config import Config
 from decent.dynamics import system_on
+from decent.errors import ConfigError
 from decent.inputs import numbers
 from decent.learning.trainer import Trainer
 from decent.model.vector import Layout
@@ -52,6 +53,19 @@ class StepMeasurements(NamedTuple):
     """memory for training; None if it is not known"""
 
 
+def check_can_forecast(config: Config) -> None:
+    """Raise ConfigError for gossip in one bit, whose rate of exchanges is not planned."""
+    if config.exchange.codec == "sign":
+        raise ConfigError(
+            "decent plan cannot forecast gossip in one bit: an exchange sends 1.125 bits per "
+            "parameter each way, and workers make as many as their links and processors carry",
+            remedy="try a task on your links with decent simulate --averaging gossip --set "
+            "simulation.bandwidth_mbps=20, or check this machine with decent plan --check",
+            key="exchange.codec",
+            value="sign",
+        )
+
+
 def forecast(
     config: Config,
     topology: Topology,
@@ -63,6 +77,7 @@ def forecast(
     `topology` must have links. `step_s` is the time of a local step, if the run will be on machines
     of another speed. For a script, give what was `measured`.
     """
+    check_can_forecast(config)
     measured = measured or _measure_steps(config, topology)
     step_s = step_s or measured.step_s
     state = (len(system_on(config.make_dynamics(), topology).slots) + 1) * measured.parameters

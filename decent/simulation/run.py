@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from decent.config import Config, DynamicsTable, ScheduleTable
+from decent.config import Config, DynamicsTable
 from decent.errors import ConfigError, RuntimeFault
 from decent.files.records import Outcome
 from decent.inputs import finder
@@ -81,8 +81,7 @@ def _without_averaging(config: Config) -> Config:
     dynamics = config.dynamics
     if dynamics.name == "diloco" and takes_means(config.make_schedule()):
         dynamics = DynamicsTable(name="gossip")
-    never = ScheduleTable(name="never")
-    return msgspec.structs.replace(config, averaging=None, schedule=never, dynamics=dynamics)
+    return msgspec.structs.replace(config.without_exchanges(), dynamics=dynamics)
 
 
 def _simulation_class(config: Config) -> Callable[..., NetworkRun | StackedRun]:

@@ -91,3 +91,9 @@ def test_a_relay_that_no_edge_uses_is_refused() -> None:
     done = decent("plan", "digits", "--set", "topology.name=wan8", "--relay", "10Mbit")
     assert done.exit_code == 2
     assert "relayed" in done.stderr
+
+
+def test_gossip_in_one_bit_gets_no_forecast() -> None:
+    done = decent("plan", "digits", "--averaging", "gossip")
+    assert done.exit_code == 2
+    assert "cannot forecast gossip in one bit" in done.stderr

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import networkx as nx
+import numpy as np
 import pytest
 
 from decent.errors import TopologyError
@@ -75,6 +76,27 @@ def test_the_graph_is_that_of_networkx(name: str, n: int, oracle: nx.Graph) -> N
     assert topology.family == name
     assert set(topology.rates) == {0.25}
     assert nx.is_isomorphic(to_networkx(topology), oracle)
+
+
+@pytest.mark.parametrize("n", range(1, 71))
+def test_circulant_has_the_largest_gap_and_survives_three_losses(n: int) -> None:
+    def gap(graph: nx.Graph) -> float:
+        return float(np.linalg.eigvalsh(nx.laplacian_matrix(graph).toarray())[1])
+
+    graph = to_networkx(family("circulant", n))
+    assert {degree for _, degree in graph.degree} == {min(4, n - 1)}
+    if n > 5:
+        assert nx.node_connectivity(graph) == 4
+        best = max(gap(nx.circulant_graph(n, [1, chord])) for chord in range(2, n // 2 + 1))
+        assert gap(graph) == pytest.approx(best)
+
+
+@pytest.mark.parametrize("n", [360, 1009, 2048])
+def test_a_large_circulant_has_the_first_chord_with_the_largest_gap(n: int) -> None:
+    angles = 2 * np.pi * np.arange(1, n) / n
+    gaps = {s: (2 - np.cos(angles) - np.cos(s * angles)).min() for s in range(2, n // 2)}
+    best = max(gaps, key=lambda chord: round(gaps[chord], 11))
+    assert {*family("circulant", n).neighbours(0)} == {1, best, n - best, n - 1}
 
 
 @pytest.mark.parametrize(("name", "options"), RANDOM)

@@ -21,6 +21,7 @@ from typing import Any, Literal, get_args
 import numpy as np
 from numpy.random import Generator
 
+from decent.config.averaging import works_on_edges
 from decent.errors import ConfigError
 from decent.schedule import stream
 from decent.topology import Topology
@@ -145,7 +146,7 @@ def default_kinds(averaging: str | None) -> tuple[Kind, ...]:
 
     Pairwise averaging gets no huge updates, because detecting them needs a majority.
     """
-    if averaging == "all":
+    if not works_on_edges(averaging):
         return KINDS
     return tuple(kind for kind in KINDS if kind not in MAGNIFYING)
 

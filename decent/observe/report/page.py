@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from html import escape
 
+from decent.config.averaging import works_on_edges
 from decent.errors import InputError
 from decent.files.records import Summary
 from decent.files.run_folder import RunFolder
@@ -160,7 +161,7 @@ def _single_run_sections(run: ReportedRun, first_plots: Sequence[Plot]) -> Itera
     title = "Each worker"
     if len(members) > MOST:
         title += f" (the first {MOST})"
-    in_pairs = summary["averaging"] == "pairs"
+    in_pairs = works_on_edges(summary["averaging"])
     table = markup.html_table(full_table(members[:MOST], in_pairs))
     yield markup.html_folding_section(title, table, len(members) <= FEW)
 

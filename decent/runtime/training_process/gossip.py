@@ -58,11 +58,12 @@ class Gossip:
     `optimizer` is an optimizer of torch.optim, a list of them, or an object that wraps one.
 
     The averaging, topology, schedule, dynamics and merge come from `decent launch`, unless they are
-    given here: "all" or "pairs"; a `Topology`; a schedule as a name, an object or a generator
-    function; dynamics and merge as a name or an object. `steps` is the planned number of steps,
-    by which all workers end together (see `range`). `samples` is the weight of this worker if the
-    merge weighs by samples. `batch_size` is the number of samples in a step; give it if machines
-    differ in it, and the data do not come from a loader of `decent.shard`.
+    given here: "all", "gossip", "local-sgd", "diloco", "once" or "pairs"; a `Topology`; a schedule
+    as a name, an object or a generator function; dynamics and merge as a name or an object. `steps`
+    is the planned number of steps, by which all workers end together (see `range`). `samples` is
+    the weight of this worker if the merge weighs by samples. `batch_size` is the number of samples
+    in a step; give it if machines differ in it, and the data do not come from a loader of
+    `decent.shard`.
 
     By default, all workers average their models together from time to time. Unless `averaging` is
     set, a topology, or a schedule or dynamics for pairs, makes them average in pairs.

@@ -24,6 +24,7 @@ from decent.merge import Merge
 from decent.schedule import (
     SCHEDULES,
     Continuous,
+    Everyone,
     Modulated,
     Never,
     Schedule,
@@ -43,6 +44,8 @@ class ExchangeMethod:
     dynamics: Dynamics
     codec: Codec
     names: MethodNames
+    config: Config
+    """the run's configuration, with the arguments of `Gossip` applied"""
 
 
 def choose_method(
@@ -91,8 +94,10 @@ def choose_method(
         "dynamics": own_dynamics.name if own_dynamics else config.dynamics.name,
         "codec": config.exchange.codec,
     }
+    if config.averaging in rules.METHODS and isinstance(chosen, Everyone):
+        names["every"] = chosen.every
     codec = codecs.get(**msgspec.structs.asdict(config.exchange))
-    return ExchangeMethod(chosen, own_dynamics or config.make_dynamics(), codec, names)
+    return ExchangeMethod(chosen, own_dynamics or config.make_dynamics(), codec, names, config)
 
 
 def choose_merge(config: Config, merge: str | Merge | None) -> Merge:

@@ -1,0 +1,55 @@
+"""How the first line and the summary of a run show a named method."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from decent import config as configs
+from decent.observe import describe_method, planned_method, summarise
+from decent.observe.console import make_console
+from decent.observe.contribution import warn_of_low_contribution
+from decent.observe.result_tables import headline, render_results
+from observe.outcomes import outcome, result
+
+NAMES = {
+    "averaging=gossip": "gossip in one bit",
+    "averaging=gossip dynamics=a2cid2 schedule=window": "gossip in one bit (a2cid2, window)",
+    "averaging=local-sgd": "local SGD, every 10 steps",
+    "averaging=local-sgd schedule.every=1": "local SGD, every step",
+    "averaging=diloco schedule.every=50": "DiLoCo, every 50 steps",
+    "averaging=once": "rare gossip and one final merge",
+}
+
+
+def summary_of(words: str, ended: Any) -> Any:
+    config = configs.load(None, words.split())
+    return summarise(config, config.make_topology(), ended)
+
+
+@pytest.mark.parametrize(("words", "name"), NAMES.items())
+def test_the_first_line_and_the_summary_name_the_method(words: str, name: str) -> None:
+    assert describe_method(planned_method(configs.load(None, words.split()))) == name
+    summary = summary_of(words, outcome())
+    assert name in headline(summary)
+    console = make_console(width=120)
+    with console.capture() as shown:
+        console.print(render_results(summary))
+    assert f"digits · {name} · " in shown.get()
+    assert "skipped" not in shown.get()
+
+
+def test_the_rate_of_gossip_in_one_bit_is_only_an_upper_bound() -> None:
+    assert summary_of("averaging=pairs topology.rate=4", outcome())["notices"]
+    summary = summary_of("averaging=gossip", outcome())
+    assert summary["notices"] == []
+    assert "per step" not in headline(summary)
+
+
+def test_busy_edges_are_not_blamed_in_gossip_in_one_bit() -> None:
+    method = planned_method(configs.load(None, ["averaging=gossip"]))
+    stats = {"shared_steps": 1, "skipped": {"edge busy": 900, "peer silent": 30}}
+    unmerged: Any = result(0) | {"method": method, "stats": stats, "merged_among": [0]}
+    (warning,) = warn_of_low_contribution([unmerged])
+    assert "skipped 30 times: peer silent" in warning
