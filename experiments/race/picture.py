@@ -1,4 +1,7 @@
-"""Draw the race: a panel for each job and number of machines, and a bar for each contender."""
+"""Draw the race: a panel for each job and number of machines, and a bar for each contender.
+
+It leaves out the slowest link, and cells in which decent had a faster link than its rivals.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from race.cells import NAMES
-from race.standings import Figures
+from race.entrant import LEAST_MBPS
+from race.standings import SLOW_MBPS, Figures
 
 from decent.dev.reproduce import style
 
@@ -31,6 +35,7 @@ def plot(figures: Figures, folder: Path) -> None:
     from matplotlib.patches import Patch
 
     cells = [cell for cell in figures["cells"].values() if cell["job"] in TITLES]
+    cells = [cell for cell in cells if cell["mbps"] > SLOW_MBPS]
     jobs = list(dict.fromkeys(cell["job"] for cell in cells))
     counts = sorted({cell["machines"] for cell in cells})
     figure, _ = style.panels(len(jobs), len(counts), width=10 / len(jobs), height=2.6)
@@ -53,6 +58,9 @@ def plot(figures: Figures, folder: Path) -> None:
 
 def _draw_bars(axes: Any, cells: list[Figures]) -> None:
     for position, cell in enumerate(cells):
+        if cell["mbps"] / cell["scale"] < LEAST_MBPS * (cell["machines"] - 1):
+            axes.text(position, 0.1, "no fair\ncomparison", ha="center", color=style.GREY, size=8)
+            continue
         for offset, name in enumerate(NAMES, start=-(len(NAMES) // 2)):
             x = position + offset * BAR_WIDTH
             if name not in cell:
