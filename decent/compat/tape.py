@@ -36,6 +36,8 @@ class Protocol:
     messages are compared by kind, receiver and order only"""
     dynamics: Callable[[Any], Any] = lambda dynamics: dynamics
     """returns a dynamics as workers used it then"""
+    has_earlier_step_sizes: bool = False
+    """whether continuous means followed the rules in `runtime.replay.earlier_rules`"""
 
 
 class _Format2Dynamics:
@@ -88,8 +90,9 @@ _LIMITS_2 = _LIMITS_3 | {"beats_per_answer": 1, "trees": 1, "calls_to_means": Fa
 PROTOCOLS = {
     2: Protocol(version=9, limits=_LIMITS_2, fields=_FIELDS_2, dynamics=_Format2Dynamics),
     3: Protocol(version=10, limits=_LIMITS_3, fields=_FIELDS_3),
-    4: Protocol(version=11, limits=_LIMITS_4, fields=_FIELDS_4),
-    5: Protocol(version=14, limits=_LIMITS_5, fields=_FIELDS_5),
+    4: Protocol(version=11, limits=_LIMITS_4, fields=_FIELDS_4, has_earlier_step_sizes=True),
+    5: Protocol(version=14, limits=_LIMITS_5, fields=_FIELDS_5, has_earlier_step_sizes=True),
+    6: Protocol(version=15, limits={}, fields=_FIELDS_5),
 }
 """the earlier protocols, by format version"""
 

@@ -1,8 +1,9 @@
 """Runs that earlier releases recorded are repeated, although the protocol has changed.
 
-All are digits. `3ad193f/recorded-run` and those since 04b5e068 have one chunk, the others three or
-five. The links of `2bbe3a4/recorded-slow-means` were so slow that its means were sent as
-differences in 8 bits. `recorded-adam` and `recorded-drift` use the earlier rules for step sizes.
+`recorded-dense` has a task of its own, which is large enough for the dense code. All others are
+digits: `3ad193f/recorded-run` and those since 04b5e068 have one chunk, the rest three or five. The
+links of `2bbe3a4/recorded-slow-means` were so slow that its means were sent as differences in 8
+bits. `recorded-adam` and `recorded-drift` depend on their release's rules for step sizes.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from cli.conftest import decent
+from click.testing import Result
 
 from decent import compat
 from decent.compat import tape
@@ -39,8 +41,16 @@ def rewrite(file: Path, text: str) -> None:
         file.write_text(text)
 
 
+def replay(run: Path, stored: Stored) -> Result:
+    """Replay a copied recording, with its own task if it has one."""
+    if run.name != "recorded-dense":
+        return decent("dev", "replay", run)
+    stored("b8c14e86", "wide.py")
+    return decent("dev", "replay", run, "--trust", "wide.py:Wide")
+
+
 def test_every_earlier_format_has_its_protocol() -> None:
-    versions = {2: 9, 3: 10, 4: 11, 5: 14}
+    versions = {2: 9, 3: 10, 4: 11, 5: 14, 6: 15}
     assert [*versions] == [*range(2, compat.FORMAT)]
     changed = {number: each for number, each in versions.items() if each != frames.VERSION}
     assert {number: each.version for number, each in tape.PROTOCOLS.items()} == changed
@@ -50,7 +60,7 @@ def test_every_earlier_format_has_its_protocol() -> None:
 def test_a_recording_is_repeated(stored: Stored, release: str, name: str) -> None:
     """To the bit, if this machine is of the kind that the recording names."""
     run = stored(release, name)
-    done = decent("dev", "replay", run)
+    done = replay(run, stored)
     assert done.exit_code == 0, done.stderr
     workers = len(list(run.glob("workers/*")))
     assert f"of {workers} workers, and {workers} final models" in done.stdout
@@ -68,7 +78,7 @@ def test_other_values_in_a_message_are_noticed(stored: Stored, release: str, nam
         rewrite(file, json.dumps(result))
     config = run / "config.toml"
     rewrite(config, config.read_text().replace("batch_size = 16", "batch_size = 15"))
-    done = decent("dev", "replay", run)
+    done = replay(run, stored)
     assert done.exit_code == 1
     assert "with other content than in the run" in done.stderr
 

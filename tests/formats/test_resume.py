@@ -117,29 +117,38 @@ def test_a_killed_script_resumes_with_its_method(
     assert json.loads(audited.stdout)["unchecked"] == []
 
 
-@pytest.mark.parametrize("release", ["04b5e068", "efc0e2ed"])
+@pytest.mark.parametrize("release", ["04b5e068", "efc0e2ed", "b8c14e86"])
 def test_an_interrupted_trainer_resumes(release: str, stored: Stored) -> None:
     """The script knows nothing of decent. It fails unless it ends with the right weights."""
     check_resumes(stored(release, "broken-trainer"), stored(release, "trainer.py"), 320)
 
 
 @pytest.mark.parametrize(
-    ("name", "script", "steps"),
-    [("broken-loop", "plain.py", 320), ("broken-continuous", "train.py", 192)],
+    ("release", "name", "script", "steps"),
+    [
+        ("efc0e2ed", "broken-loop", "plain.py", 320),
+        ("efc0e2ed", "broken-continuous", "train.py", 192),
+        ("b8c14e86", "broken-loop", "plain.py", 320),
+        ("b8c14e86", "broken-gossip", "plain.py", 320),
+        ("b8c14e86", "broken-topk", "train.py", 192),
+    ],
 )
-def test_an_interrupted_loop_resumes(name: str, script: str, steps: int, stored: Stored) -> None:
-    """One is unchanged and has divided batches, the other has a Gossip."""
-    check_resumes(stored("efc0e2ed", name), stored("efc0e2ed", script), steps)
+def test_an_interrupted_loop_resumes(
+    release: str, name: str, script: str, steps: int, stored: Stored
+) -> None:
+    """`plain.py` knows nothing of decent, and `train.py` has a Gossip."""
+    check_resumes(stored(release, name), stored(release, script), steps)
 
 
 def check_resumes(run: Path, script: Path, steps: int) -> None:
-    """Resume two workers, which have to end merged after `steps` each, and pass the audit."""
+    """Resume a run, whose workers have to end merged after `steps` each, and pass the audit."""
+    workers = len([*run.glob("workers/*")])
     relocate(run)
     done = decent("launch", "--resume", run, "--trust", script, "--json")
     assert done.exit_code == 0, done.output
     summary = json.loads(done.stdout)
-    assert summary["merged_among"] == [0, 1]
-    assert [worker["steps"] for worker in summary["workers"]] == [steps, steps]
+    assert summary["merged_among"] == [*range(workers)]
+    assert [worker["steps"] for worker in summary["workers"]] == [steps] * workers
     audited = decent("report", "--audit", run, "--json")
     assert audited.exit_code == 0, audited.output
     assert json.loads(audited.stdout)["unchecked"] == []

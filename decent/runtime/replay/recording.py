@@ -168,8 +168,8 @@ class RecordingReader:
             self.advance()
 
     @property
-    def is_of_earlier_release(self) -> bool:
-        return self._protocol is not None
+    def has_earlier_step_sizes(self) -> bool:
+        return self._protocol is not None and self._protocol.has_earlier_step_sizes
 
     def as_recorded(self, spec: CommunicatorSpec) -> CommunicatorSpec:
         """Return the worker settings `spec`, adapted to the recording's protocol version."""

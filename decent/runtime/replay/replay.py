@@ -205,7 +205,7 @@ class ReplayedWorker(Communicator):
         self._exact = exact
         self._until = until if until.worker == me else StopCondition()
         super().__init__(spec, shared, cast(Connection, None))
-        if self.tape.is_of_earlier_release:
+        if self.tape.has_earlier_step_sizes:
             use_earlier_rules(self.worker)
 
     def run_in_thread(self) -> None:
