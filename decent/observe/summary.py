@@ -564,7 +564,7 @@ def _exchange_rate_warning(outcome: Outcome, graph: TopologySummary) -> list[str
         return []
     if any((each.get("stats") or {}).get("means") for each in results):
         return []
-    steps = fmean(each.get("steps") or 0 for each in results)
+    steps = fmean(each.get("own_steps", each.get("steps")) or 0 for each in results)
     due = sum(_planned_exchanges(each.get("stats") or {}) for each in results)
     expected = steps * graph["models_per_step"] * graph["n"] / 2
     by_chance = 4 * expected**0.5  # four standard deviations of a Poisson variable

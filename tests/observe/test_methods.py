@@ -11,6 +11,7 @@ from decent.observe import describe_method, planned_method, summarise
 from decent.observe.console import make_console
 from decent.observe.contribution import warn_of_low_contribution
 from decent.observe.result_tables import headline, render_results
+from decent.simulation import simulate
 from observe.outcomes import outcome, result
 
 NAMES = {
@@ -45,6 +46,13 @@ def test_the_rate_of_gossip_in_one_bit_is_only_an_upper_bound() -> None:
     summary = summary_of("averaging=gossip", outcome())
     assert summary["notices"] == []
     assert "per step" not in headline(summary)
+
+
+def test_steps_that_slow_workers_skip_are_not_taken_for_missing_exchanges() -> None:
+    words = "averaging=once workers=4 steps=200 topology.rate=1 simulation.step_spread=1"
+    ended = simulate(configs.load("digits", [*words.split(), "task.hidden=4"]))
+    assert min(each["own_steps"] for each in ended["results"]) < 100
+    assert summary_of(words, ended)["notices"] == []
 
 
 def test_busy_edges_are_not_blamed_in_gossip_in_one_bit() -> None:
